@@ -71,8 +71,8 @@ class Environment:
         sleep: Blocks the calling thread for a number of seconds.
         modified_at: Returns the Unix time at which a file was last modified.
         hostname: Returns the name of this machine.
-        was_restarted: Whether a supervisor started this process to replace an earlier worker. It is
-            False if that worker failed with a configuration error.
+        was_restarted: Whether a supervisor started this process to replace an earlier worker. A
+            restart after a configuration error does not count.
     """
 
     def __init__(self) -> None:
@@ -98,7 +98,7 @@ class Environment:
         return thread
 
     def executor(self, threads: int, name: str) -> Executor:
-        """Return a pool that runs calls in order of submission, on at most `threads` threads."""
+        """Return a thread pool of size ``threads`` that starts calls in order of submission."""
         return concurrent.futures.ThreadPoolExecutor(threads, thread_name_prefix=name)
 
     def event(self) -> Event:
@@ -161,15 +161,15 @@ class Environment:
 def _create_oauth_client(kind: Any, settings: dict[str, Any]) -> Any:
     """Create a Kafka client that uses OAuth, avoiding a one-second startup delay.
 
-    confluent-kafka's constructors end with ``wait_for_oauth_token_set``, which checks for a token
-    once a second. The first check always fails, because the token callback needs the GIL and cannot
-    run before the first sleep. The client is already usable during that sleep. This function
-    therefore runs the constructor on another thread, and returns as soon as the client has
-    requested its token.
+    ``kind`` is the client class. confluent-kafka's constructors end by waiting for a token
+    (``wait_for_oauth_token_set``), and check for it once a second. The first check always fails,
+    because the token callback needs the GIL and cannot run until the constructor sleeps. The client
+    is already usable during that sleep. This function therefore runs the constructor on another
+    thread, and returns as soon as the client has requested its token.
 
-    The callback must return a valid token. Otherwise the constructor destroys the client ten
-    seconds later. The thread is not a daemon, so that the client is released before Python shuts
-    down.
+    The token callback must return a valid token. Otherwise the constructor destroys the client ten
+    seconds later. The constructor's thread is not a daemon, so that the client is released before
+    Python shuts down.
     """
     client, callback = kind.__new__(kind), settings["oauth_cb"]
     has_token: Future[None] = Future()

@@ -116,8 +116,8 @@ class RowsRefused(RecordError):
     transaction.
 
     Attributes:
-        culprit: The zero-based index of the rejected item in the input of ``prepare``. It is None
-            if the database did not identify the item.
+        culprit: The zero-based index of the rejected item among the items that were passed to the
+            sink's ``prepare`` method. It is None if the database did not identify the item.
         is_lasting: Whether the rows would be rejected regardless of the other data in the sink.
         further: The errors for any other rejected rows. Each error has its own ``culprit``.
     """
@@ -199,8 +199,9 @@ class TransactionAborted(OnceflowError):
 class OutcomeUnknown(OnceflowError):
     """It is unknown whether a commit or an abort of a Kafka transaction succeeded.
 
-    To find out, the worker fences its producer and reads the metadata of the committed offsets (the
-    commit marker). If the worker has lost its partitions by then, their next owner does this.
+    To find out, the worker first fences its own producer. It then reads the metadata of the
+    committed offsets (the commit marker), which identifies the last committed transaction. If the
+    worker has lost its partitions by then, their next owner takes these steps.
     """
 
     exit_code = 3

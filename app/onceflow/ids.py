@@ -128,10 +128,10 @@ class TaskId(NamedTuple):
 
 
 class AttemptId(NamedTuple):
-    """Identifies one attempt to process records under one partition assignment.
+    """Identifies a worker's current attempt to process its uncommitted records.
 
-    Work with an outdated attempt id belongs to an aborted attempt or a lost partition, and is
-    rejected.
+    The id changes when a transaction is aborted, or when the partition assignment changes. Work
+    that carries an outdated id belongs to an aborted attempt or a lost partition, and is rejected.
     """
 
     assignment: int

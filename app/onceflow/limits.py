@@ -20,9 +20,9 @@ for further label combinations are counted, and share one series labelled ``othe
 """
 
 GATE_WINDOW_S = 10.0
-"""Time window for measuring the share of time that processing is paused for commits.
+"""The period over which a worker measures how much of its time it is paused for commits.
 
-It spans 100 default commit intervals.
+The period covers 100 commits at the default commit interval.
 """
 
 HTTP_CONNECTIONS_MAX = 32
@@ -80,8 +80,9 @@ A commit wakes the query immediately.
 """
 
 HTTP_REQUEST_S_MAX = 30.0
-"""Timeout for receiving a complete HTTP request. It is long enough for a scraper with an interval
-of 15 s to keep its connection.
+"""How long the status server waits for the next complete request on a connection.
+
+It is long enough that a metrics scraper can keep its connection between requests 15 s apart.
 """
 
 HTTP_LINE_BYTES_MAX = 4_096
@@ -139,27 +140,32 @@ second).
 STORE_CLOSE_S_MAX = 5.0
 """Timeout for flushing a state store to disk when the store is closed.
 
-The flush writes about 10 MB, which takes a second on a slow disk. After the timeout, rocksdict
-flushes the tables one by one. That matters only if the process is killed between two tables.
+The flush writes about 10 MB, which takes a second on a slow disk. After the timeout, the RocksDB
+binding (rocksdict) flushes the tables one by one instead of together. That is a problem only if the
+process is killed when just some of the tables are flushed.
 """
 
 STORE_CLOCK_SKEW_MS = 300_000
-"""How far in the future a store's last-write timestamp may be. A later timestamp means that a clock
-was wrong. The store's age is then unknown, so the store is rebuilt.
+"""The maximum time by which a state store's last write may appear to be in the future.
+
+A later timestamp means that a clock was wrong. The store's age is then unknown, so the store is
+rebuilt.
 """
 
 STORE_STALL_S_MAX = 1.0
 """Maximum time that a state store write waits for RocksDB to free memtable memory.
 
-A write waits while the memtables exceed their share of the memory budget. If the disk is too slow
-for this timeout, memory use grows visibly: each second, by the changes of one transaction.
+A write waits while the memtables exceed their share of the memory budget. After this time, the
+write proceeds anyway. With a disk that is too slow, memory use then grows by one transaction's
+changes per second.
 """
 
 STORE_OPEN_FILES_MIN = 64
-"""The lowest limit on open SST files that a RocksDB state store is given.
+"""Each RocksDB state store may keep at least this many SST files open.
 
-It applies regardless of the process's file descriptor limit. A store with more files than its limit
-opens a file on nearly every lookup. For comparison, a store of 0.9 GB had 84 files.
+This minimum applies even if the process has a low file descriptor limit. If a store has more files
+than it may keep open, nearly every lookup has to open a file. For comparison, a store of 0.9 GB had
+84 files.
 """
 
 STORE_OPEN_FILES_MAX = 4_096
@@ -189,10 +195,10 @@ A worker makes this read when it takes over a partition.
 """
 
 HANGING_TXN_CHECK_S = 5.0
-"""The worker looks for a hanging transaction after a read was blocked this long."""
+"""How long a read may be blocked before the worker looks for a hanging Kafka transaction."""
 
 HANGING_TXN_RECHECK_S = 30.0
-"""Interval between further checks for hanging transactions."""
+"""Interval between checks for a hanging Kafka transaction, after the first check."""
 
 CUTOVER_S_MAX = 30.0
 """Timeout for the cutover of a blue/green upgrade, during which no version is active.
@@ -228,8 +234,10 @@ of 2,000 to 16,000 records.
 """
 
 POLL_LINGER_S = 0.002
-"""How long a poll collects more records after the first. It trades 2 ms of latency for fewer
-wake-ups of the event loop at moderate rates. A full poll returns immediately.
+"""How long a consumer poll waits for more records after the first record has arrived.
+
+The wait adds 2 ms of latency, but wakes the event loop less often at moderate rates. A poll that
+has reached its record limit returns immediately.
 """
 
 POLL_IDLE_S = 0.05
@@ -244,36 +252,42 @@ of work at full speed.
 """
 
 FLIGHT_BYTES_MAX = 64 * 1024 * 1024
-"""Maximum bytes of keys and values in flight. It limits memory if records are large."""
+"""Maximum bytes of keys and values that are fetched but not yet processed.
+
+It limits memory use if records are large.
+"""
 
 HOLD_S = 5.0
-"""How long the poll thread waits under backpressure before it pauses the partitions.
+"""How long the poll thread waits for slow agents to catch up before it pauses partitions.
 
-Pausing is expensive: librdkafka discards its prefetched records (up to the in-flight limit) and
-must fetch them again. The wait is long enough for an agent at 40,000 records a second to process
-half of the in-flight records.
+Pausing is expensive: librdkafka discards its prefetched records and must fetch them again. There
+can be as many of them as the limit on unprocessed records allows. The wait is long enough for an
+agent at 40,000 records a second to work off half of that limit.
 """
 
 HOLD_OTHERS_S = 0.5
-"""How long backpressure may block polling when busy partitions starve other partitions.
+"""How long the poll thread waits under backpressure if only some partitions are congested.
 
-In that case, this value replaces ``HOLD_S``. After the wait, the starved partitions are polled
-until the in-flight limit is exceeded by 50 %. With this value, an agent at 200,000 records a second
-loses no throughput.
+This shorter wait replaces ``HOLD_S``, so that the congested partitions do not starve the others.
+After the wait, the congested partitions are paused. The others are polled until the unprocessed
+records exceed their limit by 50 %. With this value, an agent at 200,000 records a second loses no
+throughput.
 """
 
 HOLD_POLL_INTERVAL_S = 0.1
-"""Interval between polls under backpressure, which keep rebalance callbacks running.
+"""Interval between consumer polls while the poll thread waits under backpressure.
 
-A revocation is delayed by up to this long. Each poll fetches one record, so the in-flight limit is
-exceeded by fifty records during ``HOLD_S``.
+These polls are needed to run rebalance callbacks, so a revocation is delayed by up to this long.
+Each poll also fetches one record. During the whole wait (``HOLD_S``), that adds fifty records
+beyond the limit on unprocessed records.
 """
 
 REVOKE_S_MAX = 10.0
 """Hard timeout for handling a partition revocation during a rebalance.
 
-The engine normally stops earlier, after its timeout of 5 s. After the hard timeout, the partitions
-are dropped without a clean handover, and the broker rejects any later commit.
+It is rarely reached, because the engine has its own timeout of 5 s for a revocation. After the hard
+timeout, the partitions are dropped without a clean handover, and the broker rejects any later
+commit.
 """
 
 LOST_S_MAX = 1.0
@@ -318,14 +332,14 @@ It is slightly below Kafka's default limit for topics.
 """
 
 WATCHED_EPOCHS = 16
-"""Number of commits for which deliveries are tracked after a broker rejects a record.
+"""For how many commits a worker tracks each send, after a broker has rejected a record.
 
-Tracking each send reveals which record was rejected. Reprocessing sends that record again within
-the first few of these commits.
+The tracking serves to identify the rejected record. The aborted input is reprocessed, so the record
+is sent and rejected again within the first few of these commits.
 """
 
 ABORT_STEP_S = 1.0
-"""The flush before a transaction abort ends early if it delivers nothing for this long."""
+"""How long the flush before a transaction abort may make no progress before it ends."""
 
 FLUSH_STEP_S = 0.2
 """How often a flush checks whether the transaction has failed. After an error the producer stops
@@ -333,7 +347,7 @@ sending, so the flush would never finish.
 """
 
 JOIN_CHECK_AFTER_S = 5.0
-"""A worker that has had no partitions for this long checks that a broker is reachable."""
+"""How long a worker waits for partitions before it checks that a broker is reachable."""
 
 JOIN_CHECK_TIMEOUT_S = 2.0
 """Timeout for checking that a broker is reachable. That normally takes milliseconds."""
@@ -345,16 +359,18 @@ ADMIN_S_MAX = 30.0
 """Timeout of one administrative request, retries included."""
 
 ADMIN_ATTEMPT_S = 6.0
-"""Time after which an unresponsive admin client is replaced. librdkafka 2.16 can wait forever for a
-restarted broker (its issues 5301 and 5511); elections take less than this. The request is retried
-with new clients until its own timeout.
+"""Time after which an unresponsive admin client is replaced.
+
+The request is then retried with new clients until its own timeout expires. This is needed because
+librdkafka 2.16 can wait forever for a restarted broker (librdkafka issues 5301 and 5511). The time
+is long enough for a leader election to finish.
 """
 
 ADMIN_LATE_S = 1.0
 """Extra time to wait for an admin request after its timeout has expired.
 
-This lets librdkafka report the timeout itself. So an admin client is not replaced while it still
-has a request in flight.
+In this time, librdkafka normally ends the request with its own timeout error. Without the wait, the
+admin client could be replaced while the request is still in flight.
 """
 
 ADMIN_RETRY_S = 0.1
@@ -377,15 +393,17 @@ frequently written key that was forgotten is soon tracked again.
 """
 
 TIMESTAMP_AHEAD_MAX_MS = 59 * 60 * 1000
-"""How far a record's timestamp may be ahead of the wall clock. Kafka's default limit is one hour
-(``message.timestamp.after.max.ms``), which leaves a minute for clock skew.
+"""The default limit on how far in the future a sent record's timestamp may be: 59 minutes.
+
+Kafka's default limit is one hour (``message.timestamp.after.max.ms``). The remaining minute allows
+for clock skew.
 """
 
 RESTART_BACKOFF_S = 0.5
-"""Initial delay before the supervisor restarts a worker that keeps exiting.
+"""The base delay before the supervisor restarts a worker that keeps exiting.
 
-The delay doubles for every restart of that worker within ``RESTART_WINDOW_S``, including the first
-restart.
+The actual delay is this value times 2**n, where n counts the worker's earlier restarts within
+``RESTART_WINDOW_S``.
 """
 
 RESTART_STEADY_S = 10.0
@@ -454,7 +472,10 @@ marker). A producer is discarded anyway if the call takes more than a second.
 """
 
 FENCE_S_MAX = 15.0
-"""Timeout of ``init_transactions``. On a new cluster it creates an internal topic (1.5 s)."""
+"""Timeout of ``init_transactions``, which fences earlier producers.
+
+On a new cluster, the call also creates Kafka's transaction log topic, which takes 1.5 s.
+"""
 
 TAKEOVER_RETRY_S = 0.5
 """Delay between retries while brokers do not respond during a takeover."""
@@ -475,10 +496,12 @@ No record is processed during these callbacks. Later transactions close the rema
 """
 
 CLOSING_SHARE = 0.2
-"""Fraction of ``CLOSING_S_MAX`` after which closing windows may yield to waiting input.
+"""The fraction of its time budget for closing windows that a busy transaction uses.
 
-A transaction stops closing windows early only if input records are waiting. It must also have
-closed as many windows as it changed. So an agent cannot open windows faster than they are closed.
+The full budget is ``CLOSING_S_MAX``. After this fraction, a transaction stops closing windows if
+two conditions hold. Input records are waiting, and the transaction has closed at least as many
+windows as it changed. The second condition keeps agents from opening windows faster than they are
+closed.
 """
 
 CLOSING_TIMES_BOUNDED = 16
@@ -492,7 +515,7 @@ EXPIRED_ROWS_PER_EPOCH = 2_000
 """Maximum expired windows that one transaction deletes per partition.
 
 Deleting them takes about 4 ms. At the default commit interval, this allows 20,000 deletions a
-second. Windows cannot be created that fast for long.
+second. That is enough, because an application cannot keep creating windows at that rate.
 """
 
 POLL_ALIVE_S = 5.0
@@ -501,7 +524,10 @@ least 10 times a second.
 """
 
 OFFSETS_S_MAX = 5.0
-"""Timeout for reading committed offsets. A slower read is blocked by an open transaction."""
+"""Timeout for reading committed offsets.
+
+A read that takes longer is assumed to be blocked by an open transaction.
+"""
 
 OFFSETS_ATTEMPT_S = 0.2
 """Timeout of the first attempt to read committed offsets. It doubles with each retry.
@@ -547,7 +573,10 @@ client, which needs a few tenths of a second to find the coordinator.
 """
 
 REPLICA_POLL_RECORDS = 10_000
-"""Records that the GlobalTable reader fetches per poll. They are written in smaller chunks."""
+"""Maximum changelog records per poll when a worker updates its copy of a GlobalTable.
+
+The records are written to the local store in smaller chunks.
+"""
 
 REPLICA_POLL_S = 0.2
 """Poll timeout of the GlobalTable reader. Stopping the reader takes up to this long."""
@@ -559,18 +588,19 @@ The entries stay cached until the worker's copy of the table changes.
 """
 
 STORE_HEARTBEAT_S = 3_600.0
-"""How often an idle state store records that it is still up to date.
+"""How often an idle state store writes a timestamp to show that it is still up to date.
 
-A store is rebuilt if its last write is older than half of ``delete.retention.ms`` (12 hours by
-default). This heartbeat prevents that rebuild for idle stores.
+Without this write, an idle store would be rebuilt needlessly. A store is rebuilt if its last write
+is older than half of the changelog's ``delete.retention.ms``. By default, that half is 12 hours.
 """
 
 CAREFUL_RECORDS_MAX = 1_024
 """Maximum records per transaction while a worker searches for a poison pill.
 
-After repeated crashes, the worker starts with small transactions and grows them up to this size. It
-then lifts the limit, and transactions have about 10,000 records again. The search finds a poison
-pill in about 20 crashes.
+A poison pill is a record that crashes the worker. After repeated crashes, the worker starts with
+small transactions, and makes them larger as they succeed. Once they pass this size, the limit is
+lifted, and transactions have about 10,000 records again. The search isolates a poison pill after
+about 20 crashes.
 """
 
 CAREFUL_GROWTH = 4
@@ -609,8 +639,10 @@ TRIM_INTERVAL_S = 30.0
 """How often consumed records are deleted from repartition topics."""
 
 RECORD_BOUND_S_MAX = 450.0
-"""Maximum processing timeout. The transaction timeout is twice the processing timeout, and Kafka
-allows at most 900 s by default.
+"""The highest allowed value of the processing timeout (``record_timeout_s``).
+
+The Kafka transaction timeout is set to twice the processing timeout, and Kafka allows at most 900 s
+by default.
 """
 
 OAUTH_TOKEN_S = 300.0
@@ -626,11 +658,11 @@ RESTORE_PROGRESS_S = 1.0
 """How often the progress of a restore is reported."""
 
 WATCH_S = 2.0
-"""Time window for blaming a record when processing does not finish in time for a commit.
+"""How soon after a pause for a commit a record must start, to be blamed for a timeout.
 
 Before a commit, the worker pauses its input and waits for the agents to finish. If that wait times
-out, the current record may be the cause. The record is blamed only if its processing began at most
-this long after the pause.
+out, the record being processed may be the cause. That record counts as the cause only if its
+processing began at most this long after the pause began.
 """
 
 PIECE_RECORDS_FIRST = 128
@@ -661,8 +693,8 @@ Agents that share a partition get its records in chunks.
 GID_BYTES_MAX = 63
 """Maximum length of the id of a prepared (two-phase) database transaction.
 
-MySQL allows 64 bytes for the id. PostgreSQL allows 63 bytes for a session name. Sources:
-https://dev.mysql.com/doc/refman/8.4/en/xa-statements.html,
+The value satisfies two limits: MySQL allows 64 bytes for a transaction id, and PostgreSQL allows 63
+bytes for a session name. Sources: https://dev.mysql.com/doc/refman/8.4/en/xa-statements.html,
 https://www.postgresql.org/docs/current/runtime-config-logging.html#GUC-APPLICATION-NAME
 """
 
@@ -688,7 +720,10 @@ PARTICIPANTS_MAX = 8
 """Maximum two-phase sinks per application. Their list must fit into the offset metadata."""
 
 PARTICIPANT_STOP_S = 5.0
-"""Timeout for closing a two-phase sink at exit. Prepared transactions are not lost."""
+"""Timeout for closing a two-phase sink when the worker exits.
+
+The sink's prepared transactions are not lost if the timeout expires.
+"""
 
 PARTICIPANT_ROWS_BYTES_MAX = 256 * 1024 * 1024
 """Maximum size of the encoded rows that one transaction may write to one sink.
@@ -698,10 +733,10 @@ prepared, and a database needs a few seconds to write them.
 """
 
 FILES_MOVES_MAX = 100
-"""How often a files sink retries when a transaction's files are moved concurrently.
+"""Maximum attempts of a files sink to access a transaction's files while they are moving.
 
-The sink itself moves the files of a prepared transaction only twice. More retries mean that another
-program is interfering.
+An attempt fails if the files are moved at the same moment. The sink itself moves the files of a
+prepared transaction only twice. More failures than that mean that another program is interfering.
 """
 
 FILES_DIRECTORY_BYTES_MAX = 200
@@ -807,10 +842,16 @@ COORDINATOR_OFFSETS_S = 1.0
 """How often offsets are reported to the coordinator. They are for display only."""
 
 COORDINATOR_LEASE_MS = 15_000
-"""How long a worker counts as alive after its last report. It reports three times per lease."""
+"""How long the coordinator cluster considers a worker alive after it renews its lease.
+
+The worker renews the lease three times in this period.
+"""
 
 COORDINATOR_STOP_S = 2.0
-"""How long a stopping worker tries to send its last reports. Its lease expires anyway."""
+"""How long a stopping worker tries to send its last reports to the coordinator cluster.
+
+If they do not arrive, the coordinator still notices the stop when the worker's lease expires.
+"""
 
 MYSQL_RESPONSE_S_MAX = 5.0
 """Timeout of one MySQL response. Statements have at most MYSQL_STATEMENT_BYTES_MAX and locks time
@@ -828,11 +869,16 @@ statements gain nothing, and the server's ``max_allowed_packet`` is 16 MiB by de
 """
 
 COORDINATOR_HOST_STOP_S = 5.0
-"""Timeout for stopping a hosted coordinator. Finishing its pending writes takes milliseconds."""
+"""Timeout for stopping a coordinator node that the worker supervisor runs.
+
+The node needs only milliseconds to finish its pending writes.
+"""
 
 OUTBOX_MESSAGE_BYTES_MAX = 256 * 1024
-"""Approximate maximum size of an outbox message: a quarter of the brokers' default limit. A large
-yield is split into several messages, which also limits the size of a polled batch.
+"""Approximate maximum size of a Kafka message that carries rows for an outbox sink.
+
+It is a quarter of the brokers' default limit. If an agent yields more rows than fit, they are split
+into several messages. This also limits the size of a polled batch of messages.
 """
 
 OUTBOX_POLL_RECORDS = 2_000
@@ -858,7 +904,10 @@ The partition's next owner applies the remaining messages.
 """
 
 OUTBOX_UNTOLD_MAX = 100
-"""Maximum rejected outbox messages, of up to 256 KiB each, to dead-letter in one batch."""
+"""Maximum outbox messages that are dead-lettered at a time after a database rejects them.
+
+Each message has up to 256 KiB.
+"""
 
 PAGE_PARTITIONS_MAX = 50
 """Maximum partitions on the status page, which lists those with the highest lag. The page then has
@@ -922,23 +971,26 @@ Such a transaction takes milliseconds and is cheap to retry.
 """
 
 REPLAY_BYTES_MAX = 8_000_000
-"""``onceflow dlq replay`` adds no more records to a transaction of this many bytes."""
+"""The size at which ``onceflow dlq replay`` stops adding records to a transaction."""
 
 TOMBSTONES_MAX = 100_000
 """Maximum entries that a reset deletes per transaction, which takes under a second."""
 
 RESCALE_SAMPLE_RECORDS = 1_000
-"""Number of recent records per partition that are sampled to find out how producers partition keys.
-With two partitions, a producer that wrote 1 % of the records is detected in 99 % of cases.
+"""How many recent records per partition a rescale samples to check their partitioning.
+
+The sample shows how the topic's producers map keys to partitions. Suppose that a topic has two
+partitions, and that a producer with a different partitioner wrote 1 % of the records. The sample
+then detects that producer in 99 % of cases.
 """
 
 RESCALE_PIECE_RECORDS = 200_000
 """Maximum changelog records that a rescale moves per transaction: about a second of work."""
 
 RESCALE_PIECE_BYTES = 50_000_000
-"""A rescale adds no more changelog records to a transaction of this many bytes.
+"""The size at which a rescale stops adding changelog records to a transaction.
 
-The records take about three times as much memory in Python.
+In Python, these records take about three times this much memory.
 """
 
 RESCALE_MEMORY_BYTES = 200_000_000
@@ -956,7 +1008,10 @@ same value.
 """
 
 YOUNG_OBJECTS_MAX = 100_000
-"""Allocations that trigger a young-generation garbage collection: a few milliseconds of work."""
+"""The number of allocations after which Python's garbage collector scans new objects.
+
+Such a young-generation collection takes a few milliseconds.
+"""
 
 STARTING_OBJECTS_MAX = 250_000
 """Number of allocations that trigger a garbage collection during startup.
@@ -973,12 +1028,17 @@ limit, a few bytes could declare billions of items. Decoding takes a millisecond
 """
 
 AVRO_DEFAULTS_MAX = 10_000
-"""Maximum number of values in the defaults of one Avro record. Nested defaults can double with each
-level of a schema. Writing this many takes a few milliseconds.
+"""Maximum number of values that the field defaults of one Avro record may expand to.
+
+The limit is needed because the number can double with each nesting level of a schema. Encoding this
+many values takes a few milliseconds.
 """
 
 AVRO_DECIMAL_BYTES_MAX = 4_096
-"""Maximum size of an Avro decimal: 9,800 digits, which take 5 ms. The cost is quadratic."""
+"""Maximum size of an Avro decimal, which is enough for 9,800 digits.
+
+Converting such a decimal takes 5 ms, and the time grows with the square of the size.
+"""
 
 JSON_SCHEMA_STEPS_PER_BYTE_MAX = 100
 """Maximum ``$ref`` references that JSON Schema validation follows per byte of input.

@@ -107,7 +107,10 @@ def parse_timestamp_ms(text: str) -> int:
 
 
 def read_span_ms(text: str) -> int | None:
-    """Parse a duration such as 30s, 15m, 2h or 3d into milliseconds; None if invalid."""
+    """Convert a duration such as 30s, 15m, 2h or 3d to milliseconds.
+
+    Return None if the text is not a valid duration.
+    """
     span = _SPAN.fullmatch(text)
     return None if span is None else int(span[1]) * _UNITS_MS[span[2]]
 
@@ -131,9 +134,9 @@ _UNITS: Final = (
     ("ms", 0.001, 0.9995, 0),
     ("s", 1.0, 59.95, 1),
 )
-"""The units in which short durations are formatted.
+"""The formats of durations below one minute, from the shortest to the longest.
 
-Each entry has the unit, the seconds per unit, the upper limit in seconds, and the decimal places.
+Each entry is ``(unit, seconds per unit, upper limit in seconds, decimal places)``.
 """
 
 

@@ -48,7 +48,7 @@ class RequestDropReason(Enum):
 
 
 class ProposalDropped(ConsensusError):  # noqa: N818 - see above
-    """The proposal did not enter the log. Reaction: back off, or propose at the leader.
+    """A proposed entry was not added to the log. Retry later, or retry at the leader.
 
     The entry is certainly not in the log of this replica, so a retry is safe.
     """
@@ -106,9 +106,10 @@ class ConfChangeRefused(ConsensusError):  # noqa: N818 - see above
 
 
 class SnapshotUnreadable(ConsensusError):  # noqa: N818 - see above
-    """The snapshot cannot be restored. Reaction: use another snapshot; nothing changed.
+    """A snapshot cannot be restored. The state is unchanged; use another snapshot.
 
-    It is damaged or truncated, or was written by another state machine or another version.
+    The snapshot is damaged or truncated, or was written by another state machine or another
+    version.
     """
 
     def __init__(self, finding: str) -> None:
@@ -157,11 +158,17 @@ class StorageError(ConsensusError):
 
 
 class StorageLocked(StorageError):  # noqa: N818 - see above
-    """Another process holds the directory. Reaction: stop it, or use another directory."""
+    """Another process has locked the data directory.
+
+    Stop that process, or use another directory.
+    """
 
 
 class StorageUnknown(StorageError):  # noqa: N818 - see above
-    """The files have an unknown format or version. Reaction: use the version that wrote them."""
+    """The files in the data directory have an unknown format or version.
+
+    Use the software version that wrote the files.
+    """
 
 
 class StorageCorrupt(StorageError):  # noqa: N818 - see above

@@ -32,7 +32,7 @@ Row = tuple[bytes, bytes, Version]
 
 
 class Put(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
-    """Command: set a key."""
+    """A command that sets the value of a key."""
 
     key: bytes
     value: bytes
@@ -67,7 +67,7 @@ class DeleteKeyCommand(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=F
 
 
 class Get(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
-    """Query: return the value of a key."""
+    """A query for the value of a key."""
 
     key: bytes
 
@@ -111,13 +111,19 @@ class KeyDeletedResponse(msgspec.Struct, array_like=True, tag=3, frozen=True, gc
 
 
 class InvalidRequestResponse(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
-    """Response: the request is invalid or exceeds a limit. Nothing changed; do not retry."""
+    """The response to a request that is invalid or exceeds a limit.
+
+    Nothing was changed. Do not retry the request.
+    """
 
     reason: str
 
 
 class GetValueResponse(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
-    """Response to ``Get``. The version is 0 if the key does not exist."""
+    """The response to a ``Get`` query, with the key's value and version.
+
+    The version is 0 if the key does not exist.
+    """
 
     value: bytes
     version: Version

@@ -47,9 +47,10 @@ def install(package: str) -> None:
 
 
 def legacy_names(module: str) -> dict[str, tuple[str, str]] | None:
-    """Map each old name of a module to the object's current module and name.
+    """Return ``{old name: (current module, current name)}`` for the objects of ``module``.
 
-    Return None if ``legacy_names.txt`` does not list the module.
+    The old names are those that ``module`` had in earlier releases. Return None if
+    ``legacy_names.txt`` does not list the module.
     """
     section = _read_legacy_name_table(module.partition(".")[0]).get(module)
     if section is None:
@@ -64,7 +65,7 @@ def legacy_names(module: str) -> dict[str, tuple[str, str]] | None:
 
 
 def resolve_legacy_name(module: str, name: str) -> Any:
-    """Look up an old name of a module, and return the object that it now refers to.
+    """Return the object that earlier releases provided as ``module.name``.
 
     Raises:
         AttributeError: No release had the name, or its object no longer exists.

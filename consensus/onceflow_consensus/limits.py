@@ -24,8 +24,10 @@ is small enough for a leader to buffer that much for each follower.
 """
 
 MAX_UNCOMMITTED_BYTES = 64 * 1024 * 1024
-"""Maximum bytes that are proposed but not yet committed. Further proposals are dropped, so that the
-log of a leader without a quorum cannot grow indefinitely.
+"""The maximum bytes of log entries that a leader has proposed but not yet committed.
+
+Further proposals are dropped, so that the log of a leader without a quorum cannot grow
+indefinitely.
 """
 
 MAX_APPLYING_BYTES = 4 * 1024 * 1024
@@ -38,11 +40,15 @@ Further reads are dropped, because a leader without a quorum cannot serve them a
 """
 
 HEARTBEAT_TICKS = 1
-"""Ticks between heartbeats. The caller chooses the length of a tick."""
+"""The number of ticks between a leader's heartbeats.
+
+A tick is one step of the engine's logical clock. The code that runs the engine chooses its length.
+"""
 
 ELECTION_TICKS = 10
-"""Election timeout in ticks. It is ten heartbeat intervals, so that a few lost heartbeats do not
-cause an election.
+"""The election timeout, in ticks of the engine's logical clock.
+
+It is ten heartbeat intervals, so that a few lost heartbeats do not cause an election.
 """
 
 SEGMENT_BYTES = 64 * 1024 * 1024
@@ -105,9 +111,9 @@ flight.
 """
 
 MAX_KEPT_OUTCOMES = 256 * 1024
-"""The maximum number of command results that are stored across all sessions.
+"""The maximum number of command results that are stored for retries, over all sessions.
 
-A single batch of commands may exceed the limit. The limit bounds the memory for the results, and
+The limit can be exceeded by a single batch of commands. It bounds the memory for the results, and
 the time that a snapshot needs to copy them.
 """
 
@@ -118,21 +124,35 @@ The cluster stores each response in case the client retries. Use queries for lar
 """
 
 MAX_KEY_BYTES = 4 * 1024
-"""Maximum key size in the key-value store. It lets many keys fit into one scan page, and lets an
-error message print a whole key.
+"""The maximum size of a key in the key-value store.
+
+It is small enough that many keys fit into one page of scan results, and that an error message can
+show a whole key.
 """
 
 MAX_VALUE_BYTES = 512 * 1024
-"""Maximum value size in the key-value store. A key and value fit into one peer message."""
+"""The maximum size of a value in the key-value store.
+
+It is small enough that a key and its value fit into one message between nodes.
+"""
 
 MAX_SCAN_PAGE_BYTES = 256 * 1024
-"""Soft size limit of a scan page, so that a query does not delay commands."""
+"""The soft size limit of one page of results from a key scan.
+
+The limit keeps a scan from delaying commands.
+"""
 
 MAX_SCAN_PAGE_ENTRIES = 1_000
-"""Maximum entries per scan page, so that a query does not delay commands."""
+"""The maximum number of entries in one page of results from a key scan.
+
+The limit keeps a scan from delaying commands.
+"""
 
 MAX_FRAME_BYTES = 32 * 1024 * 1024
-"""Maximum frame size between peers. It fits an append message with the largest entry."""
+"""The maximum size of a network frame between two nodes.
+
+It is large enough for an append message that carries the largest possible log entry.
+"""
 
 MAX_CLIENT_FRAME_BYTES = 4 * 1024 * 1024
 """Maximum frame size from a client. It limits the input that a node buffers per client."""
@@ -187,7 +207,10 @@ Further messages are dropped, as they would be on a broken network. The limit is
 """
 
 MAX_CLIENT_QUEUE_BYTES = 16 * 1024 * 1024
-"""Bytes of responses queued for one client. A client that exceeds it is disconnected."""
+"""The maximum bytes of unsent responses that a node queues for one client.
+
+If the limit is exceeded, the client is disconnected.
+"""
 
 TICK_MS = 24
 """The length of one tick of the engine's logical clock.
@@ -203,10 +226,11 @@ The range widens after each election that produces no leader, so that candidates
 """
 
 DISK_STALL_MS = 3_000
-"""The duration of a disk write after which a node stops sending messages.
+"""How long a disk write may take before the node stops sending messages.
 
-A leader with a stalled disk is then replaced. The value is longer than two consecutive syncs on a
-very busy disk, because waiting for such syncs costs less than a leader change.
+If that node is the leader, the other nodes then elect a new leader. The value is longer than two
+consecutive syncs on a very busy disk, because waiting for such syncs costs less than a leader
+change.
 """
 
 STATE_SYNC_BYTES = 4 * 1024 * 1024
@@ -218,8 +242,8 @@ A single large sync at the end would delay the log's syncs on the same disk.
 QUICK_WRITE_BYTES = 8 * 1024
 """The maximum size of a log write that runs on the event loop, not on the writer thread.
 
-Syncing such a small write takes about as long as a round trip to the thread. The event loop is used
-only if no other write is in flight.
+Syncing such a small write takes about as long as passing it to the thread and back. The event loop
+is used only if no other write is in flight.
 """
 
 SLOW_WRITE_MS = 4.0
@@ -264,7 +288,10 @@ MAX_STATE_BYTES = 16 * 1024 * 1024 * 1024
 """The maximum size of a snapshot that a peer may send. Larger snapshots are rejected."""
 
 UNACKED_MS = 3_000
-"""How long sent data may stay unacknowledged before the connection is reopened."""
+"""How long TCP may wait for an acknowledgement of sent data (``TCP_USER_TIMEOUT``).
+
+After this time, the connection is closed and opened again.
+"""
 
 KEEPALIVE_S = 30
 """Idle time after which a keepalive probe is sent on a connection."""

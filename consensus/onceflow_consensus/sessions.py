@@ -136,8 +136,9 @@ class _ClientSession:
 
     Attributes:
         next_sequence: the sequence number that the next command must have.
-        first_kept: the sequence number of the first stored result in ``outcomes``. After each log
-            entry, ``first_kept + len(outcomes) == next_sequence``.
+        outcomes: the results of recent commands, which are stored in case the client retries.
+        first_kept: the sequence number of the first result in ``outcomes``. After each log entry,
+            ``first_kept + len(outcomes) == next_sequence``.
     """
 
     __slots__ = ("first_kept", "heard_ms", "next_sequence", "outcomes", "timeout_ms")

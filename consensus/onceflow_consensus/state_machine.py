@@ -5,9 +5,9 @@ bytes. Every replica applies the same commands in log order, so the result must 
 state and the command. It must not depend on a clock, randomness, set order or the environment. For
 the time, use the timestamp of the log entry; see ``sessions.StateMachineWithSessions``.
 
-A log entry holds a *batch*: the commands of many clients, which the leader proposed together. They
-share one checksum, one message, one sync and one decoding call. A new leader begins its term with
-an entry that has no data.
+A log entry holds a *batch*: the commands of many clients, which the leader proposed together. The
+commands of a batch share one checksum, one message, one sync and one decoding call. A new leader
+begins its term with an entry that has no data.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ class StateMachine(Protocol):
 
         Args:
             index: the index of the log entry that contains the commands. It never decreases.
-            log_time_ms: the log time of that entry, see ``sessions.LogTimestampClock``; it never
+            log_time_ms: the timestamp of that entry; see ``sessions.LogTimestampClock``. It never
                 decreases. A state machine must use no other clock.
             commands: payloads as clients sent them.
 
         Returns:
-            One response for each command, of ``MAX_RESPONSE_BYTES`` at most: responses are kept
-            until their client has seen them.
+            One response for each command. A response must not exceed ``MAX_RESPONSE_BYTES``,
+            because responses are stored until their client has seen them.
         """
         ...
 

@@ -1,9 +1,10 @@
-"""The command line: one module per command, imported only when that command runs.
+"""The ``onceflow`` command line. Each command has its own module, imported when it runs.
 
 Rules for this package:
 
-- Results go to standard output, messages for people to standard error.
-- Errors are raised. Only ``main`` turns them into exit codes, by the ``exit_code`` of their class.
+- Results go to standard output. Messages for people go to standard error.
+- Commands raise exceptions for errors. Only ``main`` turns an exception into an exit code, using
+  the ``exit_code`` attribute of the exception's class.
 - Slow imports go inside functions, so that ``onceflow --help`` is fast.
 """
 

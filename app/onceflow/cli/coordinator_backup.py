@@ -34,16 +34,16 @@ from onceflow_consensus.storage import DurableLog, OsDisk
 from onceflow_consensus.transport.codec import AdminResponse, BackupRequest, NodeResponse
 
 _RETRY_DELAY_S = 0.05
-"""The seconds to wait before asking the next coordinator node for a backup.
+"""The seconds to wait before asking another coordinator node for a backup.
 
-The next node is asked if the previous node was lagging or unreachable.
+The backup command asks the nodes in turn. It moves on if a node is lagging or unreachable.
 """
 
 _PROBE_QUERY = encode_query(Get(b"?"))
 """A dummy query that is sent only to learn the coordinator cluster's current log index.
 
-The read is linearizable, so the index is up to date. A backup must have reached that index. The
-value that the query returns is ignored.
+The read is linearizable, so the index is up to date. The backup command then accepts a node's state
+only if that state has reached this index. The value that the query returns is ignored.
 """
 
 

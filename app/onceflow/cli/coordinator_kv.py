@@ -230,8 +230,11 @@ def _run_kv_query(
 ) -> tuple[int, Answer]:
     """Send a query to the coordinator's key-value store, and return (log index, response).
 
-    The log index tells how recent the response is. If the response is not a ``response_type``,
-    raise ``typer.BadParameter``.
+    The log index tells how recent the response is. ``min_index`` is the lowest acceptable index for
+    a "session" read. ``max_age_ms`` is the highest acceptable age for a "stale" read, or 0 for no
+    limit.
+
+    If the response is not an instance of ``response_type``, raise ``typer.BadParameter``.
     """
     from onceflow.cli.coordinator_requests import run_with_coordinator_client
     from onceflow_consensus.kv import decode_response, encode_query

@@ -34,9 +34,9 @@ DEFAULT_ENDPOINT = "127.0.0.1:7401"
 HTTP_OFF = "off"
 
 CLIENT_SESSION_TIMEOUT_S = 60.0
-"""How long the coordinator cluster remembers its response to a command.
+"""The seconds for which the coordinator cluster remembers its response to a client's write.
 
-A command that is retried within this time is not applied twice.
+If the client retries the write within this time, the write is not applied twice.
 """
 
 
@@ -260,7 +260,11 @@ class CoordinatorNodeOptions:
 
 
 def parse_member(text: str) -> tuple[int, MemberAddresses]:
-    """Parse ``ID=PEER,CLIENT`` into a node id and the node's addresses."""
+    """Parse ``ID=PEER,CLIENT`` into a coordinator node's id and its two addresses.
+
+    PEER is the address for other nodes, and CLIENT is the address for clients. An example is
+    ``1=10.0.0.1:7400,10.0.0.1:7401``.
+    """
     what = f"node specification (ID=PEER,CLIENT, for example {DEFAULT_MEMBER})"
     number, pair = parse_argument_with_regex(text, "0*([1-9][0-9]*)=(.*)", what)
     return int(number), parse_address_pair(pair)

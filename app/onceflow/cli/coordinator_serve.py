@@ -54,10 +54,10 @@ from onceflow_consensus.server.cluster_node import ClusterNode
 PublishStatus = Callable[[ClusterNode], None]
 
 NODE_GC_THRESHOLD = 700
-"""The value that a coordinator node passes to ``gc.set_threshold``: Python's default.
+"""The garbage collection threshold (``gc.set_threshold``) of a coordinator node.
 
-With a higher threshold, each garbage collection would take longer and delay responses to other
-nodes.
+The value is Python's default. With a higher threshold, each collection would take longer and delay
+responses to other nodes.
 """
 
 _PUBLISH_INTERVAL_S = 0.2
@@ -253,8 +253,9 @@ def _build_status_page_data(
 def _get_node_role(member: dict[str, Any], own_id: int, own_role: str) -> str:
     """Return the role to show for the node ``member`` on the coordinator's status page.
 
-    A non-voting node is shown as a learner. Otherwise, the local node (``own_id``) is shown with
-    ``own_role``, and any other node as "leader" or "voter".
+    A non-voting node has the role "learner". A voting node has the role "leader" or "voter", unless
+    it is the node that serves the page. That node has the id ``own_id``, and its role is
+    ``own_role``.
     """
     if member["role"] == LEARNER:
         return LEARNER

@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from onceflow.operate.dlq.redrive import PlannedRedrive
 
 _UNIX_SECONDS_RANGE = range(10**9, 10**10)
-"""The numbers that look like a Unix timestamp in seconds rather than in milliseconds.
+"""The range of numbers that look like a Unix time in seconds rather than in milliseconds.
 
-``dlq replay --time`` expects milliseconds and rejects these numbers. As milliseconds, they would be
-times in 1970.
+``dlq replay --time`` expects milliseconds, so it rejects a number in this range. Read as
+milliseconds, such a number would be a time in 1970.
 """
 
 _FUTURE_MS_MAX = 366 * 86_400_000
@@ -321,9 +321,10 @@ def _check_replay_time_plausible(time_ms: int | None) -> None:
 def _check_dead_letter_selection(
     filters: RedriveOptions, selected_ids: Collection[DeadLetterId]
 ) -> None:
-    """Raise `ConfigError` unless the user selected dead-letter records in exactly one way.
+    """Raise `ConfigError` if ``dlq replay`` got no selection of records, or conflicting ones.
 
-    The first way is ``--all``. The second way is to give ids, filters, or ids and filters.
+    The user must either pass ``--all``, or pick dead-letter records by id or filter. Ids and
+    filters can be combined with each other, but not with ``--all``.
     """
     is_selected = bool(selected_ids) or not filters.is_empty
     if is_selected and filters.everything:

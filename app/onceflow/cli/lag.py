@@ -80,9 +80,10 @@ def lag(
 
 
 _WATERMARK_SKEW_MS = 60_000
-"""How far a partition's watermark must lag before ``onceflow lag`` points it out.
+"""The gap between watermarks, in ms, at which ``onceflow lag`` reports a slow partition.
 
-The lag is measured in milliseconds, from the lowest to the highest watermark of all partitions.
+The gap is the highest watermark of all partitions minus the lowest. If the gap is at least this
+large, the command names the partition with the lowest watermark.
 """
 
 _LAG_SUFFIXES = {"out_of_log": " (out of log)", "not_ours": " (not ours)", "unknown": " (at most)"}

@@ -36,9 +36,10 @@ _ROLE_DESCRIPTIONS = {
     "ready": "about to become active",
     "rests": "inactive",
 }
-"""Maps each role name in a blue/green upgrade to the term that the manual uses.
+"""Maps each role that a version can have in a blue/green upgrade to a readable description.
 
-For example, a version with the role ``speaks`` is described as "active".
+For example, the role named ``"speaks"`` is described as "active". The descriptions are the terms
+that the manual uses.
 """
 
 
@@ -124,7 +125,8 @@ async def _run_succession(runtime: EngineRuntime, flags: SuccessionFlags) -> dic
 def build_succession_document(progress: Progress, gap_s: float | None) -> dict[str, Any]:
     """Return the JSON output of ``onceflow succession``: the status of a blue/green upgrade.
 
-    The field names are a public interface.
+    ``gap_s`` is how long output was paused while the versions were switched. It is None if the
+    command did not switch them. The JSON field names are a public interface.
     """
     return {
         "versions": [

@@ -20,7 +20,7 @@ from onceflow.localkafka.cluster import ClusterStatus, LocalKafka, resolve_clust
 EXIT_NOT_RUNNING = 3
 """The exit code of ``onceflow kafka status`` if Kafka is not running.
 
-Other commands use this code when a server is unreachable.
+The value is 3, the same code that other commands use for an unreachable server.
 """
 
 _CHECK_INTERVAL_S = 0.5

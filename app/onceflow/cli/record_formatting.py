@@ -98,7 +98,8 @@ def summarize_dead_letter(
 ) -> dict[str, Any]:
     """Return the JSON summary of a dead-letter record, without its key, value and headers.
 
-    ``receipt`` tells when and by whom the record was replayed, if it was.
+    ``receipt`` says when and by whom the record was replayed. Pass None for a record that was not
+    replayed.
     """
     return {
         "id": str(dead_letter.place),
@@ -140,7 +141,16 @@ def build_redrive_document(
     sent: int,
     is_truncated: object,
 ) -> dict[str, Any]:
-    """Return the JSON output of ``onceflow dlq replay``, with or without ``--execute``."""
+    """Return the JSON output of ``onceflow dlq replay``, with or without ``--execute``.
+
+    Args:
+        dlq: the dead-letter queue.
+        plan: the selected dead-letter records, each with its replay status.
+        late: the report on records that are too old to be replayed normally.
+        is_executed: true with ``--execute``, and false for a dry run.
+        sent: the number of records that were replayed.
+        is_truncated: true if more records matched than ``--limit`` allows.
+    """
     counts = Counter(each.standing for each in plan)
     ready, replayed = counts[RedriveStatus.READY], counts[RedriveStatus.REPLAYED]
     return {
@@ -164,10 +174,10 @@ def build_redrive_document(
 
 
 def format_late_record_warnings(late: LateRedriveReport) -> Iterator[str]:
-    """Yield warnings about dead-letter records that are too old to be replayed normally.
+    """Yield warnings about dead-letter records that would arrive late if they were replayed.
 
-    For example, the windows of such a record may already be closed. The last line suggests ``--time
-    now``.
+    For example, the windows of such a record may already be closed. If there are warnings, a final
+    line suggests ``--time now``, which gives the records the current time.
     """
     for table, count, outcome, late_topic in late.tables:
         records = "1 record is" if count == 1 else f"{count:,} records are"
@@ -257,8 +267,11 @@ def print_polled_records(
 ) -> None:
     """Print selected Kafka records, as text columns or as JSON.
 
-    ``run`` holds consecutive records of one partition. ``indices`` gives the positions of the
-    records to print.
+    Args:
+        run: consecutive records of one partition.
+        indices: the positions in ``run`` of the records to print.
+        output: the output format.
+        schemas: the schemas with which keys and values are decoded, if any.
     """
     for index in indices:
         if output == "json":
@@ -299,9 +312,10 @@ class LocalRunPrinter:
     def print_results(
         self, results: Iterable[DecodedOutputRecord | DecodedDeadLetter | ReplayedInputRecord]
     ) -> None:
-        """Print the output records, failures and replayed input records of a local run.
+        """Print the results of running an application locally.
 
-        A failure is printed to standard error and sets ``has_failures``.
+        The results are output records, failed records and replayed input records. A failed record
+        is printed to standard error, and sets ``self.has_failures`` to True.
         """
         for each in results:
             if isinstance(each, DecodedDeadLetter):

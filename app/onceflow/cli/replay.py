@@ -1,6 +1,6 @@
-"""``onceflow replay``: re-runs an application locally on past input.
+"""``onceflow replay``: re-runs an application locally on the input of a past period.
 
-The application starts with the table contents that it had at that time.
+The application's tables start with the contents that they had at the beginning of that period.
 """
 
 from __future__ import annotations
@@ -42,7 +42,10 @@ if TYPE_CHECKING:
 app = typer.Typer()
 
 _DEFAULT_PERIOD_MS = 60_000
-"""How much input time ``onceflow replay --at`` covers if ``--for`` is not given, in ms."""
+"""The length, in ms, of the period that ``onceflow replay --at`` replays by default.
+
+The option ``--for`` sets a different length.
+"""
 
 _PROGRESS_INTERVAL_S = 2.0
 
@@ -104,11 +107,11 @@ class ReplayCliOptions:
     ] = None
     with_calls: CallsOption = False
     again: Annotated[int | None, typer.Option("--again", hidden=True)] = None
-    """Marks this replay as a repetition, and makes it use the same state history as before.
+    """A hidden option that is set only when a replay is run for the second time.
 
-    To find nondeterministic results, ``--save`` runs the replay a second time with the inputs in
-    reverse order. Only that second replay sets this hidden option. The value is the offset up to
-    which the first replay read the checkpoint topic.
+    To find nondeterministic results, ``--save`` repeats the replay with the inputs in reverse
+    order. Both runs must use the same state history. So this option holds the offset up to which
+    the first run read the history's checkpoint topic.
     """
 
     def resolve_period(self) -> tuple[int, int]:
@@ -242,7 +245,11 @@ def _replay_and_print(
 async def replay_with_progress(
     replay: ReplayRunner, request: ReplayRequest
 ) -> AsyncIterator[tuple[int, list[ReplayResult]]]:
-    """Yield the results of a replay, and periodically print its progress."""
+    """Run a replay, yield its results, and periodically print its progress.
+
+    Each item is a pair for one replayed transaction: its original commit time in ms, and its
+    results.
+    """
     reported_s = time.monotonic()
     at_ms = 0
     for caveat in replay.list_accuracy_warnings():
@@ -287,11 +294,18 @@ def _replay_to_file(
 def _mark_nondeterministic_results(
     app_path: str, header: SavedReplayHeader, results_path: Path, again: Path, with_calls: object
 ) -> None:
-    """Find the topics and tables with nondeterministic results, and list them in the saved file.
+    """Repeat a saved replay, and note in its file which results are nondeterministic.
 
-    The replay is repeated with the inputs in reverse order, and its results are written to
-    ``again``. A topic or table is nondeterministic if its results differ from the results in
-    ``results_path``. Its name is then added to the header of ``results_path``.
+    The second run reads the inputs in reverse order. A topic or table is nondeterministic if its
+    results differ between the two runs. Its name is then added to the header of the first run's
+    file.
+
+    Args:
+        app_path: the application, as ``MODULE:APP``.
+        header: the header of the first run's file.
+        results_path: the file with the results of the first run.
+        again: the file to which the second run writes its results.
+        with_calls: true if agents may call external services.
     """
     from onceflow.operate.replay.saved_results import diff_saved_results, replace_saved_header
 
@@ -335,7 +349,12 @@ def _compare_saved_results(
     expected: list[str],
     output: OutputOption,
 ) -> int:
-    """Print the differences between two saved replays, and return the exit code."""
+    """Print the differences between two saved replays. Return 1 if there are any, or else 0.
+
+    ``before`` and ``after`` are the two result files. ``expected`` lists the topics and tables that
+    are expected to differ. They are not compared, and neither are those that ``saved_header`` lists
+    as nondeterministic.
+    """
     from onceflow.operate.replay.saved_results import diff_saved_results
 
     counts = Counter[str]()

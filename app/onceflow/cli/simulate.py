@@ -35,7 +35,7 @@ _PROGRESS_LINES = 10
 
 @dataclass(frozen=True, slots=True)
 class InputLineFormatOptions:
-    """Command-line options that say where an input line has the record's key and timestamp."""
+    """Command-line options for finding a record's key and timestamp in a line of an input file."""
 
     key: Annotated[
         list[str] | None,
@@ -53,7 +53,11 @@ class InputLineFormatOptions:
     has_headers: HasHeaders = None
 
     def read_input_files(self, arguments: list[str], topics: list[str]) -> list[InputFile]:
-        """Read the input files given as ``[TOPIC=]FILE`` arguments."""
+        """Read the input files that were given on the command line as ``[TOPIC=]FILE``.
+
+        ``topics`` lists the topics that the application reads. If there is only one, ``TOPIC=`` can
+        be left out.
+        """
         from onceflow.operate.simulation.sandbox_messages import InputFile
         from onceflow.operate.simulation.seed_sweep import read_numbered_lines
 

@@ -4,9 +4,9 @@ The data comes from the coordinator's transaction log, from the sinks and from K
 as tables or as JSON. The JSON field names are a public interface.
 
 A transaction id has the form ``EPOCH@INCARNATION``, for example ``7@cGF5bWVudHM``. The incarnation
-identifies one start of a worker process, and the epoch numbers that worker's transactions. A
-transaction's age compares this machine's clock with the worker's clock, so clock skew distorts the
-age.
+identifies one start of a worker process. The epoch is the transaction's number within that process.
+A transaction's age is computed from this machine's clock and the worker's clock, so clock skew
+distorts the age.
 
 Resolving a transaction manually takes three steps:
 
@@ -14,8 +14,9 @@ Resolving a transaction manually takes three steps:
 2. Commit or roll back the prepared transaction in each sink.
 3. Update the transaction log.
 
-If the requested outcome agrees with the evidence, the coordinator need not be reachable. An outcome
-that contradicts the evidence is called heuristic. It must be logged before any sink is changed.
+If the operator requests an outcome that agrees with the evidence, the command works even while the
+coordinator is unreachable. An outcome that contradicts the evidence is called heuristic. It must be
+written to the transaction log before any sink is changed.
 """
 
 from __future__ import annotations
@@ -134,7 +135,15 @@ def summarize_transaction(
 def summarize_unlogged_transaction(
     branch: BranchId, app: str, scope: str, prepared: list[str], *, is_proven: bool
 ) -> dict[str, Any]:
-    """Summarize a transaction that is prepared in sinks but missing from the transaction log."""
+    """Summarize a transaction that is prepared in sinks but missing from the coordinator's log.
+
+    Args:
+        branch: the transaction's id.
+        app: the application's name.
+        scope: the application's unique id in the coordinator's log.
+        prepared: the names of the sinks in which the transaction is prepared.
+        is_proven: whether Kafka's committed offsets show that the transaction committed.
+    """
     known = TxnEntry(0, *branch, TxnState.PREPARED, participants=prepared)
     row = TransactionRow(scope, app, TxnCategory.OPEN, known)
     return summarize_transaction(row, 0, prepared, is_proven=is_proven) | {"state": NOT_RECORDED}
@@ -162,7 +171,10 @@ def describe_transaction(row: TransactionRow, now_unix_ms: int) -> dict[str, Any
 
 
 def describe_evidence(evidence: TxnCommitEvidence) -> dict[str, Any]:
-    """Return as JSON data what Kafka and the sinks show about whether a transaction committed."""
+    """Convert the evidence about a transaction's outcome to JSON data.
+
+    The evidence is what Kafka and the sinks show about whether the transaction committed.
+    """
     return {
         "markers": [
             {
@@ -333,14 +345,14 @@ async def fetch_transaction_details(
 
 
 _COORDINATOR_TIMEOUT_DIVISOR = 6
-"""The timeout of ``txn resolve`` is divided by this number for each coordinator request.
+"""Limits each coordinator request of ``txn resolve`` to a fraction of the command's timeout.
 
-The command can succeed without the coordinator, so it should not spend all its time waiting for the
-coordinator.
+A request's timeout is the command's timeout divided by this number. The command can succeed without
+the coordinator, so it should not spend all its time waiting for the coordinator.
 """
 
 _RECORDED_RESULTS = frozenset({TxnLogChangeResult.APPLIED, TxnLogChangeResult.ALREADY})
-"""The coordinator's responses that confirm that a change is in its transaction log."""
+"""The response codes with which the coordinator confirms that a report is in its log."""
 
 _VERDICT_BY_DECISION = {
     TxnDecision.COMMIT: TxnOutcomeVerdict.COMMIT,
@@ -396,11 +408,14 @@ class ManualTxnResolution:
     async def _check_outcome_against_evidence(
         self, txn_log: _AppTransactionLog, evidence: TxnCommitEvidence
     ) -> bool:
-        """Raise an error if the requested commit or abort is wrong, unless it is forced.
+        """Check the operator's choice of commit or abort, and return whether it had to be forced.
 
-        The outcome is wrong if it contradicts Kafka, the sinks or the coordinator's logged
-        decision. If a wrong outcome is forced (``is_forced``), record it in the transaction log as
-        a heuristic outcome and return True. If nothing contradicts the outcome, return False.
+        The choice is compared with what Kafka, the sinks and the coordinator's log show:
+
+        - If nothing contradicts the choice, return False.
+        - If something contradicts it and ``self.is_forced`` is False, raise an error.
+        - If something contradicts it and ``self.is_forced`` is True, record it in the coordinator's
+          log as a forced (heuristic) outcome. Then return True.
         """
         recorded = await txn_log.fetch_decision(self.branch)
         against = f"the register says {recorded.name.lower()}" if recorded is not None else ""
@@ -442,7 +457,10 @@ class ManualTxnResolution:
     async def _record_outcome(
         self, txn_log: _AppTransactionLog, evidence: TxnCommitEvidence, done: dict[str, str]
     ) -> bool:
-        """Write the outcome to the transaction log, and return whether that succeeded."""
+        """Write the transaction's outcome to the coordinator's log, and return whether that worked.
+
+        ``done`` maps each sink's name to the result of the commit or rollback in that sink.
+        """
         changes: list[TxnLogChange] = [
             register.Heuristic(
                 *self.branch, name, register.Finding.BRANCH_MISSING, "listed, then gone", self.by

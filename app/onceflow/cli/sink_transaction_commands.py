@@ -230,10 +230,10 @@ _REPAIR_TIMEOUT_S = 300.0
 """The seconds that ``onceflow txn end-forgotten`` may take to repair hanging transactions."""
 
 _REPAIR_LOG_BYTES = 1 << 30
-"""The most bytes of ``__transaction_state`` that are read for one transactional id.
+"""The maximum number of bytes to read from ``__transaction_state`` per transactional id.
 
-The limit applies when ``onceflow txn end-forgotten`` repairs hanging transactions. It covers
-several log segments of the default size.
+``onceflow txn end-forgotten`` reads this Kafka topic when it repairs hanging transactions. The
+limit is large enough for several log segments of the default size.
 """
 
 

@@ -29,7 +29,10 @@ app = typer.Typer()
 
 _DEFAULT_PERIOD_MS = 600_000
 _PRINTED_DIFFERENCES_MAX = 50
-"""The most differing table entries that ``onceflow audit`` prints, except as JSON."""
+"""The maximum number of differences that ``onceflow audit`` prints as text.
+
+Each difference is one table entry. The limit does not apply to JSON output.
+"""
 
 
 @app.command()

@@ -92,8 +92,10 @@ def load_connected_app(app_path: str, broker: str | None) -> Any:
 def adopt_existing_topic_names(runtime: EngineRuntime) -> EngineRuntime:
     """Make ``runtime`` use the names that its repartition topics already have in Kafka.
 
-    Return the same ``runtime``. Kafka is queried only if the existing names may differ from the
-    configured names. So even a command that normally works without Kafka can call this function.
+    ``runtime`` is modified in place, and also returned.
+
+    Kafka is queried only if the existing names could differ from the configured names. Otherwise no
+    broker is needed, so commands that normally work offline can call this function too.
     """
     from onceflow.engine.runtime.repartition_topic_names import (
         adopt_repartition_names,

@@ -28,10 +28,10 @@ if TYPE_CHECKING:
 app = typer.Typer()
 
 PRINTED_ENTRIES_MAX = 20
-"""The most entries per table that ``onceflow try`` prints after the input has ended."""
+"""The maximum number of entries per table that ``onceflow try`` prints when the input ends."""
 
 LINES_MAX = 1_000_000
-"""The most lines that ``onceflow try`` accepts in an input file.
+"""The maximum number of lines in an input file of ``onceflow try``.
 
 There is a limit because all records and their results stay in memory.
 """
@@ -154,7 +154,11 @@ def build_line_format(key: str | None, time: str | None, separator: str | None) 
 
 
 def parse_topic_file_argument(text: str, topics: list[str]) -> tuple[str, str]:
-    """Parse ``[TOPIC=]FILE`` into a topic and a file."""
+    """Parse the command-line argument ``[TOPIC=]FILE`` into a topic name and a file name.
+
+    ``topics`` lists the topics that the application reads. ``TOPIC=`` can be left out only if that
+    list has exactly one topic.
+    """
     topic, equals, file = text.partition("=")
     if not equals or (topic not in topics and Path(text).exists()):
         if len(topics) != 1:

@@ -221,7 +221,12 @@ def build_cutover_document(
 ) -> dict[str, Any]:
     """Return the JSON output of ``onceflow upgrade cutover`` and ``upgrade rollback``.
 
-    The field names are a public interface.
+    The JSON field names are a public interface.
+
+    Args:
+        active: the id of the application version that is now active.
+        paused_s: how long output was paused, or None if the versions were not switched.
+        dry_run: the upgrade's status if this is a dry run, and None otherwise.
     """
     return {
         "active": active,

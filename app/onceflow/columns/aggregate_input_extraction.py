@@ -53,7 +53,7 @@ class AggregateInputColumns:
         keys: the grouping keys, as bytes. No key is null.
         values: the values to aggregate, as int64 or float64. It is None if records are only
             counted.
-        magnitude: no integer in ``values`` has a larger absolute value than this number.
+        magnitude: an upper bound on the absolute value of the integers in ``values``.
     """
 
     timestamps_ms: Column
@@ -69,9 +69,10 @@ class AggregateInputColumns:
 class AggregateInputBatch:
     """The timestamps, keys and values that an aggregate needs from one batch of records.
 
-    ``chunks`` has one entry for the records with integer values, and one entry for the records with
-    float values, if the batch has such records. ``latest_ms`` is the highest event time in the
-    batch.
+    Attributes:
+        chunks: the columns, split by number type. Records with integer values form one entry, and
+            records with float values form another. A type without records has no entry.
+        latest_ms: the highest event time in the batch.
     """
 
     chunks: dict[NumberKind, AggregateInputColumns]
@@ -204,9 +205,11 @@ def _has_few_entries(entries: Sequence[Any]) -> bool:
 def _build_int64_column(
     batch: RecordBatch, what: str, numbers: list[int]
 ) -> tuple[Column, int, int]:
-    """Return the tuple (column, minimum, maximum) for a list of integers.
+    """Convert integers to a 64-bit column, and return (column, minimum, maximum).
 
-    If an integer does not fit in 64 bits, raise an error that identifies its record in ``batch``.
+    ``numbers`` has one integer per record of ``batch``. If an integer does not fit in 64 bits,
+    raise an error that identifies its record. ``what`` is the field's description for the error
+    message.
     """
     if _has_few_entries(numbers):
         lowest, highest = min(numbers), max(numbers)

@@ -17,7 +17,7 @@ from onceflow.decisions.event_time.window_closing_rules import (
 from onceflow.errors import ConfigError
 
 WindowSlice: TypeAlias = tuple[int, int, int]
-"""A range of consecutive windows in `ChangedWindows` that have the same start time.
+"""An index range of the windows in a `ChangedWindows` object that share one start time.
 
 The tuple is (start time in ms, index of the first window, index after the last window).
 """
@@ -34,11 +34,14 @@ _REQUIRED_NUMBERS: dict[str, tuple[str, ...]] = {
 }
 """Maps each supported aggregate to the numbers that a window must store to compute it.
 
-The record count is always stored, so it is not listed.
+For example, ``mean`` needs the ``sum``. The record count is always stored, so it is not listed.
 """
 
 _JSON_NAMES = {"count": "n"}
-"""Maps an aggregate's name to its field name in the default JSON output, if the two differ."""
+"""Maps the aggregates that are renamed in the default JSON output to their JSON field names.
+
+For example, ``count`` is written as ``n``.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,9 +131,10 @@ class AggregateSpec:
     def find_closed_windows_containing(
         self, at_ms: int, closed: ClosedWindowBounds
     ) -> list[tuple[float, float]]:
-        """Return the windows that contain a timestamp but are already closed.
+        """Return the windows that contain the time ``at_ms`` but are already closed.
 
-        Each window is a (start, end) pair in seconds. Both bounds are inclusive.
+        ``closed`` gives the boundary between closed and open windows. Each returned window is a
+        (start, end) pair in seconds. Both the start and the end are inclusive.
         """
         first_end_ms = (at_ms // self.step_ms + 1) * self.step_ms
         stop_ms = min(at_ms + 1, closed.first_open_ms)
@@ -204,9 +208,9 @@ class ChangedWindows:
 OutputColumn: TypeAlias = Callable[[ChangedWindows], Sequence[bytes]]
 """A function that builds either the keys or the values of an aggregate's output records.
 
-The function returns one byte string per changed window, in order. Windows with integer results and
-windows with float results are passed in separate calls, so that integers stay exact. There are
-therefore up to two calls per partition and transaction.
+The function receives the changed windows, and returns one byte string per window, in order. It is
+called up to twice per partition and transaction: once for windows with integer results, and once
+for windows with float results. Separate calls keep the integers exact.
 """
 
 

@@ -1,11 +1,10 @@
 """Converts between Python types and Arrow types, for decoding records into Arrow columns.
 
-The module derives an Arrow schema from the annotations of a record class. It also derives from a
-schema the Python types that the JSON decoder needs.
+The module derives an Arrow schema from the annotations of a record class. Given a schema, it also
+finds the Python types that the JSON decoder needs.
 
-An unsupported type raises ``ConfigError``, and is never stored as a string instead. A field may be
-null only if it is declared so: with ``Optional`` in an annotation, or with ``nullable=True`` in a
-schema, which is Arrow's default.
+An unsupported type raises ``ConfigError``. There is no fallback to strings. A field can be null
+only if its annotation is ``Optional``, or if its schema has ``nullable=True`` (Arrow's default).
 
 This module must never import Faust. Its functions therefore take annotations, not record classes.
 """
@@ -61,8 +60,13 @@ def build_record_decoding_spec(
 ) -> RecordDecodingSpec:
     """Return the `RecordDecodingSpec` for decoding a record class's values into Arrow columns.
 
-    ``names`` maps each field's Python name to its JSON name. ``defaults`` maps a field's Python
-    name to its default value.
+    Args:
+        annotations: maps each field's Python name to its type.
+        names: maps each field's Python name to its JSON name.
+        defaults: maps a field's Python name to its default value.
+        read: a function that decodes one Kafka value into the object that an agent receives.
+        is_plain: whether the fields can be decoded directly by their types, which is faster than
+            calling ``read``.
     """
     schema = schema_from_annotations(annotations)
     kinds: dict[str, PythonType] = {}

@@ -25,7 +25,10 @@ _CONVERTERS: Final[tuple[tuple[type[Any], Callable[[Any], Any]], ...]] = (
 )
 
 _NUMPY_NUMBER_KINDS: Final = frozenset("biuf")
-"""The ``dtype.kind`` codes of numpy's booleans, integers and floats. Times are excluded."""
+"""The ``dtype.kind`` codes of numpy's booleans, integers and floats.
+
+The codes of ``datetime64`` and ``timedelta64`` are not included.
+"""
 
 
 def to_builtin_scalar(value: Any) -> Any:

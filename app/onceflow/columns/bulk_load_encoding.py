@@ -168,7 +168,8 @@ def encode_csv(table: ArrowTable) -> bytes:
 def encode_array_literals(tables: Sequence[ArrowTable], bare: set[str]) -> list[str]:
     """Encode each column as an SQL array literal, such as ``{1,NULL,3}``.
 
-    The values are quoted, except in the columns that are named in ``bare``.
+    All ``tables`` have the same columns, and their rows are concatenated. ``bare`` holds the names
+    of the columns whose values are written without quotes. All other values are quoted.
     """
     return [
         "{"

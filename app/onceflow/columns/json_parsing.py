@@ -1,4 +1,4 @@
-"""Parses and encodes JSON, and parses ISO 8601 times, accepting what other programs write.
+"""Parses and encodes JSON, and parses ISO 8601 times. It tolerates nonstandard JSON input.
 
 The results do not depend on which optional libraries are installed. No data is lost silently. A
 value that Python cannot represent, such as the float ``1e400``, raises ValueError.
@@ -48,8 +48,8 @@ class NestedTooDeepError(ValueError):
 def read_json(text: bytes | str, not_finite: Callable[[str], Any] = float) -> Any:
     """Parse a JSON document. Integers of any size are parsed exactly.
 
-    ``not_finite`` is called with the text ``NaN``, ``Infinity`` or ``-Infinity``, and returns the
-    value to use for it.
+    ``not_finite`` is a function that converts the literals ``NaN``, ``Infinity`` and ``-Infinity``.
+    It receives the literal as a string, and returns the value to use.
 
     Raises:
         NestedTooDeepError: the arrays or objects are nested too deeply.

@@ -1,10 +1,10 @@
-"""Provides stand-ins for the pyarrow modules that import pyarrow on first use.
+"""Provides proxies for pyarrow's modules, so that pyarrow is imported only on first use.
 
-No other module imports pyarrow. The import takes a third of a second, and most workers never need
-it. So do not use the stand-ins at import time.
+Importing pyarrow takes a third of a second, and most workers never need it. So no other module
+imports pyarrow, and the proxies must not be used at import time.
 
-pyarrow has no type hints. Its modules are therefore typed as ``Any`` here, and aliases such as
-`ArrowTable` name its classes in signatures.
+pyarrow has no type hints. Its modules are therefore typed as ``Any`` here. In signatures, aliases
+such as `ArrowTable` stand for its classes.
 
 Arrow always runs on the calling thread, because a thread pool would only waste CPU time. A worker
 shares its cores with other workers, and one transaction has only about 10,000 records.

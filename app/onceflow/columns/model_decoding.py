@@ -1,10 +1,12 @@
 """Decodes JSON data into objects of a declared type, such as a pydantic model or a dataclass.
 
-pydantic decodes its own classes and annotations, and unions and containers of them. msgspec decodes
-structs, dataclasses and standard types.
+A library normally does the decoding. pydantic handles its own classes and annotations, including
+unions and containers of them. msgspec handles structs, dataclasses and standard types.
 
-In two cases, this module builds the object field by field instead: if the type mixes classes of
-different libraries, or if msgspec would skip work that the class's constructor does.
+This module builds an object itself, field by field, in two cases:
+
+- The type mixes classes of different libraries.
+- The class's constructor does work that msgspec would skip.
 """
 
 from __future__ import annotations
@@ -269,9 +271,10 @@ def _select_library_reader(kind: Any) -> PydanticReader | _MsgspecReader | None:
 
 
 def _is_pydantic_compatible(kind: Any) -> bool:
-    """Return whether pydantic can decode a type that is nested in another type.
+    """Return whether pydantic can be used to decode ``kind``, a type nested in another type.
 
-    The result is False if onceflow encodes the type in a way that pydantic would misread.
+    The result is False if pydantic would misread onceflow's encoding of the type. Examples are
+    ``bytes`` and Faust models.
     """
     cls = get_origin_class(kind)
     is_foreign = has_fields(cls) or is_typed_dict(cls) or is_faust_model(cls) or cls is bytes
@@ -427,10 +430,10 @@ def _build_mapping(
 
 
 def _build_enum_member(cls: type[Enum], members: Any) -> Any:
-    """Return the member of the enum ``cls`` whose value matches the parsed JSON ``members``.
+    """Return the member of the enum ``cls`` that has the given JSON value.
 
-    This function is for enums with unusual values: values that are neither all strings nor all
-    integers.
+    Despite its name, the argument ``members`` is that one parsed JSON value. This function is used
+    for enums whose values are neither all strings nor all integers.
     """
     for each in cls:
         if members in (each, each.value) or members == msgspec.to_builtins(to_external(each.value)):

@@ -34,7 +34,7 @@ RowValues: TypeAlias = tuple[Any, ...]
 """The values of one row, in the column order of the Parquet files."""
 
 _FLOAT32_SAFE_MAX: Final = 2.0**127
-"""Numbers below this magnitude stay finite as 32-bit floats."""
+"""A limit below which a number's absolute value cannot overflow a 32-bit float."""
 
 ROW_GROUP_ROWS: Final = 131_072
 """The number of rows in a Parquet row group, which amounts to a few megabytes.
@@ -421,8 +421,9 @@ def _create_fast_type_check(arrow_type: ArrowType) -> Callable[[Any], bool] | No
 def _check_column_type(column: Any, field: ArrowField) -> None:
     """Raise an error if a column's values have the wrong type for a schema field.
 
-    The first non-null value is converted as if it came from a single row. Casting the column would
-    be too lenient a check, because an Arrow cast converts strings to numbers.
+    The check takes the first non-null value as a Python object, and converts it to the field's
+    type. The values of single rows are checked in the same way. An Arrow cast of the column would
+    be too lenient, because it converts strings to numbers.
     """
     try:
         pa.array(column.drop_null()[:1].to_pylist(), field.type)

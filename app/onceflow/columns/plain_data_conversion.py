@@ -43,7 +43,10 @@ from onceflow.columns.type_inspection import (
 )
 
 NATIVE_TYPES: Final = (datetime, date, time, timedelta, Decimal, UUID)
-"""Types that are left for the destination (JSON, a schema or a database) to encode."""
+"""The types whose values are kept unchanged when an object is converted to plain data.
+
+The encoder of the destination (JSON, a schema or a database) handles these values.
+"""
 
 _PASSTHROUGH_TYPES: Final = frozenset({type(None), bool, int, float, str, *NATIVE_TYPES})
 
@@ -334,8 +337,11 @@ def _needs_json_form(column: Any, attribute: Any) -> bool:
     """Return whether a pydantic field must be converted to JSON values for a database row.
 
     The conversion is needed if the field holds objects that a database has no type for, such as
-    nested models. ``attribute`` is the field's value in the object. ``column`` is the value that
-    pydantic dumped for the field.
+    nested models.
+
+    Args:
+        column: the field's value as pydantic serialized it.
+        attribute: the field's original value in the pydantic object.
     """
     if column.__class__ in _PASSTHROUGH_TYPES or may_convert_to_builtin_scalar(column.__class__):
         return False
@@ -351,9 +357,9 @@ def _get_json_aliases(cls: Any) -> dict[str, str]:
 
 
 def get_declared_fields(kind: Any, required: object) -> dict[str, tuple[Any, Any]]:
-    """Map the name of each serialized field of a class to its (annotation, default) pair.
+    """Return the serialized fields of the class ``kind``, as ``{name: (annotation, default)}``.
 
-    ``required`` is a sentinel. It is returned in place of the default if a field has no default.
+    If a field has no default, the sentinel object passed as ``required`` takes the default's place.
     """
     if is_pydantic_v1(kind):
         return {

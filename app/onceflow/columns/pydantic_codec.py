@@ -34,25 +34,27 @@ _MAY_LOSE_DIGITS: Final = re.compile(
 ).search
 """Searches JSON text for a number whose digits would change if parsed as a float.
 
-Such a number has a trailing zero, an exponent, or too many digits.
+Such a number has a trailing zero as in ``1.50``, an exponent, or more digits than a float can hold.
 """
 
 _MAY_CONTAIN_FLOATS: Final = (float, FloatWithSourceDigits, dict, list)
 
 _RAW_INPUT_VALIDATORS: Final = frozenset({"function-before", "function-wrap", "function-plain"})
-"""The pydantic schema types that pass the unvalidated input to a validator function.
+"""The pydantic schema types of validator functions that receive the raw input.
 
-Elsewhere, numbers for ``Decimal`` fields are turned into strings to keep their digits. For these
-types they are not, because the function must see the original input.
+onceflow normally turns a JSON number for a ``Decimal`` field into a string, to keep all its digits.
+It skips that step if the field has such a validator, because the validator must see the original
+input.
 """
 
 _QUOTE_SAFE_TYPES: Final = frozenset(
     {"decimal", "int", "none", "bool", "list", "dict", "model-fields"}
 )
-"""The pydantic schema type ``decimal``, and the types that reject a string like ``"1.5"``.
+"""The pydantic schema types among which only ``decimal`` accepts a string like ``"1.5"``.
 
-In a union of these types, such a string is always read as a ``Decimal``. A number can then safely
-be turned into a string to keep its digits.
+onceflow turns a JSON number for a ``Decimal`` field into a string, to keep all its digits. If the
+field is a union, that is safe only if all the union's types are in this set. The string is then
+certain to be read as a ``Decimal``.
 """
 
 _UNTYPED: Final = frozenset({"any", "function-plain", "function-wrap", "is-instance"})
@@ -202,9 +204,10 @@ class PydanticReader:
         return [*found.values()] if is_list else found
 
     def _resolve_leaf_schemas(self, node: Schema, value: Any) -> Iterator[Schema]:
-        """Unwrap the pydantic schema ``node``, and yield the inner schemas that check ``value``.
+        """Yield the innermost pydantic schemas under ``node`` that would validate ``value``.
 
-        Wrappers are schemas that only delegate to other schemas, such as unions and references.
+        Some schemas, such as unions and references, only delegate to other schemas. This method
+        follows them recursively. If ``node`` does not delegate, it is yielded itself.
         """
         inner: list[Any]
         match node["type"]:
@@ -267,10 +270,10 @@ def _iter_child_schemas(nodes: list[Schema], step: str | int) -> Iterator[Schema
 
 
 def _iter_field_paths(node: Schema) -> Iterator[tuple[list[Any], Schema]]:
-    """Yield a (JSON path, field schema) pair for each place where a field may be found.
+    """Yield a (JSON path, field schema) pair for each place where a field may appear in JSON.
 
-    ``node`` is the pydantic schema that contains the fields. A field may be found under its name,
-    its position or an alias.
+    ``node`` is the pydantic schema that contains the fields. Each field yields several paths: its
+    name, its position, and each of its aliases.
     """
     if node["type"] == "path":
         yield node["path"], node["to"]
@@ -342,9 +345,10 @@ def _get_extra_fields_policy(node: Schema) -> Any:
 
 
 def _restore_non_finite_floats(dumped: Any, native: Any) -> Any:
-    """Put back the NaN and infinity values that pydantic's JSON mode replaced with None.
+    """Return ``dumped`` with the NaN and infinity values that pydantic replaced by None.
 
-    The values are taken from ``native``, the same object dumped in Python mode.
+    ``dumped`` is an object as pydantic serialized it in JSON mode. ``native`` is the same object
+    serialized in Python mode. It still has the original floats, so they are copied from there.
     """
     if dumped is None:
         return native if isinstance(native, float) and not math.isfinite(native) else None

@@ -38,9 +38,10 @@ from onceflow.errors import ColumnDecodeError, ConfigError
 
 KEY_COLUMN, VALUE_COLUMN = "_key", "_value"
 OFFSET_COLUMN, TIMESTAMP_COLUMN = "_offset", "_timestamp"
-"""The name of a column that ``to_arrow`` adds for the records' metadata.
+"""The names of the offset column and the timestamp column that ``to_arrow`` adds to a batch.
 
-The leading underscore avoids clashes with the field names of the record values.
+``OFFSET_COLUMN`` is ``_offset``, and ``TIMESTAMP_COLUMN`` is ``_timestamp``. The leading underscore
+avoids clashes with the field names of the record values.
 """
 
 
@@ -316,9 +317,10 @@ class RecordBatch:
         return self._build_column("key", entries, keys)
 
     def _build_column(self, what: str, entries: Sequence[Any], arrow_type: ArrowType) -> ArrowArray:
-        """Build an Arrow column from decoded values, one value per record.
+        """Build an Arrow column from ``entries``, which has one decoded value per record.
 
-        If a value does not fit the column's type, raise an error that identifies its record.
+        If a value does not fit ``arrow_type``, raise an error that identifies its record. ``what``
+        is the column's description for the error message.
         """
         try:
             return pa.array(entries, arrow_type)

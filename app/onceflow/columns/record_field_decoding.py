@@ -73,11 +73,15 @@ class JsonFieldDecoder:
     ) -> list[Any]:
         """Decode each record value into an object that holds the selected fields.
 
-        If the values are not JSON, pass ``read``. That function must decode a value into a mapping,
-        or raise one of `DECODE_ERRORS`.
+        Args:
+            values: the encoded value of each record.
+            blame: a function that creates the error for an invalid record.
+            read: a decoder for values that are not JSON. It must return a mapping, or raise one of
+                `DECODE_ERRORS`.
 
         Raises:
-            ColumnDecodeError: identifies the first record whose value cannot be decoded.
+            ColumnDecodeError: a value cannot be decoded. The error identifies the first such
+                record.
         """
         decode = self._decode
         if read is not None:

@@ -7,19 +7,19 @@ The transaction's new records are first grouped into sessions per key, with colu
 These new sessions are then merged with the stored sessions in Python, one by one. The cost of
 merging therefore depends on the number of keys, not on the number of records.
 
-An old record is not late if an earlier record has opened a session that it can join. So a record
-that is older than the watermark is checked as soon as its batch arrives, taking all earlier records
-into account.
+A record that is older than the watermark is late, unless it can join an open session. Any earlier
+record may have opened that session. So such a record is checked as soon as its batch arrives,
+taking all earlier records into account.
 
 The state store has two entries per record key:
 
-- The session row holds the key's open sessions, and the time at which the key's timer is due. Its
-  store key is the byte ``fe`` followed by the record key.
-- The timer index entry is that timer. It schedules a check of whether the key's sessions have
-  closed. Its store key begins with the due time, which is encoded like the start of a window.
+- A timer, which schedules a check of whether the key's sessions have closed. Its store key begins
+  with the due time, which is encoded like the start of a window.
+- The session row, which holds the key's open sessions and the timer's due time. Its store key is
+  the byte ``0xfe`` followed by the record key.
 
-A timer may be due too early, but never too late. So the timer need not be moved when a session
-grows. See `decisions.event_time.timer_firing_order`.
+A timer that fires too early is harmless, but a timer must never fire too late. A session that grows
+only closes later, so its timer need not be moved. See `decisions.event_time.timer_firing_order`.
 """
 
 from __future__ import annotations
@@ -65,10 +65,11 @@ The same store holds the timers that close sessions. All timer keys sort before 
 """
 
 INDEX_VALUE_PREFIX: Final = b"session"
-"""The prefix of a stored value that represents a timer for closing session windows.
+"""The first bytes of each state store value that is a timer for closing session windows.
 
-See `encode_timer_index_value`. A stored fixed-size window can never start with these bytes, because
-they would decode to an impossibly large record count.
+The prefix distinguishes such a timer from the stored aggregates of a fixed-size window. Those start
+with a record count, and these bytes would be an impossibly large count. See
+`encode_timer_index_value`.
 """
 
 CACHED_KEYS_MAX: Final = 50_000
@@ -78,10 +79,10 @@ Each key takes about 400 bytes.
 """
 
 _EXACT_BELOW: Final = 1 << 62
-"""A bound on absolute values, below which int64 arithmetic cannot overflow here.
+"""The limit below which session aggregation can use int64 without a risk of overflow.
 
-Sums are checked against this bound. So are the integers that encode a record's key and time for
-sorting.
+Two kinds of number are checked against this limit: the absolute values of sums, and the sort keys
+that pack a record's key and time into one integer.
 """
 
 
@@ -267,9 +268,9 @@ class ColumnarSessionAggregator:
     def _find_late_records(self, batch: RecordBatch, behind: list[int]) -> list[int]:
         """Return the indexes of the batch's late records.
 
-        ``behind`` has the indexes of the records that are old enough to be late. Such a record is
-        late unless it belongs to an open session. The records are checked in order, because an
-        earlier record may open or extend a session.
+        The argument ``behind`` lists the candidates: the indexes of the records that are old enough
+        to be late. A candidate is late unless it belongs to an open session. The records are
+        checked in order, because an earlier record may open or extend a session.
         """
         self._aggregate_buffered_records()
         [chunk] = self._key_extractor.extract(batch).chunks.values()
@@ -317,7 +318,8 @@ class ColumnarSessionAggregator:
     def _mark_key_changed(self, key: bytes, known: _SessionsOfKey) -> None:
         """Mark a key as changed in the current transaction.
 
-        Also split the key's committed sessions into ``known.open`` and ``known.closed``.
+        ``known`` holds the key's cached sessions. Its committed sessions are split into those that
+        can still grow (``known.open``) and those that cannot (``known.closed``).
         """
         closed_until_ms = self._closed_until_ms
         known.open = [each for each in known.committed if each.last_ms > closed_until_ms]
@@ -463,7 +465,10 @@ class ColumnarSessionAggregator:
 
 
 def _find_earliest_session_end_ms(sessions: Sequence[SessionAggregate]) -> int:
-    """Return the smallest ``last_ms`` of the sessions, or a very large value if there are none."""
+    """Return the earliest end time (``last_ms``) among the sessions.
+
+    Return a very large number if there are no sessions.
+    """
     if len(sessions) == 1:
         return sessions[0].last_ms
     return min([each.last_ms for each in sessions], default=_EXACT_BELOW)
@@ -484,10 +489,12 @@ def _drop_records(batch: RecordBatch, left_out: list[int]) -> RecordBatch:
 
 
 def encode_timer_index_value(numbers: tuple[str, ...]) -> bytes:
-    """Return the value to store for a timer that closes session windows.
+    """Return the state store value of a timer that closes session windows.
 
-    The value lists the stored aggregates, for example ``session of count,sum``. The aggregates are
-    recorded here because the length of the stored sessions does not identify them.
+    The value lists the aggregates that each session stores: the count, followed by the names in
+    ``numbers``. For example, ``("sum",)`` gives ``b"session of count,sum"``. The timer records this
+    list because the sessions are stored as bare numbers, whose length does not show which
+    aggregates they are.
     """
     return b"%b of %b" % (INDEX_VALUE_PREFIX, ",".join(("count", *numbers)).encode())
 
@@ -502,9 +509,15 @@ def extract_key_from_timer_index(store_key: bytes) -> bytes:
 def group_into_sessions(
     kind: NumberKind, chunks: Sequence[AggregateInputColumns], gap_ms: int, numbers: tuple[str, ...]
 ) -> Iterable[tuple[bytes, SessionAggregate]]:
-    """Group new records into sessions, and return (key, session) pairs.
+    """Group new records into session windows, and return (key, session) pairs.
 
-    Stored sessions are not taken into account.
+    Sessions in the state store are not taken into account.
+
+    Args:
+        kind: whether the records' values are integers or floats.
+        chunks: the records, as columns.
+        gap_ms: the inactivity gap. A longer gap between two records of a key starts a new session.
+        numbers: the aggregates to compute besides the count: any of ``sum``, ``min`` and ``max``.
     """
     if sum(map(len, chunks)) <= FEW_RECORDS_MAX:
         return _group_without_arrow(kind, chunks, gap_ms, numbers)

@@ -6,12 +6,13 @@ These forms are accepted:
 - A date and time written as digits, such as ``20260307143000``.
 - A number of seconds, milliseconds, microseconds or nanoseconds since 1970.
 
-The result is rounded down to the millisecond, so it never moves into the next second. If all
-timestamps of a column have the same common format, they are parsed in bulk.
+The result is rounded down to the millisecond, so it never moves into the next second. A column is
+parsed in bulk if all its timestamps have one format, and that format is a common one.
 
-A timestamp may have two interpretations. If the record's Kafka timestamp is close to one of them,
-that interpretation is chosen. Otherwise the timestamp raises an error. The wall clock is never
-read, so a record gets the same time whenever it is processed.
+Some timestamps are ambiguous. For example, ``2026030714`` could be a date or a Unix time. The
+interpretation that is close to the record's Kafka timestamp is then chosen. If that does not decide
+it, an error is raised. The wall clock is never read, so a record gets the same time whenever it is
+processed.
 """
 
 from __future__ import annotations
@@ -46,8 +47,9 @@ UNITS: Final = ("s", *_PER_MS)
 _UNAMBIGUOUS_RANGE_S: Final = (1_000_000_000, 1_970_000_000)
 """The range of Unix times, in seconds, whose digits cannot be mistaken for a date.
 
-A later Unix time, such as ``2026030714``, looks like a date of the form YYYYMMDDhh. The times in
-this range are also unambiguous in milliseconds, microseconds and nanoseconds.
+The range ends at 1,970,000,000. A larger number, such as ``2026030714``, could also be a date of
+the form YYYYMMDDhh. The times in this range are also unambiguous in milliseconds, microseconds and
+nanoseconds.
 """
 
 _DATE_DIGITS: Final = frozenset({8, 10, 12, 14, 15, 16, 17, 18, 19, 20, 23})
@@ -58,17 +60,19 @@ The date is YYYYMMDD, optionally followed by hours, minutes, seconds and a fract
 
 _DATE_YEARS: Final = range(1970, 2100)
 _SHORT_YEARS: Final = range(2020, 2100)
-"""The years that are recognized in a date with a two-digit year, such as ``260307143000``.
+"""The years that a two-digit year can stand for, as 26 stands for 2026 in ``260307143000``.
 
-Earlier years are excluded, because such dates look like current Unix times in seconds.
+The range starts at 2020. A date in an earlier year would have the same digits as a current Unix
+time in seconds.
 """
 
 _DAY_MS: Final = 86_400_000
 _TOLERANCES_MS: Final = (_DAY_MS, 366 * _DAY_MS)
-"""How close to the Kafka timestamp an interpretation of an ambiguous timestamp must be.
+"""The tolerances for interpreting an ambiguous timestamp: one day, and then one year.
 
-For example, ``2026030714`` may be a date or a Unix time. The tolerances are tried in order. As soon
-as exactly one interpretation is within the tolerance, that interpretation is chosen.
+For example, ``2026030714`` could be a date or a Unix time. Both interpretations are compared with
+the record's Kafka timestamp. If exactly one is within the first tolerance, it is chosen. Otherwise
+the second tolerance is tried.
 """
 
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -215,10 +219,15 @@ def _parse_unitless_number(timestamp: float | str, zone: tzinfo, sent_ms: int | 
 def _reject_two_digit_year_date(
     timestamp: float | str, counted_ms: int, sent_ms: int | None
 ) -> None:
-    """Raise ValueError if a number is probably a date such as ``260307143000``, not a Unix time.
+    """Raise ValueError if a number is probably a date with a two-digit year, not a Unix time.
 
-    ``counted_ms`` is the number interpreted as a Unix time. The number is rejected if only the date
-    is close to the record's Kafka timestamp, ``sent_ms``.
+    An example is ``260307143000`` for 2026-03-07 14:30:00. The number is rejected if it is close to
+    the record's Kafka timestamp when read as a date, but not when read as a Unix time.
+
+    Args:
+        timestamp: the number to check.
+        counted_ms: the same number, read as a Unix time and converted to milliseconds.
+        sent_ms: the record's Kafka timestamp, if known.
     """
     written = _parse_digits_as_date(f"20{timestamp}", _SHORT_YEARS) if sent_ms is not None else None
     if written is None:
@@ -341,7 +350,11 @@ def parse_event_time(
 def parse_event_times(
     timestamps: list[Any], unit: str | None, zone: tzinfo, sent_ms: Sequence[int] | None = None
 ) -> list[int]:
-    """Apply `parse_event_time` to each timestamp; ``sent_ms`` has one entry per timestamp."""
+    """Convert the event times of several records to milliseconds since 1970.
+
+    Each time is converted as by `parse_event_time`. ``sent_ms`` holds the Kafka timestamp of each
+    record, which helps to interpret an ambiguous time.
+    """
     kinds, found = {*map(type, timestamps)}, None
     if kinds <= {int, float}:
         found = _try_parse_numbers_in_bulk(timestamps, unit, kinds)
@@ -358,7 +371,10 @@ def _try_parse_numbers_in_bulk(
 ) -> list[int] | None:
     """Convert a list of Unix times to milliseconds, using one unit for the whole list.
 
-    Return None if the numbers may have different units, or if any number is ambiguous or out of
+    If ``unit`` is None, it is inferred from the size of the numbers. ``kinds`` is the set of Python
+    types that occur in the list.
+
+    Return None if the numbers might have different units, or if any number is ambiguous or out of
     range.
     """
     first, last = min(numbers), max(numbers)

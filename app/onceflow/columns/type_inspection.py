@@ -251,7 +251,8 @@ def _iter_type_arguments(
 ) -> Iterator[tuple[Any, dict[Any, Any]]]:
     """Yield a generic class and each generic base class, paired with its type arguments.
 
-    For example, ``Box[int]`` yields ``(Box, {T: int})``.
+    For example, ``Box[int]`` yields ``(Box, {T: int})``. The arguments of ``kind`` may contain type
+    variables of a subclass. ``outer`` maps these variables to their actual types.
     """
     cls = get_origin_class(kind)
     if not isinstance(cls, type):

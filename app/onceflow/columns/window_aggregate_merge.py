@@ -4,9 +4,9 @@ There are three implementations, which give the same result:
 
 - ``merge_arrow_columns`` merges whole columns with Arrow.
 - ``merge_list_columns`` merges whole columns in plain Python. It is for small inputs, because one
-  Arrow call costs as much as about fifty numbers in Python.
-- ``merge_row_by_row`` loops over the windows, though not over the records. It handles windows that
-  mix integers and floats, and integers that could overflow.
+  Arrow call takes as long as processing about fifty numbers in Python.
+- ``merge_row_by_row`` merges one window at a time. It handles windows that mix integers and floats,
+  and integers that could overflow.
 
 The first two require that all new and stored windows have the same number type.
 """

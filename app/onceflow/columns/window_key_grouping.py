@@ -1,16 +1,17 @@
 """Groups records by window and key, and computes the count, sum, min and max of each group.
 
-A *pane* is a time slice that no window boundary cuts. A tumbling window is one pane, and a hopping
-window consists of several panes. Records are first grouped by pane. Each of the few resulting
-groups is then added to every window that contains its pane.
+A *pane* is a time slice with no window boundary inside it. A tumbling window is one pane, and a
+hopping window consists of several panes. Records are first grouped by pane. Each of the few
+resulting groups is then added to every window that contains its pane.
 
 Large inputs are grouped with Arrow, without a Python loop over the records. The result is an Arrow
 table with the columns ``start`` (int64, ms), ``key`` (binary) and ``count`` (int64). The columns
 ``sum``, ``min`` and ``max`` are added if they are needed.
 
-Small inputs are grouped in plain Python, by `group_without_arrow`. Each Arrow call costs about 5
-us, and one aggregation makes a hundred calls. A transaction of 20 ms has about fifty records per
-partition, and Python groups them in a fifth of that time.
+Small inputs are grouped in plain Python, by `group_without_arrow`, because Arrow has a fixed
+overhead. One aggregation makes a hundred Arrow calls of about 5 microseconds each. Python needs
+only a fifth of that total for fifty records, which is about what one partition receives in a 20 ms
+transaction.
 
 Python and Arrow give identical numbers, because they add floats in the same order: by record, and
 then by pane. Only the order of the keys within a window differs.
@@ -59,9 +60,10 @@ class WindowTimeSlicer:
 
     @property
     def length_ms(self) -> int:
-        """The length of a pane: the longest time slice that no window boundary cuts.
+        """The length of a pane, which is a time slice with no window boundary inside it.
 
-        All windows begin and end at multiples of this length.
+        It is the largest length such that all windows begin and end at multiples of it. For
+        example, windows of 10 minutes that start every 5 minutes have panes of 5 minutes.
         """
         return gcd(self.size_ms, self.step_ms)
 

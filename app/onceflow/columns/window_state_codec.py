@@ -40,13 +40,16 @@ WINDOW_KEYS_END = b"\xff"
 """A state store key that sorts after the key of every window. It marks the end of their range."""
 
 GRACE_KEY = WINDOW_KEYS_END * START_BYTES
-"""The state store key of the entry that records up to which time windows are closed."""
+"""The state store key under which an aggregate records which of its windows are closed.
+
+The stored value is the time up to which the windows are closed.
+"""
 
 NUMBERS_KEY = GRACE_KEY + b"numbers"
-"""The state store key of the entry that lists which of sum, min and max are stored.
+"""The state store key under which an aggregate lists the numbers that its windows store.
 
-The length of a stored window does not reveal this. For example, a window that stores a sum is as
-long as a window that stores a maximum.
+The numbers are any of sum, min and max. The list is needed because a window's stored bytes do not
+identify them. For example, a sum takes as many bytes as a maximum.
 """
 
 SIZE_KEY = GRACE_KEY + b"size"
@@ -55,9 +58,10 @@ SIZE_KEY = GRACE_KEY + b"size"
 _SIGN_BIT = 1 << 63
 
 _TIME_FIRST_BYTE_RANGE = b"\x7f", b"\xa0"
-"""The range of the first byte of a state store key that starts with an encoded time.
+"""The possible values of a state store key's first byte, if the key starts with a time.
 
-The upper bound is exclusive. The range is wide enough even for timestamps in nanoseconds.
+The pair is (lowest value, exclusive upper bound). The range is wide enough even for timestamps in
+nanoseconds.
 """
 
 
@@ -178,17 +182,19 @@ class WindowRowCodec:
     def unpack(
         self, rows: Sequence[bytes | None], kind: NumberKind
     ) -> tuple[array[int], dict[str, array[int]]]:
-        """Decode the stored values of windows into arrays with one element per window.
+        """Decode the stored values (rows) of windows into arrays with one element per window.
 
         A row that is None is treated as an empty window with numbers of type ``kind``.
 
         Returns:
-            A pair. The first item is an array with the header of each row, ``count * 2 + kind``.
-            The second item maps the name of each stored number (``sum``, ``min`` or ``max``) to an
-            array of its raw 64-bit values.
+            A pair. The first item is an array of row headers. A header packs the window's record
+            count and number type into one integer, as ``count * 2 + kind``. The second item maps
+            the name of each stored number (``sum``, ``min`` or ``max``) to an array of its raw
+            64-bit values.
 
         Raises:
-            TaskCorrupted: a row has the wrong length, so it was written with different aggregates.
+            TaskCorrupted: a row has the wrong length, which means that it was written with
+                different aggregates.
         """
         words = array("q")
         words.frombytes(self._concatenate_rows(rows, kind))
@@ -203,9 +209,9 @@ class WindowRowCodec:
     ) -> list[tuple[Any, ...]]:
         """Decode the stored values of a few windows into columns of Python numbers.
 
-        Each column is a tuple with one element per window. The first column holds the headers,
-        ``count * 2 + kind``. One column follows for each stored number: the sum, minimum or
-        maximum.
+        Each column is a tuple with one element per window. The first column packs each window's
+        record count and number type into one integer, as ``count * 2 + kind``. The other columns
+        hold the sum, minimum and maximum, if these are stored.
         """
         return list(
             zip(*self._structs[kind].iter_unpack(self._concatenate_rows(rows, kind)), strict=True)

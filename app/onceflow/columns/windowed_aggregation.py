@@ -6,19 +6,20 @@ because each aggregation call has a high fixed cost. The buffer is aggregated wh
 when the commit begins. Small epochs are aggregated without Arrow, with the same result (see
 `window_key_grouping`).
 
-When the commit begins, ``collect_changes`` merges the new records into the stored rows of their
-windows. It returns the changed windows. The merged rows take effect in ``on_commit``, or ``abort``
-discards them.
+The state store has one value, called a row, for each window and key. When the commit begins,
+``collect_changes`` merges the new records into these rows, and returns the changed windows.
+``on_commit`` then makes the merged rows take effect, whereas ``abort`` discards them.
 
 The module does no I/O: it reads the store through callbacks, and writes nothing. It does not loop
 over records in Python. Adding a batch is atomic. Integer sums are exact. The last digits of float
 sums depend on where batches and epochs end.
 
 `WindowCache` holds the committed rows of recent windows, so a commit seldom reads the store.
-Reading a key takes about 1.2 us from the store, and 0.1 us from the cache. If a window has been
-cached since its first row, the cache is *complete* for that window. A cache miss then needs no
-lookup in the store. A row is cached only after Kafka has committed it and the store has written it.
-The cache is cleared whenever the commit or the write is uncertain.
+Reading a key takes about 1.2 microseconds from the store, and 0.1 from the cache. If a window has
+been cached since its first row, the cache is *complete* for that window. A key that is missing from
+the cache is then known to be missing from the store too. A row is cached only after Kafka has
+committed it and the store has written it. The cache is cleared whenever it is unknown whether the
+commit or the write succeeded.
 """
 
 from __future__ import annotations
@@ -84,15 +85,19 @@ The range includes its start key and excludes its end key.
 """
 
 INTEGER_SUM_SAFE = 1 << 62
-"""Sums whose magnitude stays below this limit cannot overflow int64 during grouping."""
+"""The limit below which integer sums can be computed in int64 without a risk of overflow.
+
+The limit applies to the absolute value of a sum.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ChangedWindowRows:
-    """The store rows and output records of the windows that a transaction changed.
+    """The state store entries and output records of the windows that a transaction changed.
 
-    All windows belong to one partition. Each of the four lists has one entry per changed window, in
-    the same order.
+    All windows belong to one partition. ``store_keys`` and ``rows`` hold the keys and values for
+    the state store. ``output_keys`` and ``output_values`` hold the output records. Each list has
+    one item per changed window, in the same order.
     """
 
     store_keys: list[bytes]
@@ -323,8 +328,8 @@ class ColumnarWindowAggregator:
     def evict_windows_before(self, partition: int, horizon_ms: int) -> bytes:
         """Remove the windows that start before ``horizon_ms`` from the cache.
 
-        Return a boundary key for the state store. The keys of the removed windows sort below the
-        boundary, and the keys of later windows do not.
+        Return the state store key that corresponds to ``horizon_ms``. The store keys of exactly
+        these earlier windows sort below it, so the caller can delete them as one range.
         """
         self._horizon_ms[partition] = horizon_ms
         self._cache.evict_windows(partition, before_ms=horizon_ms)
@@ -333,9 +338,11 @@ class ColumnarWindowAggregator:
     def build_output_records(
         self, rows: Mapping[bytes, bytes], keys: OutputColumn, values: OutputColumn
     ) -> tuple[list[bytes], list[bytes], list[int]]:
-        """Return the output records of stored windows: keys, values, and timestamps in ms.
+        """Build an output record for each stored window, and return (keys, values, timestamps).
 
-        A record's timestamp is the last millisecond of its window.
+        ``rows`` holds the windows' state store entries. The arguments ``keys`` and ``values`` are
+        the functions that build the records' keys and values. A record's timestamp is the last
+        millisecond of its window.
         """
         results: tuple[list[bytes], list[bytes], list[int]] = ([], [], [])
         for kind in NumberKind:
@@ -411,7 +418,10 @@ class ColumnarWindowAggregator:
         return self._merge_row_by_row(list(map(to_list_columns, added)), stored)
 
     def _drop_closed_windows(self, partition: int, added: list[Windows[Any]]) -> list[Windows[Any]]:
-        """Return ``added`` without the windows that are already closed in this partition."""
+        """Filter out the windows that are already closed in this partition, and return the rest.
+
+        ``added`` holds the window aggregates of the new records.
+        """
         first_open_ms = self._first_open_ms.get(partition)
         if first_open_ms is None:
             return added

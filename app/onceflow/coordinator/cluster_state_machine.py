@@ -27,9 +27,10 @@ STATE_VERSION = 1
 class _ClusterSnapshotHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The header of a snapshot that holds the key-value store and the transaction log.
 
-    Older nodes know only key-value snapshots. This header has the same fields as a key-value
-    header, including ``writes`` and ``keys``. An older node can therefore decode the header, and
-    report which state machine wrote the snapshot.
+    Nodes that run an older release understand only snapshots of the key-value store. This header
+    has the same fields as the header of those snapshots, including ``writes`` and ``keys``. An
+    older node can therefore still decode it, and say in its error which state machine wrote the
+    snapshot.
     """
 
     machine: str
@@ -125,7 +126,9 @@ def _read_snapshot_section(
 ) -> Iterator[bytes]:
     """Yield the chunks of the next section of a snapshot, without their prefix.
 
-    Raise `SnapshotUnreadable` if that section does not have the expected ``prefix``.
+    A section holds either the key-value store or the transaction log, and the prefix byte of its
+    chunks says which. ``parts`` yields a (prefix, chunks) pair for each section. Raise
+    `SnapshotUnreadable` if the next section does not have the expected ``prefix``.
     """
     found, chunks = next(parts, (b"", iter(())))
     if found != prefix:

@@ -59,14 +59,18 @@ log = EventLogger(__name__)
 _RECORDED = frozenset(
     {TxnLogChangeResult.APPLIED, TxnLogChangeResult.ALREADY, TxnLogChangeResult.FORGOTTEN}
 )
-"""The coordinator's responses that count as a successful delivery of a report.
+"""The coordinator's responses that count as a successful delivery of a worker's report.
 
-FORGOTTEN means that the transaction has ended and was dropped from the log. That is not an error,
-because a fenced worker or its successor cannot know whether the transaction has ended.
+The set includes FORGOTTEN, which means that the reported transaction has ended and was dropped from
+the log. Such a late report is not an error. Its sender may be a fenced worker or that worker's
+successor, and neither can know that the transaction has ended.
 """
 
 _LOGGED_CHARS_MAX = 300
-"""The maximum number of characters that are logged of a report that the coordinator rejected."""
+"""The maximum number of characters of a rejected report to include in a log message.
+
+A worker logs a report if the coordinator rejects it.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,7 +186,10 @@ class CoordinatorReporter:
     def report_begun(
         self, branch: BranchId, partitions: Iterable[Partition], participants: Iterable[str]
     ) -> None:
-        """Report that a transaction is about to be prepared in the two-phase-commit sinks."""
+        """Report that a transaction is about to be prepared in the two-phase-commit sinks.
+
+        ``branch`` is the transaction's id, and ``participants`` holds the names of the sinks.
+        """
         self._enqueue(Begun(*branch, _group_by_topic(partitions), [*participants]))
 
     def report_prepared(
@@ -192,12 +199,20 @@ class CoordinatorReporter:
         branches: Iterable[NamedBranch],
         marker: str,
     ) -> None:
-        """Report that every two-phase-commit sink has prepared the transaction."""
+        """Report that every two-phase-commit sink has prepared a transaction.
+
+        Args:
+            branch: the transaction's id.
+            partitions: the input partitions of the transaction.
+            branches: for each sink, its name and the id of the prepared transaction in that sink.
+            marker: the metadata that the worker commits with the transaction's Kafka offsets.
+        """
         self._enqueue(Prepared(*branch, _group_by_topic(partitions), [*branches], marker))
 
     def committed(self, branch: BranchId, marker: str = "") -> None:
         """Report to the coordinator that Kafka has committed a transaction.
 
+        ``branch`` is the transaction's id, and ``marker`` is the metadata of its committed offsets.
         The transaction may belong to a failed worker whose partitions this worker took over.
         """
         self._enqueue(Committed(*branch, marker, self._identity.incarnation))
@@ -216,8 +231,9 @@ class CoordinatorReporter:
     def report_incarnation_resolved(self, last: BranchId) -> None:
         """Report that a fenced worker instance has no prepared sink transactions left.
 
-        ``last.incarnation`` is the worker instance. ``last.commit_epoch`` is the number of its last
-        committed transaction that wrote to a two-phase-commit sink, or 0 if there is none.
+        The argument ``last`` has two parts. ``last.incarnation`` is the id of the fenced instance.
+        ``last.commit_epoch`` is the number of that instance's last committed transaction that wrote
+        to a two-phase-commit sink, or 0 if there is none.
         """
         if last.commit_epoch:
             self.committed(last)
@@ -228,7 +244,8 @@ class CoordinatorReporter:
     ) -> None:
         """Report that a sink and Kafka may disagree about a transaction's outcome.
 
-        The coordinator keeps such a report (a heuristic outcome) forever.
+        ``branch`` is the transaction's id, and ``participant`` is the sink's name. The coordinator
+        keeps such a report (a heuristic outcome) forever.
         """
         text = encode_utf8(detail, slice(COORDINATOR_TEXT_BYTES_MAX // 2)).decode()
         by = self._identity.incarnation
@@ -246,9 +263,12 @@ class CoordinatorReporter:
     async def find_orphaned_txns(self) -> dict[Incarnation, OrphanedTransactions]:
         """Return the open transactions of other workers whose leases have expired.
 
-        Such a transaction may be finished already: the worker that took over may have died before
-        it could report that. An expired lease does not prove that a worker is dead. The worker may
-        only be unable to reach the coordinator.
+        A lease is a heartbeat that a worker renews with the coordinator. The result is only a hint,
+        for two reasons:
+
+        - A transaction may be finished already. The worker that finished it may have died before
+          reporting that.
+        - A worker with an expired lease may be alive, but unable to reach the coordinator.
         """
         async with CoordinatorClient(self._options) as client:
             rows = await client.transactions(self._identity.scope, TxnCategory.OPEN)

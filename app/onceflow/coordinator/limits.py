@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 COORDINATOR_CHANGES_MAX = 256
-"""The maximum number of reports (changes) in one command to the transaction log.
+"""The maximum number of reports that a client can send to the transaction log in one command.
 
-The limit keeps responses small. A response has one number per report, and the coordinator stores it
-until the client has seen it.
+The limit keeps responses small. A response has one result code per report, and the coordinator must
+store the response until the client has received it.
 """
 
 COORDINATOR_NAME_BYTES_MAX = 249
@@ -61,11 +61,12 @@ That is enough for the last few minutes of history.
 """
 
 COORDINATOR_FORGOTTEN_KEPT = 10_000
-"""The number of worker instances per application whose late reports the log can recognize.
+"""The maximum number of worker instances per application whose dropped transactions are tracked.
 
-The transaction log drops old transactions. For each worker instance, it remembers the last dropped
-transaction, so that a late report cannot recreate it. No late report is expected after this many
-worker restarts.
+The transaction log drops old transactions. For each worker instance, it remembers the number of the
+last dropped transaction, so that a delayed report cannot recreate that transaction. Beyond this
+limit, the oldest instance is forgotten. No delayed report is expected after so many worker
+restarts.
 """
 
 COORDINATOR_WORKERS_MAX = 1_000
@@ -100,4 +101,7 @@ Queries run between commands, so a long query would delay the commands.
 """
 
 COORDINATOR_PAGE_BYTES_MAX = 256 * 1024
-"""Soft size limit of a query response, so that a query does not delay commands."""
+"""The approximate maximum size, in bytes, of the coordinator's response to a query.
+
+Queries run between commands, so a large response would delay the commands.
+"""

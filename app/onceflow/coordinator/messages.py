@@ -20,8 +20,9 @@ import msgspec
 MAGIC_BYTE = b"\xc1"
 """The first byte of every command and query of the transaction log.
 
-It is the only byte that msgpack never uses, so no msgpack message of the key-value store starts
-with it.
+It distinguishes them from the messages of the coordinator's key-value store, which are plain
+msgpack. No msgpack message starts with this byte, because it is the one byte that msgpack leaves
+unused.
 """
 
 FORMAT_VERSION = 1
@@ -31,7 +32,7 @@ TopicPartitions = tuple[str, list[int]]
 """A topic and a list of its partition numbers."""
 
 NamedBranch = tuple[str, str]
-"""A sink's name, and the id (gid) of the transaction that was prepared in that sink."""
+"""A pair of a sink's name and the id (gid) of a prepared transaction in that sink."""
 
 
 class TxnState(IntEnum):
@@ -69,9 +70,17 @@ class Finding(IntEnum):
     The transaction's rows may be lost.
     """
     ROW_BEHIND = 2
-    """The sink has lost commits: the last commit that it recorded is older than Kafka's."""
+    """The sink has lost commits, so it is behind Kafka.
+
+    The last transaction that the sink recorded as committed is older than the last one that Kafka
+    shows.
+    """
     ROW_AHEAD = 3
-    """Kafka has lost commits: the last commit that the sink recorded is newer than Kafka's."""
+    """Kafka has lost commits, so the sink is ahead of Kafka.
+
+    The last transaction that the sink recorded as committed is newer than the last one that Kafka
+    shows.
+    """
     FORCED_COMMIT = 4
     """An operator forced a sink to commit a prepared transaction.
 
@@ -108,10 +117,10 @@ class Prepared(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
 
 
 class Committed(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
-    """Reports that Kafka has committed a transaction.
+    """A report to the coordinator that Kafka has committed a transaction.
 
-    ``by`` is the worker that sends the report. That worker either ran the transaction, or took over
-    from the worker that ran it.
+    The field ``by`` identifies the worker that sends the report. That worker either ran the
+    transaction, or took over from the worker that ran it.
     """
 
     incarnation: str
@@ -190,9 +199,10 @@ class Left(msgspec.Struct, array_like=True, tag=9, frozen=True, gc=False):
 
 
 class Observed(msgspec.Struct, array_like=True, tag=10, frozen=True, gc=False):
-    """An empty report whose only effect is to advance the replicated log's clock.
+    """An empty report whose only effect is to advance the coordinator's clock.
 
-    The leases of dead workers can expire only when that clock advances.
+    That clock advances only when an entry is added to the replicated log. Without new entries, the
+    leases of dead workers would never expire.
     """
 
 
@@ -230,7 +240,7 @@ class TxnLogChangeResult(IntEnum):
 
     APPLIED = 0
     ALREADY = 1
-    """The report had no effect, because the log already has this report or a later report.
+    """The report had no effect, because the log already has it or a later report.
 
     Sending a report twice is therefore harmless.
     """
@@ -248,7 +258,7 @@ class TxnLogChangeResult(IntEnum):
     FULL = 4
     """The report was not recorded, because the transaction log has reached a size limit.
 
-    Losing a report in this way is acceptable only if the report can be sent again.
+    This result is acceptable only for a report that can be sent again later.
     """
 
 
@@ -365,11 +375,13 @@ class TxnCategory(IntEnum):
 
 
 class ListTransactionsQuery(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
-    """Requests one page of the transactions in the category ``standing``.
+    """A query for one page of the transactions in one category.
 
-    ``of`` selects an application by its name or its unique id (scope). An empty string selects all
-    applications. Results are ordered by ``(scope, sequence number)``, and start after the pair
-    ``after``.
+    Fields:
+        of: an application's name or unique id (scope). An empty string selects all applications.
+        standing: the category: open, heuristic (a sink may disagree with Kafka) or ended.
+        after: the ``(scope, sequence number)`` pair after which the page starts. Results are
+            ordered by this pair.
     """
 
     of: str
@@ -379,10 +391,10 @@ class ListTransactionsQuery(msgspec.Struct, array_like=True, tag=1, frozen=True,
 
 
 class ShowTransactionQuery(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
-    """Requests one transaction by its worker instance (incarnation) and number (epoch).
+    """A query for one transaction, by its worker instance (incarnation) and number (epoch).
 
-    ``of`` selects an application by its name or its unique id (scope). If several applications
-    match, all of them are searched.
+    The field ``of`` is the name or the unique id (scope) of the application to search. If several
+    applications have that name, all of them are searched.
     """
 
     of: str
@@ -391,7 +403,10 @@ class ShowTransactionQuery(msgspec.Struct, array_like=True, tag=2, frozen=True, 
 
 
 class ListOffsetsQuery(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
-    """Requests a page of an application's offsets, starting after the partition ``after``."""
+    """A query for one page of the offsets that an application's workers have reported.
+
+    The field ``after`` is the (topic, partition) pair after which the page starts.
+    """
 
     scope: str
     after: tuple[str, int] = ("", -1)
@@ -399,9 +414,9 @@ class ListOffsetsQuery(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=F
 
 
 class ListWorkersQuery(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
-    """Requests the workers whose leases have not expired.
+    """A query for the workers that are alive, which means that their leases have not expired.
 
-    ``of`` selects an application by its name or its unique id (scope). An empty string selects all
+    The field ``of`` is an application's name or unique id (scope). An empty string selects all
     applications.
     """
 
@@ -409,9 +424,10 @@ class ListWorkersQuery(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=F
 
 
 class ListAlarmsQuery(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
-    """Requests one page of alarms, starting after the sequence number ``after``.
+    """A query for one page of the coordinator's alarms.
 
-    An alarm means that a transaction was reported as both committed and aborted.
+    An alarm means that a transaction was reported as both committed and aborted. The field
+    ``after`` is the sequence number after which the page starts.
     """
 
     after: int = 0
@@ -435,7 +451,8 @@ TxnLogQuery = (
 class TransactionRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One transaction in a query response, together with its application.
 
-    ``standing`` is the transaction's category: open, heuristic or ended.
+    The field ``standing`` is the transaction's category: open, heuristic (a sink may disagree with
+    Kafka) or ended.
     """
 
     scope: str

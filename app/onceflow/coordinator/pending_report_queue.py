@@ -34,10 +34,11 @@ IMPORTANCE: dict[type[TxnStep | Heuristic], int] = {
     Committed: 3,
     Heuristic: 4,
 }
-"""The priority of each type of report. A full backlog drops the lowest priority first.
+"""The priority of each type of report that a worker queues for the coordinator.
 
-``Ended`` has a higher priority than ``Prepared``. If ``Ended`` were dropped, the transaction log
-would show the epoch as in doubt.
+A full queue drops the reports with the lowest priority first. ``Ended`` has a higher priority than
+``Prepared``, because without ``Ended`` the coordinator would show a finished transaction as in
+doubt.
 """
 
 
@@ -106,9 +107,11 @@ class ReportBacklog:
         marker: str,
         offsets: Mapping[Partition, Offset],
     ) -> None:
-        """Store committed offsets until they are reported to the coordinator.
+        """Store a transaction's committed offsets until they are reported to the coordinator.
 
-        A partition's new offset replaces its earlier offset.
+        ``incarnation`` and ``commit_epoch`` are the worker instance and the transaction's number.
+        ``marker`` is the metadata of the committed offsets. A partition's new offset replaces its
+        earlier offset.
         """
         for partition, offset in offsets.items():
             self._pending_offsets[partition] = _UnreportedOffset(

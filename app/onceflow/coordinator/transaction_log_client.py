@@ -1,8 +1,11 @@
 """Clients that read and write the coordinator's transaction log.
 
 `CoordinatorClient` waits for each response. Callers that must not wait use ``commit_reporter``
-instead. Commands only state facts, so they are idempotent. If a command's outcome is unknown, for
-example after a lost session, the client resends the command until the call times out.
+instead.
+
+Sending a command twice is harmless, because a command only reports what has already happened. If a
+command's outcome is unknown, for example after a lost session, the client resends the command until
+the call times out.
 
 The status page queries each coordinator node separately, so that it can show unreachable nodes. It
 discovers further nodes from the responses of the configured nodes. These responses are only
@@ -121,9 +124,11 @@ class CoordinatorClient:
                 continue
 
     async def advance_log_time(self, scope: str, app: str) -> None:
-        """Send an empty command that advances the replicated log's clock.
+        """Send an empty command, so that the coordinator's clock advances.
 
-        The leases of dead workers can expire only when that clock advances.
+        That clock advances only when an entry is added to the replicated log. Without new entries,
+        the leases of dead workers would never expire. ``scope`` and ``app`` are the unique id and
+        the name of the sending application.
         """
         await self.submit_changes(TxnLogCommand(scope, app, 0, [Observed()]))
 
@@ -134,10 +139,13 @@ class CoordinatorClient:
         consistency: QueryConsistencyLevel = QueryConsistencyLevel.LINEARIZABLE,
         rows_max: int = 10_000,
     ) -> list[TransactionRow]:
-        """Fetch the transactions in the category ``standing``: open, heuristic or ended.
+        """Fetch the transactions of one category from the coordinator's log.
 
-        ``of`` selects an application by its name or its unique id (scope). The result is ordered by
-        application, then by sequence number.
+        The result is ordered by application, then by sequence number.
+
+        Args:
+            of: the application's name or unique id (scope).
+            standing: the category: open, heuristic (a sink may disagree with Kafka) or ended.
         """
         rows: list[TransactionRow] = []
         after = ("", 0)
@@ -159,8 +167,8 @@ class CoordinatorClient:
     ) -> TransactionsPage:
         """Look up a transaction by its worker instance (incarnation) and number (epoch).
 
-        ``of`` selects an application by its name or its unique id (scope). If several applications
-        match, all of them are searched.
+        The argument ``of`` is the name or the unique id (scope) of the application to search. If
+        several applications have that name, all of them are searched.
         """
         query = ShowTransactionQuery(of, incarnation, commit_epoch)
         return await self._run_query(query, TransactionsPage, consistency)
@@ -181,7 +189,10 @@ class CoordinatorClient:
     async def workers(
         self, of: str, consistency: QueryConsistencyLevel = QueryConsistencyLevel.LINEARIZABLE
     ) -> WorkersResponse:
-        """Fetch the workers of the application ``of`` whose leases have not expired."""
+        """Fetch an application's live workers, which are those whose leases have not expired.
+
+        The argument ``of`` is the application's name or unique id (scope).
+        """
         return await self._run_query(ListWorkersQuery(of), WorkersResponse, consistency)
 
     async def fetch_alarms(
@@ -381,7 +392,11 @@ def _format_role(member: _ClusterMemberInfo, own: _NodeStatus | None) -> str:
 
 
 def build_in_doubt_row(row: TransactionRow, now_ms: int, reach: str) -> InDoubtTransactionRow:
-    """Convert a transaction from the log into a row of the status page."""
+    """Convert a transaction from the coordinator's log into a row of the status page.
+
+    The row includes an ``onceflow txn show`` command for the transaction. ``reach`` holds that
+    command's options for connecting to the coordinator, such as ``--endpoints``.
+    """
     recorded = row.transaction
     display_id = f"{recorded.commit_epoch}@{recorded.incarnation}"
     age_s = max(0, now_ms - recorded.begun_unix_ms) / 1000 if recorded.begun_unix_ms else None

@@ -87,7 +87,7 @@ DECISIONS: dict[type[TxnLogChange], TxnDecision] = {
     Committed: TxnDecision.COMMIT,
     Aborted: TxnDecision.ABORT,
 }
-"""Maps the reports that decide a transaction to their decision: commit or abort."""
+"""Maps the report types ``Committed`` and ``Aborted`` to the decision that each one records."""
 
 
 def evaluate_txn_transition(
@@ -95,8 +95,11 @@ def evaluate_txn_transition(
 ) -> tuple[TxnLogChangeResult, TxnState | None]:
     """Decide whether a worker's report moves a transaction to a new state.
 
-    Return the result for the sender, and the new state. The state is None if the report has no
-    effect.
+    ``step`` is the report. ``known`` is the transaction's current log entry, or None if it has
+    none.
+
+    Return a pair: the result code to send to the worker, and the new state. The state is None if
+    the report has no effect.
     """
     state = None if known is None else known.state
     reported = DECISIONS.get(type(step))
@@ -114,9 +117,14 @@ def evaluate_txn_transition(
 def apply_txn_transition(
     known: TxnEntry | None, step: TxnStep, state: TxnState, reported_unix_ms: int, index: int
 ) -> TxnEntry:
-    """Return a copy of a transaction's log entry, updated with the report ``step``.
+    """Return a copy of a transaction's log entry, updated with a worker's report.
 
-    ``evaluate_txn_transition`` must have accepted the report.
+    Args:
+        known: the current entry, or None to create an entry.
+        step: the report. ``evaluate_txn_transition`` must have accepted it.
+        state: the transaction's new state.
+        reported_unix_ms: the sender's wall-clock time.
+        index: the position of the report's command in the replicated log.
     """
     before = known or TxnEntry(
         0, step.incarnation, step.commit_epoch, state, begun_unix_ms=reported_unix_ms
@@ -158,11 +166,13 @@ def apply_txn_transition(
 def add_heuristic_outcome(
     known: TxnEntry | None, heuristic: Heuristic, reported_unix_ms: int, index: int
 ) -> TxnEntry | None:
-    """Return a copy of a transaction's log entry, with a heuristic outcome added.
+    """Return a copy of the transaction's log entry ``known``, with a heuristic outcome added.
 
     A heuristic outcome is a possible disagreement between a sink and Kafka. Return None if the
-    entry already has this outcome. If ``known`` is None, a new entry is created in the state ENDED,
-    because no further reports are expected.
+    entry already has this outcome.
+
+    ``known`` is None if the transaction has no entry yet. An entry is then created in the state
+    ENDED, because no further reports are expected.
     """
     before = known or TxnEntry(
         0,
@@ -417,12 +427,14 @@ class AppTxnLogState:
         return outcome
 
     def _is_stale_offset(self, known: OffsetEntry, report: OffsetsMoved, offset: int) -> bool:
-        """Return whether a reported offset is outdated, compared with the stored offset.
+        """Return whether the reported ``offset`` is outdated, compared with the entry ``known``.
 
-        Two reports from the same worker instance are compared by transaction number. A report from
-        another worker is outdated if its offset is lower and the stored offset's worker still holds
-        a lease. This rule is safe because only an application reset decreases offsets, and no
-        worker runs during a reset.
+        If both come from the same worker instance, the report is outdated if its transaction number
+        is lower.
+
+        Otherwise the report is outdated if its offset is lower, and the worker that reported
+        ``known`` is still alive (has a lease). A lower offset cannot be newer in that case: only an
+        application reset decreases offsets, and no worker runs during a reset.
         """
         if known.incarnation == report.incarnation:
             return report.commit_epoch < known.commit_epoch

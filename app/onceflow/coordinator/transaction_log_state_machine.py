@@ -211,9 +211,10 @@ def execute_query(content: TxnLogState, query: TxnLogQuery) -> QueryResponse:
 
 
 def _select_apps(content: TxnLogState, of: str) -> list[AppTxnLogState]:
-    """Return the applications whose name or unique id (scope) equals ``of``, sorted by id.
+    """Return the applications that match the string ``of``, sorted by their unique id (scope).
 
-    If ``of`` is empty, return all applications.
+    An application matches if its name or its unique id equals the string. An empty string matches
+    all applications.
     """
     return [
         record for scope, record in sorted(content.apps.items()) if of in ("", scope, record.name)

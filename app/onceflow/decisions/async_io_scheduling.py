@@ -1,4 +1,7 @@
-"""Decides when async I/O calls (``ahead=``) start, and when their records reach the agent.
+"""Decides when async I/O calls start, and when their records reach the agent.
+
+An agent's ``ahead=`` function is called for records before the agent receives them, for example to
+query an external service. These calls run concurrently.
 
 Calls start in offset order, round-robin across partitions. If calls are ordered by key, a record's
 call waits for the calls of all earlier records with that key. Agents receive the records of a
@@ -6,9 +9,9 @@ partition in order. A record may therefore have to wait for an earlier record, e
 call has completed.
 
 A call's result stays in memory until its record is committed. All partitions share one memory
-budget. A partition starts no further calls once its results take more memory than is left in the
-budget. The exception is a partition whose agent has nothing else to read. A stalled partition
-therefore cannot starve the other partitions.
+budget. A partition starts no further calls once its own results take more memory than the budget
+has left. A stalled partition therefore cannot starve the other partitions. As an exception, a call
+can exceed the budget if the agent has nothing else to read.
 """
 
 from __future__ import annotations
@@ -94,10 +97,12 @@ class AsyncCallScheduler:
         return sum([line.running for line in self._partitions.values()])
 
     def add_record(self, partition: Partition, offset: int, key: bytes | None = None) -> bool:
-        """Queue an async call for the next record of a partition.
+        """Queue an async call for the next record of a partition, and return True.
 
-        Return False if the record is already known. That happens when records are read again after
-        an abort. ``key`` is None if the call need not wait for the calls of earlier records.
+        If the record was already added, do nothing and return False. That happens when records are
+        read again after an abort.
+
+        If ``key`` is given, the call waits for the calls of earlier records with the same key.
         """
         calls = self._partitions.setdefault(partition, _PartitionCallQueue())
         if calls.uncommitted and offset <= calls.uncommitted[-1]:
@@ -200,13 +205,17 @@ class AsyncCallScheduler:
     def schedule_retry(self, partition: Partition, offset: int, together: int) -> None:
         """Queue a record again after its async call has failed.
 
-        The new call handles at most ``together`` records.
+        One call can handle a batch of records. ``together`` is the maximum size of the batch in
+        which this record is retried.
         """
         self._partitions[partition].batch_limits[offset] = together
         self._mark_record_ready_for_call(partition, offset)
 
     def count_deliverable(self, partition: Partition, offsets: Sequence[int]) -> int:
-        """Count the records at the start of ``offsets`` whose async calls have completed."""
+        """Return how many of the records at ``offsets`` can be delivered to the agent now.
+
+        Counting stops at the first record whose async call has not completed.
+        """
         calls = self._partitions.get(partition)
         if calls is None:
             return 0

@@ -2,26 +2,29 @@
 
 **Exceptions.** If the failing record has already sent or written something, the transaction (epoch)
 is aborted and reprocessed. A failing batch is halved on each failure, until one record is left.
-That record is called the *suspect*, and ``plan_isolation`` gives it a transaction to itself. When
-its retries are exhausted, the record no longer goes to the agent. ``get_failure_action`` then says
-whether the record is dead-lettered, is skipped or stops the worker. These attempts are counted in
+That record is called the *suspect*. ``plan_isolation`` gives it a transaction to itself. When its
+retries are exhausted, the record no longer goes to the agent. ``get_failure_action`` then says
+whether to dead-letter the record, skip it, or stop the worker. These attempts are counted in
 memory, per agent.
 
 **Repeated failures.** If ``PERMANENT_AFTER_FAILURES`` records in a row exhaust their retries for
 the same cause, the agent stops retrying such failures. A small sample of records still gets all
 retries. A successful retry turns retries back on.
 
-**Crashes.** A crash does not show which record caused it. That record may be thousands of records
-past the committed offset. After ``PROBATION_ATTEMPTS`` workers have died at one offset, the record
-at that offset is tried alone. The following records are read in a *slow start*: in transactions of
-1, 4, 16 ... records, one partition at a time. If the process dies again, the committed offset is
-then closer to the poison pill.
+**Crashes.** A record that crashes the process is a *poison pill*. A crash does not show which
+record caused it. The poison pill may be thousands of records past the committed offset. After
+``PROBATION_ATTEMPTS`` workers have died at the same committed offset, the record at that offset is
+tried alone. The following records are read in a *slow start*: in transactions of 1, 4, 16 ...
+records, one partition at a time. If the process dies again, the committed offset is then closer to
+the poison pill.
 
-Before each attempt on such a record, the worker commits an increased attempt count in the offset
-metadata (``SingleRecordAttemptDue``). That count applies to all agents of the topic, so it is not
-used for ordinary retries. Killing a worker during an ordinary retry therefore costs no attempt.
+Before each attempt on a possible poison pill, the worker commits an increased attempt count in the
+offset metadata (``SingleRecordAttemptDue``). That count applies to all agents of the topic, so it
+is not used for retries after an exception. If a worker is killed during such a retry, no attempt is
+used up.
 
-This module must never import anything with side effects. The engine does the waiting.
+This module must never import anything with side effects. It only computes retry delays, and the
+engine waits for them.
 """
 
 from __future__ import annotations
@@ -46,17 +49,19 @@ if TYPE_CHECKING:
 
 
 PERMANENT_AFTER_FAILURES = 16
-"""An agent stops retrying a failure after this many records in a row failed for the same cause.
+"""How many records in a row must fail for one cause before an agent stops retrying that cause.
 
-With the default settings, the retries of that many records take over 11 s. That is long enough for
-a service to recover, or for a table to receive its first entries.
+A record counts once it has used up its retries. With the default settings, the retries of that many
+records take over 11 s. That is long enough for a service to recover, or for a table to receive its
+first entries.
 """
 
 PROBE_ONE_IN = 128
-"""One in this many failing records is still retried after a failure is classified as permanent.
+"""The sampling rate for retries after an agent has stopped retrying a repeated failure.
 
-The sample shows whether retries succeed again. It takes less than 1 % of the time that retrying
-every record would take.
+An agent stops retrying once many records in a row have failed for the same cause. One in this many
+failing records is retried anyway, to find out whether retries succeed again. These retries take
+less than 1 % of the time that retrying every record would take.
 """
 
 _HASH_MULTIPLIER: Final = 2_654_435_761
@@ -89,10 +94,11 @@ class RepeatedFailureTracker:
         self._counts.pop(agent, None)
 
     def is_permanent(self, agent: str, cause: str, offset: int) -> bool:
-        """Return whether to skip a record's retries, because its failure seems permanent.
+        """Return whether a record's failure seems permanent, so that it should not be retried.
 
-        A failure seems permanent after ``PERMANENT_AFTER_FAILURES`` records in a row failed with
-        this ``cause``. A small sample of offsets is still retried.
+        A failure seems permanent once ``agent`` has failed on ``PERMANENT_AFTER_FAILURES`` records
+        in a row with this ``cause``. Even then, the result is False for a small sample of records,
+        which are chosen by ``offset``.
         """
         known, count = self._counts.get(agent, ("", 0))
         return (
@@ -104,10 +110,11 @@ class RepeatedFailureTracker:
 
 
 def is_sampled_for_retries(offset: int) -> bool:
-    """Return whether a record is in the small sample that is always retried.
+    """Return whether a record is retried even if its failure seems permanent.
 
-    These records are retried even after a failure has been classified as permanent. The choice
-    depends only on the offset, so the same records are chosen after an abort.
+    An agent stops retrying once many records in a row have failed for the same cause. A small
+    sample of records is exempt. The sample depends only on the offsets, so the same records are
+    chosen again after an abort.
     """
     return offset * _HASH_MULTIPLIER % 2**32 * PROBE_ONE_IN < 2**32
 
@@ -183,13 +190,15 @@ class AbortAndRetry(Struct, frozen=True):
 
 
 class ReadUntilSuspectRecord(Struct, frozen=True):
-    """A plan to process ``partition`` up to a possibly failing record, and to commit before it.
+    """A plan to process a partition up to a possibly failing record, and to commit before it.
 
-    That record is at ``offset``. If the offsets have a gap there, the worker commits before the
-    next existing record.
-
-    The partitions in ``held`` stay paused. They also have possibly failing records, which would
-    abort the transaction again. All other partitions are read normally.
+    Fields:
+        partition: The partition that holds the record.
+        offset: The offset of the record. If no record has this offset, the worker commits before
+            the next existing record.
+        held: The other partitions that have possibly failing records. They stay paused, because
+            their records would abort the transaction again. All remaining partitions are read
+            normally.
     """
 
     partition: Partition
@@ -208,11 +217,14 @@ class CommitAttemptCountBeforeRetry(Struct, frozen=True):
 
 
 class ProcessRecordsInOwnEpoch(Struct, frozen=True):
-    """A plan to process only the next ``records`` records of ``partition``, and then commit.
+    """A plan to process a few records of one partition in a transaction of their own.
 
-    ``is_recorded`` means that the offset metadata already counts this attempt on a possible poison
-    pill. Such an attempt must run immediately. Otherwise an unrelated crash would be blamed on that
-    record.
+    Fields:
+        partition: The partition to read.
+        records: The number of records to process before the commit.
+        is_recorded: Whether the record may crash the process, and this attempt is already counted
+            in the committed offset's metadata. Such an attempt must run immediately. Otherwise an
+            unrelated crash would be blamed on the record.
     """
 
     partition: Partition
@@ -239,11 +251,14 @@ IsolationPlan = (
     | ProcessRecordsInOwnEpoch
     | PauseSuspectPartitions
 )
-"""Specifies which records the next epoch may read while a failing record is isolated."""
+"""A plan for what the next transaction may read, so that a failing record is tried alone."""
 
 
 class _IsAttemptCountCommitted(Enum):
-    """Whether the next attempt of a possible poison pill is already counted in Kafka."""
+    """Whether Kafka's offset metadata already counts the next attempt to process a record.
+
+    The attempt is counted in advance if the record may crash the process (a poison pill).
+    """
 
     NO = auto()
     YES = auto()
@@ -265,7 +280,7 @@ class _FailingOffsetRange(Struct):
     Each failure halves the number, until the failing record is alone.
     """
     attempts: dict[str, int] = field(default_factory=dict[str, int])
-    """Maps each agent's name to the number of times that it failed on the isolated record.
+    """Maps each agent's name to how often it failed on this range's record, tried alone.
 
     Crashes of the process are counted under the key ``_ANY_AGENT``.
     """
@@ -276,9 +291,10 @@ class _FailingOffsetRange(Struct):
     Each failure resets this flag.
     """
     seen_attempts: int = 0
-    """The attempt count that the offset metadata had at the last commit.
+    """The attempt count that was stored in the partition's offset metadata at the last commit.
 
-    If a later commit has a higher count, that commit has counted the next attempt in advance.
+    An attempt on a record that may crash the process is counted in advance, by a commit. So if a
+    later commit stores a higher count, the next attempt is already counted.
     """
     first: Offset | None = None
     """The offset of the first record that exists in the range.
@@ -316,13 +332,15 @@ A crash does not show which agent caused it.
 class FailurePolicy:
     """Tracks the failed records of one worker, and decides how they are retried or isolated.
 
-    The worker sets ``options`` and ``default`` again when it starts, because settings may change
-    until then.
+    To isolate a record means to process it in a transaction of its own.
 
     Args:
         options: maps each agent's name to its error policy.
         default: the policy for agents that are not in ``options``, and for records that crashed the
             process.
+
+    Settings may change until the worker starts. So the worker assigns the attributes ``options``
+    and ``default`` again at that time.
     """
 
     def __init__(self, options: Mapping[str, FailureOptions], default: FailureOptions) -> None:
@@ -335,7 +353,7 @@ class FailurePolicy:
         Invariant: ranges do not overlap, and no list is empty.
         """
         self._slow_starts: Final[dict[Partition, _SlowStartAfterCrashes]] = {}
-        """The partitions that are read in small epochs after repeated crashes."""
+        """The partitions that are read in small transactions because workers crashed repeatedly."""
         self._exhausted: Final[dict[Partition, dict[Offset, set[str]]]] = {}
         """The records that have used up their retries, but are not committed yet.
 
@@ -367,10 +385,10 @@ class FailurePolicy:
         return frozenset(self._suspects.keys() | self._slow_starts.keys())
 
     def on_partitions_taken_over(self, starts: Mapping[Partition, PartitionStartPosition]) -> None:
-        """Check newly acquired partitions for poison pills.
+        """Check whether newly acquired partitions may hold a record that crashes the process.
 
-        If the previous owners of a partition crashed repeatedly, its first record is processed
-        alone.
+        ``starts`` holds each partition's committed offset and attempt count. If the count shows
+        that previous owners crashed repeatedly, the record at that offset is processed alone.
         """
         self.forget_partitions(starts)
         for partition, start in starts.items():
@@ -422,8 +440,9 @@ class FailurePolicy:
     def _forget_unowned_partitions(self, committed: Mapping[Partition, Offset]) -> None:
         """Discard the failure state of all partitions that are missing from ``committed``.
 
-        These are partitions whose takeover failed. The next takeover reads their attempt counts
-        from Kafka again.
+        ``committed`` holds the committed offsets of the partitions that this worker owns. A
+        partition is missing if the worker failed to take ownership of it. The next time that the
+        worker takes ownership, it reads the partition's attempt count from Kafka again.
         """
         known = self._suspects.keys() | self._slow_starts.keys() | self._exhausted.keys()
         self.forget_partitions(known - committed.keys())
@@ -488,9 +507,13 @@ class FailurePolicy:
     ) -> ApplyFailureActionNow | AbortAndRetry:
         """Decide how to react to a failed record that has not sent or written anything.
 
-        This happens if the agent failed before its first send or write, or if an async call
-        (``ahead=``) failed. The transaction need not be aborted for a retry. If the result is
-        `ApplyFailureActionNow`, the record is dead-lettered or skipped when the agent reaches it.
+        This is the case if the agent failed before its first send or write, or if its async call
+        (``ahead=``) failed. ``tried`` is the number of times that the record has failed.
+
+        Returns:
+            `ApplyFailureActionNow` if the record is to be dead-lettered or skipped when the agent
+            reaches it. Otherwise `AbortAndRetry`, which holds the retry delay or the message with
+            which the worker exits. Despite that class's name, this retry needs no abort.
         """
         options = self.get_options(failure.agent)
         if self.get_action_if_not_retried(failure) is None and tried <= options.retries_max:
@@ -570,11 +593,13 @@ class FailurePolicy:
     def get_failure_action(
         self, partition: Partition, offset: Offset, agent: str
     ) -> OnRetriesExhausted | None:
-        """Return the ``on_error`` action for a record that has used up its retries in ``agent``.
+        """Return the ``on_error`` action for a record on which ``agent`` has used up its retries.
 
-        Return None if the agent may still receive the record. While any failing record is being
-        isolated, this method is called before each delivery. The action STOP is returned only for
-        records that crashed the process.
+        Return None if the record has attempts left, so that the agent may receive it. The action
+        STOP is returned only for records that crashed the process.
+
+        While the worker is isolating any failing record, it calls this method before each delivery
+        of a record.
         """
         options = self.get_options(agent)
         if agent in self.get_exhausted_records(partition).get(offset, ()):
@@ -613,18 +638,18 @@ class FailurePolicy:
     ) -> IsolationPlan | None:
         """Decide what the next transaction may read, so that failing records are tried alone.
 
-        Return None if all partitions may be read normally. This method is called when record
-        delivery resumes.
+        Return None if all partitions may be read normally. This method is called when the worker
+        resumes delivering records to agents.
 
         Possibly failing records are tried one at a time, so that a crash shows which record caused
-        it. The record with the fewest attempts goes first. Partitions that are only read in small
-        transactions after crashes go last.
+        it. The record with the fewest attempts goes first. After repeated crashes, a partition is
+        read in small transactions. If it has no known failing record, such a partition goes last.
 
         Args:
             committed: the committed offset of each partition.
-            next_offsets: the offset of each partition's first unread record. A partition without an
-                unread record is missing here. The plan does not wait for such a partition, because
-                its next record may never come.
+            next_offsets: the offset of each partition's first unread record. Partitions without an
+                unread record are left out. The plan does not wait for such a partition, because its
+                next record may never come.
             waiting: the partitions that are still in their retry delay (``AbortAndRetry.after_s``).
                 The other partitions are read meanwhile.
         """
@@ -660,10 +685,11 @@ class FailurePolicy:
         return later or (PauseSuspectPartitions(held, held) if held else None)
 
     def _sort_failing_ranges_for_retry(self) -> list[tuple[Partition, _FailingOffsetRange]]:
-        """Return each partition's first failing offset range, in the order in which to retry.
+        """Return each partition's first offset range with a failing record, in retry order.
 
-        A range goes first if the offset metadata already counts its next attempt. The remaining
-        ranges are sorted by their number of attempts, lowest first.
+        An attempt that may crash the process is counted in advance, in the offset metadata. A range
+        whose next attempt is already counted goes first. The remaining ranges are sorted by their
+        number of attempts, lowest first.
         """
         firsts = [(partition, suspects[0]) for partition, suspects in self._suspects.items()]
         return sorted(

@@ -7,16 +7,17 @@ The state at offset N is lost only if compaction removed a record before N becau
 after N. Two facts limit where that can have happened:
 
 - Kafka compacts a prefix of the log, and leaves at most one record per key there. So compaction has
-  not reached the first repeated key.
+  not reached the first record whose key occurs for the second time.
 - A removed record leaves a gap in the offsets. A log without gaps has lost nothing.
 
-Between the first gap and the first repeated key, any record may have replaced an earlier value. A
-new key looks the same as a key whose earlier value was removed. Any gap there may also have been a
-tombstone. So the history is certainly intact only after the last record or gap in that range.
+The range between the first gap and the first repeated key is uncertain. Any record in it may have
+replaced an earlier value, because a new key looks the same as a key whose earlier value was
+removed. Any gap in it may be a removed tombstone. So the history is known to be intact only after
+the last record or gap in that range.
 
 Kafka's transaction markers also take offsets, and clients do not see them. A gap of one offset is
 therefore assumed to be a marker. The exception is a gap between two records with almost the same
-timestamp, because such records belong to one transaction.
+timestamp. Such records belong to one transaction, so no marker can lie between them.
 """
 
 from __future__ import annotations
@@ -33,8 +34,9 @@ If two records are closer in time than this, they count as part of the same tran
 _KEYS_MAX: Final = 1_000_000
 """The maximum number of keys that are remembered while a changelog is scanned for repeated keys.
 
-At the limit, the scan forgets all keys. That is safe: the scan may then only underestimate how much
-history has survived compaction.
+A repeated key shows that compaction has not reached that part of the log. At the limit, the scan
+forgets all keys, so it may miss a repeat. That is safe: at worst, the scan reports less intact
+history than there really is.
 """
 
 

@@ -4,25 +4,27 @@ A *strong* response reflects every commit that completed before the query arrive
 linearizable per key). A stalled worker may have lost its partition without knowing. So a worker
 must prove that it owns the partition before it gives a strong response.
 
-The proof is the partition's *commit marker*: the metadata of the committed offset, which names the
-worker and the epoch (transaction) that committed. The worker reads the marker from Kafka after the
-query arrived. The read is *stable*: it succeeds only while no transaction is open for the
-partition. This is enough, for three reasons:
+The proof is the partition's *commit marker*: the metadata of the committed offset. The marker
+identifies the worker and the transaction that made the commit. The worker reads the marker from
+Kafka after the query has arrived. It uses a *stable* read, which succeeds only while no transaction
+is open for the partition. This is enough, for three reasons:
 
 - Each commit replaces the marker within its transaction. So the read sees every commit that
   completed before the query, and waits for a commit that Kafka is still completing. An unstable
   read could miss such a commit.
-- Suppose that the marker names this worker and an epoch that is in its store. Then the store also
-  has all earlier commits, because the worker fenced the previous owners and then restored their
-  changelog records.
-- Any other write to the store before the lookup comes from a later commit of this worker. That
-  commit completed after the query arrived, so the response is correct with or without it.
+- Suppose that the marker identifies this worker, and a transaction that its state store already
+  contains. Then the store also contains all earlier commits, because the worker fenced the previous
+  owners and then restored their changelog records.
+- The store may change between the read and the key lookup, but only through a later commit of this
+  worker. That commit completed after the query arrived, so the response is correct with or without
+  it.
 
-A lease would avoid the read, but would be wrong on a machine whose clock stops. A commit that this
-worker began after the query would also be proof, but commits are rare when records are rare.
+One read serves all queries that arrived before the read began. The store lags by at most one
+commit: only the worker's current transaction can be committed without being in the store yet.
 
-One read serves all queries that arrived before the read began. Only the worker's current
-transaction can be committed without being in the store yet.
+Two other proofs are not used. A lease would avoid the read, but would be wrong on a machine whose
+clock stops. The worker could also wait for a commit that it began after the query, but commits are
+rare when records are rare.
 """
 
 from __future__ import annotations
@@ -145,14 +147,17 @@ def evaluate_partition_ownership(
 def list_partitions_left_to_query(
     queried: int, partitions: Iterable[int], *, has_rows: bool, is_scattered: bool
 ) -> list[int]:
-    """Return the other partitions to search for a key, after its own partition responded.
+    """Return the partitions that an interactive query must still search for a key.
 
     A table entry is stored in the partition of the input record that wrote it. Most tables are
     keyed by the record key, so the entry is in the partition that its key hashes to. In other
     tables, the entry may be in any partition.
 
+    The result is empty if ``has_rows`` is true and ``is_scattered`` is false. Otherwise it lists
+    all partitions except ``queried``.
+
     Args:
-        queried: The partition that the key hashes to. It has already responded.
+        queried: The partition that the key hashes to. It has already been searched.
         partitions: All partitions of the table.
         has_rows: Whether the partition ``queried`` had an entry for the key.
         is_scattered: Whether any entry of the table was ever found outside the partition that its

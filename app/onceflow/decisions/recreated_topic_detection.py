@@ -1,10 +1,12 @@
 """Detects topics that were recreated or gained partitions since the application last ran.
 
-The check compares each topic's id and partition count with metadata records in Kafka.
-`engine.stores.topic_id_check` makes a similar check against the worker's data directory. Both
-checks are needed. Only this check protects a worker with a new data directory. But this check
-cannot detect a different Kafka cluster, and an application may lack the permission to write the
-metadata records.
+The check compares each topic's id and partition count with the values that the application saved in
+Kafka, in metadata records. `engine.stores.topic_id_check` makes a similar comparison with the
+values in the worker's data directory. Both checks are needed:
+
+- Only this module's check protects a worker that has a new data directory.
+- Only the other check detects a switch to a different Kafka cluster. It also works if the
+  application lacks the permission to write the metadata records.
 """
 
 from __future__ import annotations

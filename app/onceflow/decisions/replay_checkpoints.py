@@ -248,9 +248,9 @@ def latest_compatible_checkpoints(
 ) -> Sequence[ReplayCheckpoint]:
     """Return the checkpoints written since the code or topics last changed, oldest first.
 
-    Checkpoints from before an application reset are also left out. A reset shows either as a
-    checkpoint with an empty ``program`` (see `encode_reset_checkpoint`), or as an offset that moves
-    backwards.
+    Checkpoints from before an application reset are also left out. Either of two signs reveals a
+    reset: a checkpoint whose code fingerprint (``program``) is empty, or an offset that moves
+    backwards. `encode_reset_checkpoint` creates the checkpoints with an empty fingerprint.
     """
     found = sorted(checkpoints, key=_time_sort_key, reverse=True)
     topics, later = dict[str, tuple[str, int]](), dict[Partition, int]()
@@ -271,7 +271,11 @@ def find_time_of_offset(
     partition: Partition,
     offset: int,
 ) -> int | None:
-    """Return the time of the first checkpoint to reach ``offset`` in a partition, or None."""
+    """Return the time of the first replay checkpoint that reached ``offset`` in ``partition``.
+
+    Return None if no checkpoint reached it. ``positions_of`` selects which of a checkpoint's
+    offsets to compare, such as its input offsets or its changelog offsets.
+    """
     times_ms = (
         checkpoint.at_ms
         for checkpoint in checkpoints
@@ -283,11 +287,12 @@ def find_time_of_offset(
 def find_checkpoint_gap_range(
     checkpoints: Iterable[ReplayCheckpoint], from_ms: int, until_ms: int
 ) -> tuple[int, int] | None:
-    """Return the time range in which the checkpoints lack the details of transactions.
+    """Return the time range in which a point-in-time replay lacks per-transaction offsets.
 
-    A *gap* is a time in which offsets advanced, but the individual transactions were not recorded.
-    Only gaps that overlap the period from ``from_ms`` to ``until_ms`` count. The range runs from
-    the start of the first gap to the end of the last gap. Return None if there is no gap.
+    A checkpoint normally lists each transaction since the previous checkpoint. A *gap* is a time in
+    which offsets advanced, but no transactions are listed. Only gaps that overlap the period from
+    ``from_ms`` to ``until_ms`` count. The result is (start of the first gap, end of the last gap),
+    or None if there is no gap.
     """
     last: dict[Partition, ReplayCheckpoint] = {}
     gaps: list[tuple[int, int]] = []

@@ -50,7 +50,14 @@ class RescaleStage(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RescaledTopic:
-    """A topic whose partition count was increased."""
+    """A topic whose partition count was increased by a rescale.
+
+    Attributes:
+        topic_id: The topic's id in Kafka.
+        before: The partition count before the rescale.
+        count: The partition count after the rescale.
+        first: The partition count before the topic's first rescale.
+    """
 
     topic_id: str
     before: int
@@ -64,10 +71,13 @@ class RescaledTopic:
     def resolve_correct_partition(self, number: int, chosen: int) -> int:
         """Return the partition in which a record belongs after the rescale.
 
-        The record is in partition ``number``. With the new partition count, its key hashes to
-        partition ``chosen``. If an outdated partition count explains why the record is in
-        ``number``, return ``chosen``. Otherwise the producer picked the partition explicitly, so
-        return ``number``.
+        A producer that still uses an old partition count may have put the record in the wrong
+        partition. If that explains where the record is, return ``chosen``. Otherwise the producer
+        picked the partition explicitly, so return ``number``.
+
+        Args:
+            number: The partition that the record is in.
+            chosen: The partition that the record's key hashes to with the new partition count.
         """
         is_misrouted = number < self.before and chosen % self.first == number % self.first
         return chosen if is_misrouted else number
@@ -93,12 +103,14 @@ class RescaleState:
 
     Attributes:
         since_ms: The time at which partitions were added to the input topics. It comes from the
-            clock of the machine that ran the command.
+            clock of the machine that ran the rescale command.
         topics: The topics that are rescaled together.
-        forms: Maps each table to the rule that derives the record key from an entry's key. A rule
-            is a name in ``operate.rescale.row_migration.PLAIN_KEY_FORMS``, or ``module:function``.
-            The dict is empty until entries are moved.
-        copied: The progress of each partition whose copying has started.
+        forms: Maps each table to the rule that turns an entry's key into the record key, which
+            determines the entry's partition. A rule is given as ``module:function``, or as one of
+            the names in ``operate.rescale.row_migration.PLAIN_KEY_FORMS``. The dict is empty until
+            table entries are moved.
+        copied: For each old partition, how far its entries have been copied to the new partitions.
+            A partition is listed once its copying has started.
         earlier: The topics that gained partitions in an earlier rescale, but not in this rescale.
         owners: The ids of the worker instances that last owned the partitions before the entries
             were moved. This field is set only after the move.
@@ -116,9 +128,10 @@ class RescaleState:
 
     @property
     def old_partition_counts_in_use(self) -> dict[str, int]:
-        """Maps each topic to its old partition count, if workers read only the old partitions.
+        """The old partition count of each rescaled topic, while workers still use that count.
 
-        Workers do so in the stage ``SETTLING``. In any other stage, the dict is empty.
+        This is the case in the stage ``SETTLING``: partitions were added, but workers read only the
+        old partitions. In any other stage, the dict is empty.
         """
         is_settling = self.stage is RescaleStage.SETTLING
         return {name: each.before for name, each in self.topics.items() if is_settling}
@@ -215,10 +228,10 @@ def used_partition_counts(
 
 
 def check_rescale_factor(topic: str, before: int, count: int, present: int) -> None:
-    """Raise `ConfigError` if a topic cannot be rescaled to ``count`` partitions.
+    """Raise `ConfigError` if ``topic`` cannot be rescaled to ``count`` partitions.
 
-    The new count must be a larger multiple of the old count. It must also be at least the number of
-    partitions that exist in Kafka.
+    ``count`` must be a larger multiple of ``before``, the partition count that the application uses
+    now. It must also be at least ``present``, the number of partitions that exist in Kafka.
     """
     if count > before and count % before == 0 and count >= present:
         return
@@ -241,25 +254,26 @@ def check_rescale_factor(topic: str, before: int, count: int, present: int) -> N
 
 
 _CERTAINTY_LOG_ODDS: Final = log(1e6)
-"""How much evidence is needed to conclude that a table is partitioned by key.
+"""How much evidence a rescale needs to conclude that a table is partitioned by key.
 
-The value is in log odds. The chance that all checked keys are in the right partition by coincidence
-must be at most one in a million.
+The rescale checks that keys are stored in the partitions that they hash to. The chance that all
+checked keys pass by coincidence must be at most one in a million. The value is the natural
+logarithm of one million.
 """
 
 
 class KeyPartitioningChecker:
     """Checks that each table entry is stored in the partition that its key hashes to.
 
-    The hash depends on how the key was encoded in the input record: as the entry's JSON key, or as
-    the string that this JSON decodes to. ``forms`` lists the candidate encodings, because the
-    table's encoding is unknown at first. An encoding is ruled out as soon as it hashes an entry to
-    the wrong partition.
+    The hash depends on how the key was encoded in the input record. For example, the table key
+    ``"ann"`` may have been sent with or without its JSON quotes. The encoding is unknown at first,
+    so the checker starts with a list of candidates, ``forms``. A candidate is ruled out as soon as
+    it hashes an entry to the wrong partition.
 
     Fields:
-        rows: The number of records checked. A key may have several records.
-        counterexamples: Maps each ruled-out encoding to the (partition, key) of an entry that did
-            not fit.
+        rows: The number of changelog records checked. A key may have several records.
+        counterexamples: Maps each ruled-out encoding to the (partition, key) of an entry that it
+            hashed to the wrong partition.
     """
 
     def __init__(self, forms: Sequence[str], before: int) -> None:
@@ -301,8 +315,9 @@ class KeyPartitioningChecker:
 _KEYS_COUNTED: Final = 64
 """The number of distinct keys after which `KeyPartitioningChecker` stops counting keys.
 
-The count shows that the keys are not in the right partitions merely by chance. Even with only two
-partitions, 20 keys are enough for that.
+The checker verifies that keys are stored in the partitions that they hash to. It counts the keys,
+because a few keys could pass by chance. Even with only two partitions, 20 keys are enough to rule
+that out.
 """
 
 

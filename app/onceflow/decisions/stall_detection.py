@@ -19,9 +19,10 @@ from typing import Generic, NamedTuple, TypeVar
 ItemT = TypeVar("ItemT", bound="Hashable")
 
 CHECK_GAP_S_MAX = 5.0
-"""The most seconds that are added to an item's stall time between two stall checks.
+"""The longest time between two stall checks that counts towards a stall, in seconds.
 
-The cap prevents a suspended or CPU-starved process from being reported as stalled.
+A longer interval counts as only this long. So a process that was suspended or starved of CPU is not
+reported as stalled.
 """
 
 SLACK_S = 60.0
@@ -94,9 +95,14 @@ class _StallTimer:
 def compute_stall_timeout_s(record_bound_s: float, retries_max: int) -> float:
     """Return how long pending work may wait before it counts as stalled.
 
-    The timeout lets a record use up the processing timeout, ``record_bound_s``, on every retry. It
-    leaves that much time for two more transactions: the first failed attempt, and the transaction
-    in which the error policy handles the record.
+    The result allows for a record that uses its whole processing timeout, ``record_bound_s``, in
+    each of these transactions:
+
+    - The first attempt.
+    - Each of the ``retries_max`` retries. At most `TRIES_MAX` retries are counted.
+    - The transaction in which the error policy handles the record.
+
+    A safety margin, `SLACK_S`, is added.
     """
     return SLACK_S + record_bound_s * (min(retries_max, TRIES_MAX) + 2)
 

@@ -42,10 +42,15 @@ class TableReadProgress(NamedTuple):
 def count_deliverable_records(
     times_ms: Sequence[int], tables: Iterable[TableReadProgress], *, has_waited: bool
 ) -> int:
-    """Return how many of the records that wait for tables to catch up may be delivered now.
+    """Return how many queued records an agent may receive, given how far its tables have read.
 
-    The records are counted from the head of the queue. ``times_ms`` holds their event times.
-    ``has_waited`` says whether their wait has timed out.
+    An agent with ``after=`` receives a record only once the listed tables have caught up. The
+    result counts from the head of the queue.
+
+    Args:
+        times_ms: The event times of the queued records.
+        tables: How far each table has read its own topic.
+        has_waited: Whether the records' wait has timed out.
     """
     reached_ms = float("inf")
     for each in tables:

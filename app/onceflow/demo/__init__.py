@@ -1,11 +1,19 @@
 """The demo: processes a year of real flights exactly once, while workers are being killed.
 
-Modules: ``app`` (an ordinary Faust application), ``input_producer`` (its input),
-``expected_results`` (the correct results, computed independently), ``child_processes`` and
-``command_preloading`` (processes), ``fault_injection`` (ways to break a run on purpose),
-``worker_kill_controller`` (kills), ``upgrade_and_rescale``, ``progress_display`` (progress and
-recoveries), ``postgres_schema`` (a schema for the statistics), ``result_verification`` (the
-comparison) and ``runner`` (the whole demo).
+The main modules are:
 
-Must never import: ``confluent_kafka``; ``faust`` only in ``app`` and its wrappers.
+- ``runner`` runs the whole demo.
+- ``app`` is the demo application, an ordinary Faust application.
+- ``input_producer`` publishes the application's input.
+- ``child_processes`` and ``command_preloading`` start the demo's processes.
+- ``worker_kill_controller`` kills workers.
+- ``upgrade_and_rescale`` upgrades the application and adds partitions.
+- ``fault_injection`` breaks the results on purpose.
+- ``progress_display`` shows the progress and the recoveries.
+- ``postgres_schema`` manages the PostgreSQL schema for the statistics.
+- ``expected_results`` computes the correct results independently.
+- ``result_verification`` compares the actual results with the correct results.
+
+No module of this package may import ``confluent_kafka``. Only ``app`` and the modules that wrap it,
+such as ``fault_injection``, may import ``faust``.
 """

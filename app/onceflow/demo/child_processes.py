@@ -36,13 +36,19 @@ The value is a worker's transaction timeout plus a margin.
 """
 
 _START_S = 30.0
-"""How long to wait for a wrapper process to start its child, normally 0.1 s."""
+"""The timeout for one of the demo's commands to start, in seconds.
+
+Each command is started by a wrapper process, which normally takes 0.1 s.
+"""
 
 _KILL_S = 10.0
 """The timeout for a killed process to exit."""
 
 WORKERS = "workers"
-"""The name of the data directory of the workers that run after the demo's upgrade."""
+"""The name of the group of workers that runs after the demo's upgrade.
+
+It is also the name of their data directory.
+"""
 
 COORDINATOR_NODES = 3
 """The size of the coordinator cluster, which tolerates the loss of one node."""
@@ -59,7 +65,10 @@ class DemoProcessExited(OnceflowError):  # noqa: N818 - as all of our errors
 
 
 class _Launch(NamedTuple):
-    """One launch of a command: its guard process, and the file with the command's pid."""
+    """One launch of a demo command: its wrapper process, and the file with the command's pid.
+
+    The wrapper process, ``guard``, ends the command when the demo exits.
+    """
 
     guard: subprocess.Popen[bytes]
     pid_file: Path
@@ -89,9 +98,10 @@ class DemoProcess:
         """The position in the log at which the output of the latest start begins."""
 
     def preload(self) -> None:
-        """Launch the process for the next `start`, so that it imports its modules meanwhile.
+        """Launch the process ahead of time, so that its imports are done when `start` is called.
 
-        The command must wait for its start request, see `command_preloading`.
+        The process's command must support this: after its imports, it must wait until `start` tells
+        it to continue. See `command_preloading`.
         """
         self._preloaded = self._preloaded or self._launch()
 
@@ -244,10 +254,11 @@ _WORKER_SETTINGS = {
     "ONCEFLOW_KAFKA__FETCH_WAIT_MAX_MS": "100",
 }
 _ORDERED_WORKER_IDS = {"ONCEFLOW_WORKER_ID": WORKERS, "ONCEFLOW_ON_STOP": "leave"}
-"""Settings with which Kafka assigns the first partitions to worker 0, which has the crash point.
+"""Environment variables that make Kafka assign the first partitions to the demo's worker 0.
 
-Kafka orders the workers by their ids, which are random by default. During a rescale, only the first
-partitions are read.
+Worker 0 is configured to crash during a commit, so it needs records to process. During a rescale,
+only the first partitions are read. Kafka assigns partitions in the order of the worker ids, which
+would be random without these variables.
 """
 _UPGRADE_OPTIONS = {"status": "--output=json", "cutover": "--execute", "finish": "--execute"}
 

@@ -201,8 +201,9 @@ class DemoPostgresSchema:
 class Found:
     """The choice between PostgreSQL and SQLite for the demo's statistics.
 
-    ``place`` is the PostgreSQL schema, or None for SQLite. ``why`` describes the choice for the
-    user.
+    Fields:
+        place: The PostgreSQL schema to use, or None for SQLite.
+        why: An explanation of the choice, to show to the user.
     """
 
     place: DemoPostgresSchema | None

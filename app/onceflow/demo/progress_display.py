@@ -1,13 +1,13 @@
 """Monitors a demo run through its committed offsets, and displays its progress.
 
-Each poll reads the consumer group's committed offsets. An offset's metadata names the worker
-instance that committed it, and numbers that instance's commits. So the highest number seen for an
-instance is its commit count.
+Each poll reads the consumer group's committed offsets. An offset's metadata holds the id of the
+worker instance that committed it, and the sequence number of that commit. So the highest number
+seen for an instance is its commit count.
 
-The application has recovered from a kill when two conditions hold. First, every partition with
-flights has advanced since the kill. Second, the killed instance no longer owns any partition. The
-second condition matters because only a partition's next owner resolves the killed instance's
-in-doubt sink transactions.
+The application has recovered from a worker kill when two conditions hold. First, every partition
+with flights has advanced since the kill. Second, the killed instance no longer owns any partition.
+The second condition matters because the killed instance may have left prepared transactions in the
+sinks. Only a partition's next owner commits them or rolls them back.
 
 ``ProgressDisplay`` shows a progress bar on a terminal, and prints an occasional line otherwise. It
 writes to standard error. Only the demo's final result goes to standard output.
@@ -232,12 +232,13 @@ class ProgressMonitor:
         )
 
     def has_read_old_partitions(self, stopped: frozenset[str] = frozenset()) -> bool:
-        """Return whether all flights in the original partitions are processed and committed.
+        """Return whether the partitions that existed before the rescale are fully processed.
 
-        The original partitions are those that existed before the rescale. The result is also False
-        unless each of them is owned by a running worker, because the rescale needs the owners to
-        release the partitions when they stop. ``stopped`` holds the ids of worker instances that
-        are no longer running.
+        Two conditions must hold for each of these partitions. All of its flights are committed. And
+        a running worker owns it, because the rescale needs that worker to release the partition
+        when it stops.
+
+        ``stopped`` holds the ids of the worker instances that are no longer running.
         """
         old = list_partitions(FLIGHTS)
         markers = [self.committed.get(each, _NO_OFFSET).marker for each in old]

@@ -107,7 +107,7 @@ _EXAMPLES_MAX = 8
 _HOUR_S = 3_600
 
 _METADATA_KEY_PREFIX = b"[null,"
-"""The key prefix of a windowed table's internal entry that says which windows have closed."""
+"""The key prefix of the internal entry in which a table records which windows have closed."""
 
 
 @dataclass(slots=True)
@@ -229,10 +229,10 @@ def compare_windows(
     expected: Mapping[tuple[str, int], Row],
     found: Iterable[tuple[WindowKey, Row]],
 ) -> None:
-    """Compare windows with the expected hourly results, and add differences to ``findings``.
+    """Compare the emitted windows in ``found`` with the expected hourly results.
 
-    A window may span any number of hours. Together, the windows must cover each expected (key,
-    hour) exactly once.
+    Differences are added to ``findings``. A window may span any number of hours. Together, the
+    windows must cover each (key, hour) in ``expected`` exactly once.
     """
     findings.rows += len(expected)
     left = dict(expected)
@@ -257,9 +257,10 @@ def _combine_delays(counts: Iterable[Row]) -> Row:
 
 
 def report_leftover_prepared_txns(findings: VerificationResult, left: list[str]) -> None:
-    """Count each transaction that is still prepared in PostgreSQL as an error.
+    """Add an error to ``findings`` for each transaction that is still prepared in PostgreSQL.
 
-    All workers have shut down gracefully, so no such transaction should remain.
+    ``left`` holds the ids of these transactions. It should be empty, because all workers have shut
+    down gracefully.
     """
     for gid in left:
         findings.wrong += 1

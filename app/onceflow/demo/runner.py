@@ -77,16 +77,17 @@ QUICK_FLIGHTS = 27_004
 """The number of flights in a quick run: all flights of January."""
 
 _OLD_VERSION_DIVISOR = 32
-"""The demo publishes one in this many flights before its upgrade is complete.
+"""The divisor that gives the number of flights to publish before the demo's upgrade is complete.
 
-The remaining flights are published after the upgrade.
+The total number of flights is divided by this value. The remaining flights are published after the
+upgrade.
 """
 
 _OLD_VERSION_FLIGHTS_MIN = 1_200
 """The minimum number of flights that the demo publishes before its upgrade is complete.
 
-This many flights let the old version close windows even in a short demo run. However, at most half
-of all flights are used.
+With this many flights, the old version closes some windows even in a short demo run. In a very
+short run, the minimum is lowered to half of all flights.
 """
 
 

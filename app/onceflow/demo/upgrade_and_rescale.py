@@ -34,7 +34,10 @@ The command cancels the cutover if the workers are too slow. It may then be run 
 """
 
 _CHECKS_PER_POLL = 10
-"""How often per poll interval a log is checked for the moment of a kill."""
+"""How many times per poll interval the demo checks a log to see if it is time for a kill.
+
+The demo kills a process when a certain text appears in a log.
+"""
 
 _CUTOVER_LOAD_S = 6
 """The number of seconds for which flights are published during the cutover."""
@@ -49,25 +52,29 @@ A killed worker stays in the group until its session expires.
 """
 
 _START_WORKERS = re.compile("start (the workers|a worker)")
-"""Matches the message in which ``onceflow rescale`` asks for workers to be started.
+"""A pattern for the message in which ``onceflow rescale`` asks for workers to be started.
 
 The command needs running workers in any of these cases:
 
 - The old partitions still have unread records.
-- The last workers did not release the old partitions.
-- The coordinator missed the outcome of a sink transaction during a leader election.
+- The workers that ran last did not release the old partitions when they stopped.
+- onceflow's coordinator cluster was electing a leader, and so did not record whether a sink
+  transaction committed.
 """
 
 _PHASE_BOUNDARIES_PERCENT = 4, 6, 98
-"""The boundaries between the four phases of the rescale, in percent of the flights.
+"""The points at which the demo's rescale enters its next phase, in percent of the flights.
+
+The three values separate four phases:
 
 1. Flights are published with the old partition count.
-2. Flights are published with the new count, but the state has not moved yet.
-3. Flights are published after the state has moved.
+2. Flights are published with the new count, but the table entries have not moved yet.
+3. Flights are published after the entries have moved to the new partitions.
 4. The remaining flights come from a producer that still uses the old count.
 
-The first two phases are short. Until the state moves, Kafka assigns all old partitions to the first
-workers. The last phase is short too, because the workers forward its records one by one.
+The first two phases are short, because only some workers have work: only the old partitions are
+read, and Kafka assigns them all to the first workers. The last phase is short too, because the
+workers must forward its records to the right partitions one by one.
 """
 
 _EXIT_NOT_READY = 4
@@ -133,7 +140,7 @@ class UpgradeAndRescaleDriver:
         """Stop and delete the old version, and stop the new version's only worker.
 
         Raises:
-            ProcessExited: the command failed.
+            DemoProcessExited: ``onceflow upgrade finish``, which deletes the old version, failed.
         """
         controller = self._controller
         await controller.stop_old_version()

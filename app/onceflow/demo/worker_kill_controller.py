@@ -29,9 +29,10 @@ The value is about ten times the consumer session timeout.
 """
 
 _CRASH_AT_PREPARE = 3
-"""The number of prepared sink transactions after which the first worker crashes.
+"""The demo's first worker crashes right after it has prepared this many sink transactions.
 
-The earlier ones are committed, so that the sink has both outcomes to tell apart.
+The last of these transactions is left in doubt, and the earlier ones are committed. So the sink has
+to tell committed and uncommitted transactions apart.
 """
 
 
@@ -86,9 +87,9 @@ class WorkerKillController:
             await self.poll_progress()
 
     async def wait_until_drained(self, flights: int) -> None:
-        """Wait until all ``flights`` and the repartitioned records have been processed.
+        """Wait until ``flights`` flights and all records in the repartition topic are processed.
 
-        This raises the same errors as `wait_until`.
+        This method raises the same errors as `wait_until`.
         """
         # The exact check fetches the backlog, so it starts when little of the backlog is left.
         await self.wait_until(lambda: self.monitor.flights_done >= flights)
@@ -97,17 +98,18 @@ class WorkerKillController:
             await self.poll_progress()
 
     async def start_workers(self, kills: int, flights: int) -> None:
-        """Start the workers. If kills are planned, crash the first worker during a commit.
+        """Start the workers. If the demo plans any kills, make worker 0 crash during a commit.
 
         The crash comes after a sink has prepared its transaction and before Kafka commits. A
-        coordinator node is then killed too, and restarted after the recovery.
+        coordinator node is then killed too, and is restarted after the workers have recovered.
 
-        With few flights, the worker may never reach the crash point. In that case, it is killed
-        with SIGKILL once ``flights`` flights have been processed.
+        In a short run, worker 0 may never reach the commit at which it is set to crash. It is then
+        killed with SIGKILL instead.
 
         Args:
             kills: The total number of worker kills that the demo plans.
-            flights: The number of processed flights at which to stop waiting for the crash.
+            flights: The number of processed flights at which to stop waiting for the crash, and to
+                send SIGKILL.
         """
         workers, member = self.processes.workers, self.processes.members[0]
         if not kills:

@@ -121,7 +121,10 @@ class HttpSecurity:
         )
 
     def check_listen_address(self, host: str) -> None:
-        """Raise a ConfigError for a non-loopback address that lacks TLS or a token."""
+        """Raise a ConfigError if it is unsafe for the server to listen on ``host``.
+
+        A non-loopback address needs both TLS and a token, unless ``http_exposure=allow`` is set.
+        """
         if is_loopback(host) or self.exposure is HttpExposure.ALLOW:
             return
         if self.token and self.tls_cert is not None:
@@ -221,11 +224,13 @@ def is_loopback(host: str) -> bool:
 
 
 def is_local_host_header(host: str) -> bool:
-    """Return whether a ``Host`` header is safe from DNS rebinding, as ``localhost`` is.
+    """Return whether a ``Host`` header is safe from DNS rebinding attacks.
 
-    This machine's name is safe too. So is any IP address: DNS cannot redirect it, and no website's
-    name ends in a number. An empty header is accepted, because only clients other than browsers
-    omit it.
+    A header is safe if it cannot be the name of an attacker's website. These values are safe:
+
+    - ``localhost``, this machine's name, and the names by which containers reach their host.
+    - Any IP address. DNS cannot redirect an address, and no website's name ends in a number.
+    - An empty header, because browsers never omit it.
     """
     name = _PORT.sub("", host).rstrip(".").lower()
     top = name.rpartition(".")[2]

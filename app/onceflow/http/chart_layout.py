@@ -66,7 +66,7 @@ _CLEARANCE = 6
 _TIP = 2
 _NARROW_COLUMNS = 2
 _SWEEPS = 4
-"""How often the nodes of a topology diagram are re-sorted to reduce edge crossings."""
+"""The number of sorting passes over a topology diagram's nodes, to reduce edge crossings."""
 
 
 class FlowDirection(Enum):
@@ -312,10 +312,11 @@ def _build_curve(start: tuple[float, float], end: tuple[float, float]) -> list[t
 
 
 def _find_edge_path_around_boxes(passed: list[_BoxExtent], start: int, end: int) -> int:
-    """Return the coordinate of a straight line along which an edge can bypass boxes.
+    """Return the position of a straight line along which a diagram edge can bypass boxes.
 
-    In a left-to-right diagram, the result, ``start`` and ``end`` are y coordinates. The line with
-    the smallest detour between ``start`` and ``end`` is chosen.
+    ``passed`` holds the boxes to avoid. ``start`` and ``end`` are the positions of the edge's two
+    ends. In a left-to-right diagram, all these positions are y coordinates. The line with the
+    smallest detour is chosen.
     """
     beside = [at for box in passed for at in (box.low - _CLEARANCE, box.high + _CLEARANCE)]
     free = [

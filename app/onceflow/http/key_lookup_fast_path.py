@@ -1,11 +1,11 @@
-"""Serves HTTP lookups of a single table key without aiohttp, which is much cheaper.
+"""A fast path for HTTP lookups of a single table key, which avoids the cost of aiohttp.
 
 Every connection starts on the web server's thread. At its first single-key lookup, the connection
 moves to the worker's event loop. Otherwise the HTTP thread would wait milliseconds for the GIL at
 every socket read while the worker is busy. TLS connections cannot move.
 
-The fast path does not handle other paths, request bodies or wrong tokens. At the first such
-request, the aiohttp web server takes over the connection permanently.
+The fast path does not handle a request that has another URL path, a body or a wrong token. At the
+first such request, the aiohttp web server takes over the connection permanently.
 """
 
 from __future__ import annotations
@@ -89,8 +89,10 @@ def _parse_shared_params(table: str, query: str) -> tuple[Any, ...]:
 
 @lru_cache(maxsize=8)
 def _build_response_head(status: int, now_s: int) -> str:
-    """Return the HTTP status line and the common headers. ``now_s`` is only a cache key, so that
-    the result expires after one second.
+    """Return the HTTP status line and the headers that all responses share.
+
+    The result is cached, and contains a ``Date`` header. ``now_s`` is the current time in whole
+    seconds. It serves only as a cache key, so that the date is renewed every second.
     """
     del now_s
     headers = build_json_response_headers(status) | {"Date": formatdate(usegmt=True)}
@@ -196,7 +198,11 @@ class LookupConnection(StreamCallbacks):
         self._loop = asyncio.get_running_loop()
         self._timeout_timer = self._loop.call_later(STATE_RESPONSE_MARGIN_S, self._check_timeouts)
         self._due_s = self._loop.time() + HTTP_REQUEST_S_MAX
-        """The deadline for the next query, or for the response to the pending one."""
+        """The event loop time at which this connection's current wait times out.
+
+        The connection waits either for the client's next query, or for the worker's response to a
+        query.
+        """
         self._pending: PendingQuery | None = None
         self._buffer = data
         """Data that was received but not processed yet."""
@@ -271,7 +277,11 @@ class LookupConnection(StreamCallbacks):
             return None
 
     def _are_headers_valid_for_fast_path(self, headers: bytes) -> bool:
-        """Return whether the headers are complete, authorized, and announce no body."""
+        """Return whether a request with these headers can be served without aiohttp.
+
+        The headers must be complete, must pass the authorization check, and must not announce a
+        body.
+        """
         *lines, behind, rest = headers.split(b"\r\n")
         found = [_HEADER.fullmatch(line) for line in lines]
         if behind or rest or None in found:

@@ -34,7 +34,8 @@ _BUSY = 503
 class InputPosition(NamedTuple):
     """Identifies an input record by its topic, partition number and offset.
 
-    A query lists such records in ``after=`` to wait until their processing is committed.
+    An interactive query can list such records in its ``after=`` parameter. The response is then
+    delayed until the processing of these records is committed.
     """
 
     topic: str

@@ -50,9 +50,11 @@ class EventLoopHandoffQueue(Generic[T]):
 
 
 class WorkerQueryReceiver(NamedTuple):
-    """The destination to which the HTTP server passes interactive queries.
+    """The worker's entry point for interactive queries from the HTTP server.
 
-    ``take`` accepts a query. It must be called on ``loop``, which is the worker's event loop.
+    Attributes:
+        loop: The worker's event loop.
+        take: The function that accepts a query. It must be called on ``loop``.
     """
 
     loop: asyncio.AbstractEventLoop

@@ -170,7 +170,10 @@ class HttpDataSources:
 
 
 class HttpServer:
-    """Serves a process's metrics, health and status. Call ``start`` once, ``stop`` at any time."""
+    """Serves a process's metrics, health and status over HTTP.
+
+    Call ``start`` only once. ``stop`` can be called at any time.
+    """
 
     def __init__(
         self,
@@ -421,8 +424,8 @@ async def _execute_query(query: StateQuery, service: FastLookupConnectionManager
 class _ConnectionLimitingSocket(socket.socket):
     """A listening socket that closes its oldest connection when it has too many.
 
-    Health probes therefore succeed even if other clients hold connections without sending requests
-    or reading responses. Connections that are still in the TLS handshake count too.
+    Health checks can therefore always connect, even if other clients keep idle or stalled
+    connections open. Connections that are still in the TLS handshake also count towards the limit.
     """
 
     def __init__(self, bound: socket.socket) -> None:
@@ -456,8 +459,8 @@ def _build_json_response(status: HTTPStatus, document: object) -> web.Response:
 def _open_listener(address: ListenAddress) -> _ConnectionLimitingSocket:
     """Open a listening socket on an address.
 
-    If the port is in use, the next higher ports may be tried. That happens only if the address is
-    the default, or if another server in this process uses the port.
+    If the port is in use, the next higher ports are tried in two cases: the address is the default,
+    or another server in this process uses the port.
     """
     is_fixed = address.origin is ListenAddressOrigin.EXPLICIT and address.port not in _own_ports
     may_move = address.port != 0 and not is_fixed

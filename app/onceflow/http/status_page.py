@@ -95,7 +95,10 @@ _NO_COMMIT_S = 60.0
 """How long records may wait without a commit before the page reports a problem."""
 
 _AGENTS_NAMED_MAX = 3
-"""How many failing agents the page summary names. The dead-letter section lists all."""
+"""The maximum number of failing agents that are listed in the status page's summary.
+
+The page's dead-letter section lists all failing agents.
+"""
 
 
 class ProblemSeverity(StrEnum):
@@ -391,7 +394,7 @@ def format_seconds(seconds: float | None) -> str:
 
 
 def format_percent(part: float, whole: float) -> str:
-    """Format ``part`` as a percentage of ``whole``; 100 if ``whole`` is 0."""
+    """Format ``part`` as a percentage of ``whole``. Return "100" if ``whole`` is 0."""
     return f"{100 * part / whole:.0f}" if whole else "100"
 
 

@@ -90,8 +90,8 @@ class KafkaAdmin:
         cache: Cached results for `fetch_cluster_id`, `describe_topics` and `fetch_topic_configs`.
             It is empty until `prefetch_metadata` fills it.
         client: The underlying blocking client, which other threads may use directly.
-        counts: Maps topic names to partition counts that `describe_topics` returns in place of the
-            real counts.
+        counts: Overrides for partition counts, by topic name. `describe_topics` reports these
+            values instead of the real counts.
     """
 
     def __init__(self, config: ClientConfig, timeout_s: float = limits.ADMIN_S_MAX) -> None:
@@ -469,10 +469,11 @@ class ConsumerGroupInfo:
 
 
 _NEVER_S = 3600
-"""A one-hour timeout for consumer group requests that librdkafka must not time out.
+"""A timeout of one hour for consumer group requests, chosen so that it never expires.
 
-librdkafka accepts no longer timeout. If a request times out and its group coordinator is found
-afterwards, librdkafka crashes the process. That can happen after a broker pause (seen with 2.16).
+One hour is the longest timeout that librdkafka accepts. An expired timeout is dangerous: librdkafka
+crashes the process if it finds the group coordinator after the request has timed out. That can
+happen after a broker pause (seen with librdkafka 2.16).
 """
 
 

@@ -36,9 +36,9 @@ LOG_INTERVAL_S = 30.0
 """The minimum interval between two log lines about the same kind of failure."""
 
 FAILURE_REPORTED_S = 45.0
-"""How long after a failed Kafka login authentication is still described as failing.
+"""How long a failed Kafka login is still reported as a current problem.
 
-The value exceeds 30 s, because librdkafka repeats a persistent error only that often.
+The value exceeds 30 s, because librdkafka repeats a persistent error only every 30 s.
 """
 
 _TEMPORARY = re.compile(
@@ -49,7 +49,10 @@ _TEMPORARY = re.compile(
     r"|failed to acquire SASL OAUTHBEARER(?!.*(invalid|unauthorized)_(client|grant|scope))",
     re.IGNORECASE | re.DOTALL,
 )
-"""Matches login errors that do not indicate wrong credentials."""
+"""Matches the messages of temporary Kafka login errors, such as throttling.
+
+These errors do not mean that the credentials are wrong.
+"""
 
 _MISCONFIGURATION_ERRORS = (
     AttributeError,

@@ -18,15 +18,20 @@ from onceflow.ids import Partition
 
 
 class BackpressureState(Enum):
-    """The backpressure state of the poll thread.
+    """Whether the thread that polls Kafka is slowing down to let processing catch up.
 
-    OPEN is the normal state. It changes to HELD when too many records are in flight. If HELD lasts
-    too long, it changes to PAUSED. In that state, the partitions with many records in flight are
-    paused, and the other partitions are still read. The state returns to OPEN when the records in
-    flight drop to half of the limit.
+    A record is *in flight* if it was fetched but is not processed yet.
 
-    A paused partition also resumes as soon as none of its own records is in flight. The records of
-    the other partitions may be waiting for it, so the total might never drop.
+    - OPEN: The normal state, in which the thread polls freely.
+    - HELD: Too many records are in flight, so the thread waits.
+    - PAUSED: HELD has lasted too long. The partitions with many records in flight are paused, and
+      the other partitions are still read.
+
+    The state returns to OPEN when the records in flight drop to half of the limit.
+
+    A paused partition also resumes as soon as none of its own records is in flight. Otherwise it
+    might never resume, because the in-flight records of other partitions may be waiting for its
+    next records.
     """
 
     OPEN = "open"
@@ -91,15 +96,16 @@ class InFlightRecordTracker:
     def is_partition_congested(self, partition: Partition, partitions: int) -> bool:
         """Return whether a partition has so many unprocessed records that it should be paused.
 
-        Each of the ``partitions`` partitions has an equal share of the record limit and of the byte
-        limit. A partition is congested if it uses more than half of its share. When a limit is
-        reached, the congested partitions therefore account for at least half of that limit.
+        ``partitions`` is the number of partitions being read. They get equal shares of the limits
+        on unprocessed records and bytes. A partition is congested if it uses more than half of its
+        share. When a limit is reached, the congested partitions therefore account for at least half
+        of that limit.
         """
         records, size_bytes = self.get_in_flight(partition)
         return max(records / self._records_max, size_bytes / self._bytes_max) * partitions > 1 / 2
 
     def find_drained_partitions(self, partitions: Iterable[Partition]) -> frozenset[Partition]:
-        """Return the given partitions that have no records in flight."""
+        """Return those of ``partitions`` whose fetched records have all been processed."""
         return frozenset(each for each in partitions if not self.get_in_flight(each)[0])
 
     def is_full(self) -> bool:

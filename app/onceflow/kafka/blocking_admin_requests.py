@@ -145,11 +145,12 @@ class SharedAdminClient:
     ) -> T:
         """Call ``request(client, timeout)``, and retry transient errors for ``timeout_s``.
 
-        Each retry uses a new admin client, because the old client may hang.
+        ``operation`` describes the request in error messages. Each retry uses a new admin client,
+        because the old client may hang.
 
-        A client whose login was rejected in an earlier call is replaced before the first attempt.
-        This keeps the old rejection from being blamed for a new failure. It also ensures that a new
-        rejection is noticed, because librdkafka may not report the same error twice.
+        If the client's login was rejected during an earlier call, the client is replaced before the
+        first attempt. Otherwise a new failure could be blamed on the old rejection. A new rejection
+        could also go unnoticed, because librdkafka does not always report the same error twice.
         """
         deadline = env.monotonic() + timeout_s
         with self.borrow_client() as client:
@@ -280,8 +281,10 @@ class LogStartAndEndOffsets(NamedTuple):
 
 
 def is_topic_auto_created(client: Any, name: str, timeout_s: float) -> bool:
-    """Return whether the brokers create a missing topic automatically. The check requests the
-    topic's metadata, as a producer would.
+    """Request a missing topic's metadata, and return whether the brokers create the topic.
+
+    A producer sends the same request. It creates the topic if the brokers have automatic topic
+    creation enabled.
     """
     found = client.metadata(name, timeout_s).topics[name]
     return found.error is None or found.error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART
@@ -384,9 +387,9 @@ def _send_list_offsets_to_leaders(
 ) -> list[Any]:
     """Send ListOffsets requests to the current leaders, and return each request's futures.
 
-    librdkafka takes the leaders from its metadata cache, however old that cache is. With an empty
-    cache and no connection, it may do nothing for three seconds. This function therefore describes
-    the topics, which refreshes the cache.
+    This function also describes the topics, in order to refresh librdkafka's metadata cache.
+    librdkafka takes the leaders from that cache, however old it is. With an empty cache and no
+    connection, it may do nothing for three seconds.
 
     If the leaders are known from an earlier call, the requests are sent before the refresh. If the
     refresh then shows new leaders, the requests are sent again, because a former leader may respond

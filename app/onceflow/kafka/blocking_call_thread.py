@@ -25,10 +25,11 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _STEP_S = 1.0
-"""The length of each wait in the countdown of a blocking call's timeout.
+"""The length of one step in the wait for a blocking call.
 
-The timeout is counted in such steps instead of being read from the clock. A suspension of the whole
-process then counts as only one step, and does not make a healthy call time out.
+The call's timeout is measured by counting these steps, not by reading the clock. If the whole
+process is suspended, the suspension counts as only one step. It therefore does not make a healthy
+call time out.
 """
 
 

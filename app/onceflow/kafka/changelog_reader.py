@@ -107,7 +107,7 @@ class ReaderPool:
         return ChangelogReader(self.config, positions, pool=self, watermarks=watermarks)
 
     def acquire(self) -> Consumer | None:
-        """Take the idle consumer, if there is one."""
+        """Remove the idle consumer from the pool and return it; return None if there is none."""
         with self._lock:
             idle, self._idle = self._idle, None
         return idle
@@ -345,7 +345,10 @@ class ChangelogReader:
         return self._position[partition]
 
     def count_remaining(self) -> int:
-        """Return the number of offsets up to the high watermarks; 0 means caught up."""
+        """Return how many offsets are left to read in all partitions; 0 means caught up.
+
+        The count ends at the high watermarks that were fetched when the reader was created.
+        """
         return sum(
             max(0, high - self._position[partition])
             for partition, high in self.high_watermarks.items()
@@ -504,8 +507,10 @@ def fetch_next_timestamps(
 def _store_first_message_timestamp(
     message: Message, consumer: Consumer, found: dict[Partition, int | None]
 ) -> None:
-    """Store the timestamp of a partition's first message in ``found``, and pause the partition.
-    Store None if the partition has no next record.
+    """Store the timestamp of a partition's first message in ``found``.
+
+    Store None if ``message`` only reports that there is no record to read. Then pause the
+    partition, because no further message is needed.
     """
     partition = Partition(message.topic() or "", message.partition() or 0)
     if partition in found:

@@ -176,8 +176,9 @@ class CliTransactionWriter:
     def produce_and_get_offsets(self, records: Iterable[OutgoingRecord]) -> list[int]:
         """Add records to the open transaction, wait for delivery, and return their offsets.
 
-        A transaction is open only during `write`, so call this method from the generator that is
-        passed to `write`. If a delivery fails, `write` raises the error.
+        A transaction is open only while `write` runs. To use this method, pass a generator of
+        records to `write`, and call the method from inside that generator. If a delivery fails,
+        `write` raises the error.
         """
         offsets: list[int] = []
 

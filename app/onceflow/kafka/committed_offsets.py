@@ -125,10 +125,10 @@ mistakes it for an input topic.
 """
 
 _REPLACE_S_MAX = 1.0
-"""How long to wait for the commit that overwrites an invalid test offset.
+"""The timeout for overwriting a test offset whose metadata older workers cannot parse.
 
-Test offsets are committed to check the group coordinator; see `replace_invalid_probe`. The wait
-delays the worker's takeover of its partitions.
+onceflow commits test offsets to check the group coordinator; see `replace_invalid_probe`. The
+worker's takeover of its partitions is delayed by up to this long.
 """
 
 
@@ -198,8 +198,16 @@ class CommittedOffsetReader:
     ) -> dict[Partition, OffsetAndMetadata]:
         """Return the committed offset and metadata of each partition.
 
+        Args:
+            group: The consumer group.
+            partitions: The partitions to look up.
+            stable: The consistency level of the read.
+            timeout_s: The timeout of the read.
+            silence_s: Replaces ``timeout_s`` while the group coordinator does not respond, if it is
+                longer.
+
         Raises:
-            OffsetsPending: an open transaction blocked a stable read for ``timeout_s``.
+            OffsetsPending: An open transaction blocked a STABLE or PROVEN read for ``timeout_s``.
         """
         loop = asyncio.get_running_loop()
         wanted = frozenset(partitions)
@@ -215,7 +223,11 @@ class CommittedOffsetReader:
         timeout_s: float = 5.0,
         silence_s: float = 0.0,
     ) -> dict[Partition, OffsetAndMetadata]:
-        """Return the committed offset and metadata of each partition. This call blocks."""
+        """Return the committed offset and metadata of each partition. This call blocks.
+
+        ``stable`` is the consistency level of the read. If ``silence_s`` is longer than
+        ``timeout_s``, it is the timeout for a group coordinator that does not respond.
+        """
         requested = frozenset(p for p in partitions if p.topic != group + POSITIONS_SUFFIX)
         ignored = dict.fromkeys(partitions - requested, OffsetAndMetadata(None, ""))
         if not requested:
@@ -231,11 +243,13 @@ class CommittedOffsetReader:
     ) -> None:
         """Overwrite the group's test offset if its metadata would make older workers exit.
 
-        A test offset (a *probe*) is committed to check the group coordinator. Earlier onceflow
-        releases exit if its metadata is not in the format that they expect.
+        onceflow commits a test offset (a *probe*) to check that a broker is still the group
+        coordinator. ``witness`` specifies the partition for this offset. Earlier onceflow releases
+        exit if the offset's metadata is not in the format that they expect.
 
-        Call this method regularly, because it is best effort. Kafka rejects the commit during a
-        rebalance, and a worker of version c43723ae may write invalid metadata again.
+        Call this method regularly, because one call may not be enough. Kafka rejects the commit
+        during a rebalance, and a worker built from git commit c43723ae may write invalid metadata
+        again.
         """
         await asyncio.to_thread(self._replace_invalid_probe, group, witness, timeout_s)
 
@@ -268,10 +282,13 @@ class CommittedOffsetReader:
         timeout_s: float,
         silence_s: float = 0.0,
     ) -> dict[Partition, OffsetAndMetadata]:
-        """Read committed offsets at the LATEST or STABLE consistency level.
+        """Read committed offsets at the consistency level ``stable``: LATEST or STABLE.
 
-        The result is unfiltered, so it can include the test offsets that check the group
-        coordinator.
+        If ``silence_s`` is longer than ``timeout_s``, it is the timeout for a group coordinator
+        that does not respond.
+
+        The result is unfiltered. It can include the test offsets that onceflow commits to check the
+        group coordinator.
         """
         request = _OffsetRequest(group, partitions, env.monotonic())
         end_s = request.started_s + timeout_s
@@ -431,8 +448,9 @@ class _GroupCoordinatorProbe:
     def is_confirmed_by_response(self, metadata: str, reader: _OffsetConsumer) -> bool:
         """Return whether a fetched test offset proves that the broker is still the coordinator.
 
-        Only the current coordinator can accept a commit. So the test offset's ``metadata`` is proof
-        if it was committed during this read. That is known in two cases:
+        ``metadata`` is the test offset's metadata, and ``reader`` is the client that fetched it.
+        Only the current group coordinator can accept a commit. A test offset is therefore proof if
+        it was committed after the current read of offsets began. That is certain in two cases:
 
         - The metadata is the value that this object created.
         - The metadata has changed since the first response, so another process has committed its

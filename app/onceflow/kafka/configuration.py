@@ -145,8 +145,8 @@ class ClientConfig:
         options: The user's librdkafka options. They are validated when this object is created.
         client_id: The ``client.id``, which appears in the brokers' logs and quotas.
         group: The application id, which is the name of the consumer group. Manually assigned
-            consumers also use this name. They never join the group, but librdkafka still looks up
-            its coordinator, so another name would need another ACL.
+            consumers use this name too, although they never join the group. librdkafka looks up
+            their group coordinator anyway, so a different name would need its own ACL.
         logger: Receives librdkafka's log lines.
 
     Raises:

@@ -15,9 +15,9 @@ librdkafka silently retries requests until they time out, and reports the cause 
 callback. ``ConnectionMonitor`` is that callback. It remembers the cause, so that timeout messages
 can include it.
 
-A request that fails with its connection's authentication error can be retried. Only the
-`authentication` module decides that credentials are wrong, and only then does the monitor receive a
-rejected login.
+A request that fails with an authentication error counts as retriable here, because the failure may
+be temporary. The `authentication_state` module alone decides whether the credentials are wrong. It
+passes a rejected login on to ``ConnectionMonitor`` only if they are.
 """
 
 from __future__ import annotations
@@ -118,7 +118,11 @@ _POSSIBLY_TRANSIENT: frozenset[int] = frozenset(
         *(_K._UNSUPPORTED_FEATURE, _K.UNSUPPORTED_VERSION),
     }
 )
-"""Configuration errors that a correctly configured cluster may also report for a short time."""
+"""The Kafka error codes that suggest a wrong configuration, but may be temporary.
+
+For example, a correctly configured cluster may briefly deny access while its ACLs are being
+replaced.
+"""
 
 _END_FAILED = re.compile("EndTxn|Failed to end transaction")
 """Matches librdkafka's error messages for a failed commit or abort (an EndTxn request).
@@ -421,8 +425,8 @@ class DisconnectTrackingLogger:
 
     Attributes:
         disconnects: The number of lost connections. The count may be too low, because librdkafka
-            logs at most two identical lines per half minute. Callers must therefore react to the
-            first disconnect.
+            logs at most two identical lines per half minute. Callers must therefore react to any
+            increase, and not wait for a threshold.
         last_disconnect_s: The monotonic time at which the last connection was lost.
     """
 

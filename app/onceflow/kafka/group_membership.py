@@ -125,12 +125,14 @@ TOO_OLD_ACTION = "Set group_protocol=classic, or upgrade the brokers to 4.3 or l
 
 
 def close_group_member(consumer: Consumer) -> None:
-    """Serve the consumer's pending rebalance callback, if there is one, and close the consumer.
+    """Run the consumer's pending rebalance callback, if there is one, and close the consumer.
 
-    ``close`` would serve the callback too, but librdkafka shuts its group thread down at the same
-    time. The callback's ``assign`` call may then never return (librdkafka issue 4884), and because
-    that call holds the GIL, the whole process would freeze. A rebalance that begins between this
-    poll and ``close`` can still cause that.
+    A final poll runs the callback, which avoids a deadlock in ``close``. ``close`` would run the
+    callback too, but while librdkafka is shutting its group thread down. The callback's ``assign``
+    call may then never return (librdkafka issue 4884). That call holds the GIL, so the whole
+    process would freeze.
+
+    The deadlock is still possible if a rebalance begins between the final poll and ``close``.
     """
     try:
         # A pending rebalance discards prefetched records, so only errors can precede it.

@@ -52,9 +52,9 @@ from onceflow.kafka.transaction_admin import (
 TRANSACTION_LOG: Final = "__transaction_state"
 
 _IS_COMMIT: Final = {2: True, 3: False}
-"""Maps Kafka's transaction states PrepareCommit to True and PrepareAbort to False.
+"""Maps a state code in Kafka's transaction log to whether the transaction commits.
 
-The keys are the state codes used in Kafka's transaction log.
+PrepareCommit (2) maps to True, and PrepareAbort (3) maps to False.
 """
 
 _BLOCKED_S: Final = 1.0
@@ -83,8 +83,12 @@ class BlockedPartition(NamedTuple):
 
 
 class BlockedPartitionsReport(NamedTuple):
-    """The partitions in which a transaction may hang. ``leaderless`` and ``denied`` list the
-    partitions and topics that could not be checked.
+    """The result of a search for partitions with hanging transactions.
+
+    Attributes:
+        blocked: The partitions that may have a hanging transaction.
+        leaderless: The partitions that could not be checked, because they have no leader.
+        denied: The topics that could not be checked, because the ACLs hide them.
     """
 
     blocked: Mapping[Partition, BlockedPartition] = {}
@@ -153,7 +157,7 @@ async def has_transaction_log(admin: KafkaAdmin) -> bool:
 def _describe_topics(
     names: list[str], client: Any, timeout_s: float
 ) -> tuple[dict[str, Any], list[str]]:
-    """Return the descriptions of the topics that exist, and the names that the ACLs hide."""
+    """Return the descriptions of the existing topics, and the names of any that ACLs hide."""
     described: dict[str, Any] = {}
     denied: list[str] = []
     futures = client.describe_topics(
@@ -191,10 +195,11 @@ def _get_broker_address(broker: Any) -> ListenerAddress:
 
 
 def coordinator_partition_for(name: str, partition_count: int) -> int:
-    """Return the internal topic partition that stores a group or a transactional id.
+    """Return the partition of Kafka's internal topic that stores a group or transactional id.
 
-    Kafka hashes ``name`` to a partition of ``__consumer_offsets`` or ``__transaction_state``. This
-    function uses the same hash.
+    ``name`` is the group id or the transactional id. Kafka hashes it to a partition of
+    ``__consumer_offsets`` or ``__transaction_state``, and this function uses the same hash.
+    ``partition_count`` is the partition count of that topic.
     """
     found = 0
     for each in memoryview(name.encode("utf-16-le")).cast("H"):
@@ -354,10 +359,13 @@ class HangingTxnRepair:
         producers: Collection[ProducerWithOpenTxn],
         left_bytes: int,
     ) -> tuple[dict[ProducerWithOpenTxn, int], int]:
-        """Read a ``__transaction_state`` partition from the offset ``start`` to its end.
+        """Search a ``__transaction_state`` partition for the transaction states of producers.
 
-        Return the last logged transaction state of each producer, and what remains of the read
-        budget ``left_bytes``. If the budget runs out, no states are returned.
+        The partition ``log`` is read from the offset ``start`` to its end. ``name`` is the
+        transactional id to look for, and ``left_bytes`` is the maximum number of bytes to read.
+
+        Return the last logged state of each producer, and how much of ``left_bytes`` is unused. If
+        the bytes run out before the end, no states are returned.
         """
         states: dict[ProducerWithOpenTxn, int] = {}
         wanted = name.encode()

@@ -166,7 +166,11 @@ class OAuthTokenCache:
             env.start_thread(partial(self._refresh, now_s), "onceflow-token")
 
     def _refresh(self, begun_unix_s: float) -> None:
-        """Fetch a token and store the result; runs on its own thread."""
+        """Fetch a token, and store the token or the error. This runs on its own thread.
+
+        ``begun_unix_s`` is the start time of this fetch. It is used to ignore the error of a fetch
+        that a newer fetch has replaced.
+        """
         try:
             result = self._fetch()
             token = _validate_token(asyncio.run(result) if inspect.iscoroutine(result) else result)
@@ -189,7 +193,10 @@ class OAuthTokenCache:
 
 
 def _validate_token(result: object) -> OAuthToken:
-    """Validate a callback's result as a token; error messages never include it."""
+    """Convert the result of the ``oauth_cb`` callback to a token; raise if it is invalid.
+
+    Error messages never contain the token, because it is secret.
+    """
     try:
         token = msgspec.convert(result, OAuthToken)
     except msgspec.ValidationError:
@@ -212,7 +219,10 @@ def _validate_token(result: object) -> OAuthToken:
 
 
 def parse_token_expiry(token: str, lifetime_s: float = OAUTH_TOKEN_S) -> float:
-    """Return a JWT's ``exp`` claim; for other tokens, the time ``lifetime_s`` from now."""
+    """Return a token's expiry time in Unix seconds, from its JWT ``exp`` claim.
+
+    If the token is not a JWT with that claim, return the current time plus ``lifetime_s``.
+    """
     try:
         return float(json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))["exp"])
     except (AttributeError, LookupError, TypeError, ValueError):

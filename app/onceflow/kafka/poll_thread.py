@@ -1,36 +1,43 @@
-"""The poll thread: the one owner of the consumer, on a thread of its own.
+"""The poll thread, which is the only thread that uses the Kafka consumer.
 
-Decides when records are fetched, when partitions are paused, and in which order assignment,
-positions and records reach the event loop. Everything that touches the consumer happens on this
-thread. The event loop reaches it through a ``PollCommandQueue``, whose commands run in order,
-between two polls. The thread reaches the loop by ``call_soon_threadsafe`` alone, so that the loop
-sees assignments, revocations and runs in the order in which they happened here.
+The thread decides when records are fetched and when partitions are paused. It also determines the
+order in which assignments, positions and records reach the event loop.
 
-Theory of operation:
+The event loop sends commands to the thread through a ``PollCommandQueue``. They run in order,
+between two polls. The thread calls the event loop only through ``call_soon_threadsafe``. The loop
+therefore sees assignments, revocations and record batches in the order in which they occurred.
 
-- A partition is assigned *paused* at a harmless position. It delivers nothing until ``start_at``
-  sets its offset. ``start_at`` immediately gives the partition a new fetch generation on the loop's
-  side; the thread then seeks, and every run read afterwards has that generation. ``is_current``
-  recognises older runs that are still under way, and the engine drops them.
-- Backpressure counts the records and bytes handed over but not yet passed to ``mark_finished``.
-  Above the high mark the thread first only waits (``BackpressureState.HELD``), because pausing
-  throws prefetched data away; if that lasts, it pauses the congested partitions and keeps polling
-  (``BackpressureState.PAUSED``). Each resumes when its own records are done, or half of all.
-- The position of a started partition is known here (last delivered offset + 1, or the offset where
-  it was started). Every resume seeks to it, so that exactness does not depend on the positions that
-  librdkafka remembers across pauses and rebalances.
+Starting a partition: A newly assigned partition is paused at a harmless position. It delivers
+nothing until ``start_at`` sets its offset. ``start_at`` immediately gives the partition a new
+*fetch generation*, a number that tags record batches. The thread then seeks, and tags all later
+batches with that number. ``is_current`` recognizes batches with an older number, and the engine
+drops them.
 
-- librdkafka may move a partition after its assignment to the beginning of the log, or forward over
-  records that the log has lost. Records below the position are dropped, and the thread seeks again.
-  It also seeks at the first gap, because Kafka reports lost records only to a fetch at exactly our
-  position. Assigning at an explicit offset is no alternative: where the log begins above it, the
-  partition cannot be seeked any more (librdkafka #2961).
+Backpressure: A record is *in flight* from its delivery to the event loop until ``mark_finished`` is
+called. When too many records or bytes are in flight, the thread first only waits
+(``BackpressureState.HELD``), because pausing discards prefetched data. If the wait lasts too long,
+the thread pauses the congested partitions and keeps polling (``BackpressureState.PAUSED``). A
+paused partition resumes when its own records are finished, or when the total in flight drops to
+half of the limit.
 
-- A static member can fence itself. If a request to join arrives after the one that repeated
-  it, or a commit after the member got a new id, Kafka takes one of them for another process. So a
-  member that has just lost a connection or its session joins again when it is fenced.
+Positions: The thread tracks the position of each started partition. The position is the last
+delivered offset + 1, or initially the start offset. Every resume seeks to this position.
+Correctness therefore does not depend on the positions that librdkafka remembers across pauses and
+rebalances.
 
-Must not decide anything about transactions, and must not import anything above this package.
+Unexpected offsets: After an assignment, librdkafka may jump back to the start of the log, or skip
+records that the log has lost. The thread drops records below its position, and seeks again. It also
+seeks again if the first record lies beyond the position, because Kafka reports lost records only to
+a fetch at exactly that position. Assigning the partition at an explicit offset would not solve
+this. If that offset is below the log start, all later seeks fail (librdkafka #2961).
+
+Self-fencing: A static member's own delayed request can get the member fenced, because Kafka
+attributes one of its requests to another process. This happens if a join request arrives after its
+own retry, or if a commit arrives after the member got a new id. A fenced member therefore rejoins
+if it has just lost a connection or its session.
+
+This module must not decide anything about transactions. It must not import from the layers above
+the ``kafka`` package.
 """
 
 from __future__ import annotations
@@ -145,11 +152,11 @@ A consumer that unsubscribes during a join would remain a member of the group.
 """
 
 _LATE_S_MAX = 60.0
-"""How long after a lost connection or session a fenced static member may still rejoin.
+"""How long after a lost connection or session a static member treats fencing as harmless.
 
-In this period, a delayed request of the member itself may have caused the fencing. The period
-equals the client's request timeout. Fencing at any other time means that another process uses the
-same ``group.instance.id``, so the worker exits.
+In this period, one of the member's own delayed requests may have caused the fencing, so the member
+rejoins the group. The period equals the client's request timeout. Fencing at any other time means
+that another process uses the same ``group.instance.id``, so the worker exits.
 """
 
 
@@ -270,8 +277,8 @@ class PollThread:
         """Seek assigned partitions to these offsets, and start delivering their records.
 
         Records that were polled earlier from these partitions become stale immediately; see
-        `is_current`. Partitions that are revoked before the seek are skipped, and their revocation
-        callback follows.
+        `is_current`. If a partition is revoked before the seek, it is skipped, and ``on_revoked``
+        is called for it as usual.
 
         Await the result to wait until the poll thread has done the seek. A revocation handler must
         not await it, because the poll thread is waiting for that handler.
@@ -352,13 +359,14 @@ class PollThread:
         self._commands.submit(lambda _: self._post_to_loop(call, argument), "post")
 
     def commit_probe(self, probe: TopicPartition) -> None:
-        """Start committing a test offset, which checks that the group coordinator is current.
+        """Start committing the test offset ``probe``, to check the group coordinator.
 
-        This method is thread-safe, and the commit may fail silently.
+        A broker that is no longer the coordinator cannot accept the commit. This method is
+        thread-safe, and the commit may fail silently.
 
         The poll thread sends the commit, because a call from another thread would block during a
-        poll. The thread then uses short poll timeouts for a while, so that another test commit is
-        sent promptly.
+        poll. The thread then uses short poll timeouts for a while, so that it can send any further
+        test offsets promptly.
         """
         self._last_probe_s = env.monotonic()
 
@@ -422,7 +430,11 @@ class PollThread:
 
     @contextlib.contextmanager
     def _rejoin_on_error(self, operation: str) -> Generator[None]:
-        """On a transient error, stop delivering records and rejoin with a new client."""
+        """Catch a transient Kafka error in the ``with`` block, and schedule a rejoin of the group.
+
+        Record delivery stops, and the error is passed to ``on_failure``. The thread later rejoins
+        with a new client. ``operation`` describes the block in the error message.
+        """
         try:
             with translate_kafka_errors(operation), unwrap_kafka_error_from_system_error():
                 yield
@@ -692,7 +704,7 @@ class PollThread:
         self._post_to_loop(self._on_failure, failure)
 
     def _restart_fetchers(self, consumer: Consumer) -> None:
-        """Restart fetchers that librdkafka halted, by assigning their partitions again."""
+        """Reassign the partitions that librdkafka has stopped fetching, to restart them."""
         again = sorted(self._halted if self._incremental else self._owned)
         self._halted.clear()
         starts = [
@@ -709,7 +721,11 @@ class PollThread:
         consumer.pause(to_topic_partitions(idle))
 
     def _resume_congested_partitions(self, consumer: Consumer, due: frozenset[Partition]) -> None:
-        """Resume paused partitions at their delivery positions, ignoring librdkafka's."""
+        """Resume the partitions in ``due``, which were paused for backpressure.
+
+        Each partition continues after its last delivered record. The position that librdkafka
+        remembers is ignored.
+        """
         resumed = self._position.keys() & due
         self.held_back -= due
         seek_with_retry(consumer, {each: self._position[each][0] for each in resumed})

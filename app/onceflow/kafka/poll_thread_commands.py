@@ -41,7 +41,11 @@ class PollCommandQueue:
         self._has_ended = False
 
     def submit(self, act: Callable[[Consumer], None], operation: str) -> PollCommand:
-        """Queue a call of ``act`` with the consumer; it fails if the thread has ended."""
+        """Queue the call ``act(consumer)`` for the poll thread, and return a command to wait on.
+
+        The command fails if the poll thread has ended. ``operation`` describes the call in error
+        messages.
+        """
         command = PollCommand(act, operation, concurrent.futures.Future())
         self._waiting.append(command)
         self.wake.set()

@@ -10,14 +10,14 @@ and the producer are abandoned.
 Unusable producers: librdkafka uses version 1 of the transaction protocol, and retries EndTxn
 requests by itself. A delayed duplicate can end the *next* transaction half-way (librdkafka #5423).
 A producer is therefore unusable if its commit or abort had an unknown outcome, was slow, or
-coincided with a connection error. This holds even if the call succeeded. Before the next
+coincided with a connection error. This applies even if the call succeeded. Before the next
 transaction, the caller must destroy the producer, fence its id, and read the metadata of the
 committed offsets (the commit marker).
 
-The same rule keeps a delayed Produce or AddPartitionsToTxn request of an aborted transaction out of
-the next transaction. An abort waits for all responses, so a request can be delayed only after a
-lost connection or a slow abort. In either case the producer is replaced, and brokers reject
-requests with its old producer epoch.
+Replacing the producer also protects against delayed Produce and AddPartitionsToTxn requests. Such a
+request of an aborted transaction could otherwise become part of the next transaction. An abort
+waits for all responses, so a request can be delayed only after a lost connection or a slow abort.
+In either case the producer is replaced, and brokers reject requests with its old producer epoch.
 """
 
 from __future__ import annotations
@@ -233,8 +233,9 @@ class TransactionalProducer:
     def savepoint(self) -> Callable[[], bool]:
         """Return a function that undoes the ``produce`` calls made after this point.
 
-        Only records that are still in this object's buffer can be undone. The function returns
-        False if the buffer was passed to librdkafka in the meantime.
+        Records can be undone only while they are in this object's buffer. The returned function
+        gives True if it succeeds. It gives False, and undoes nothing, if the buffer was passed to
+        librdkafka in the meantime.
 
         Raises:
             TransactionAborted, Fenced, OutcomeUnknown: The transaction can no longer commit.
@@ -251,10 +252,12 @@ class TransactionalProducer:
         return roll_back
 
     def _enqueue_buffered(self, topic: str) -> bool:
-        """Pass the buffered records to the client; return whether its queue took them all.
+        """Pass the buffered records to librdkafka, and return whether its queue took them all.
+
+        ``topic`` is used only in error messages.
 
         Raises:
-            TransactionAborted, Fenced, OutcomeUnknown: the transaction cannot commit any more.
+            TransactionAborted, Fenced, OutcomeUnknown: The transaction can no longer commit.
         """
         try:
             return self._try_enqueue_buffered()
@@ -262,10 +265,10 @@ class TransactionalProducer:
             raise self._classify_exception(error, f"produce to {topic}") from error
 
     def _try_enqueue_buffered(self) -> bool:
-        """Pass the buffered records to the client, and return whether it accepted them all.
+        """Pass the buffered records to librdkafka, and return whether it accepted them all.
 
-        Records that were not accepted stay buffered. The transaction therefore cannot commit
-        without them, even if a caller ignores the error.
+        Records that were not accepted stay in the buffer. So even if a caller ignores the failure,
+        the transaction cannot commit without these records.
         """
         buffered = self._buffered
         left, refused = iter(buffered), 1
@@ -331,10 +334,13 @@ class TransactionalProducer:
         return len(values)
 
     def poll(self, timeout_s: float = 0.0) -> int:
-        """Serve delivery reports, errors and statistics; cheap enough to call often.
+        """Run the pending callbacks for delivery reports, errors and statistics.
 
-        A timeout blocks the event loop, so use one only to wait for a full queue to drain. If a
-        fatal error appears here, the next call that depends on the producer raises it.
+        This is cheap enough to call often. A nonzero ``timeout_s`` blocks the event loop, so use it
+        only to wait for a full queue to drain.
+
+        This method does not raise a fatal producer error. The next call that depends on the
+        producer raises it.
         """
         try:
             with self._polling, unwrap_kafka_error_from_system_error():
@@ -347,7 +353,11 @@ class TransactionalProducer:
     # Transaction thread.
 
     def init(self, timeout_s: float) -> None:
-        """Initialize transactions; this fences the id's former owner and ends its transaction."""
+        """Initialize the producer for transactions.
+
+        This fences any earlier producer with the same transactional id, and ends that producer's
+        open transaction.
+        """
         deadline = env.monotonic() + timeout_s
         # The coordinator can be asked for only once the client is connected to a broker that it
         # knows by its number. Otherwise the client tries again half a second later (librdkafka
@@ -376,10 +386,12 @@ class TransactionalProducer:
                 return
 
     def flush(self, timeout_s: float) -> None:
-        """Wait until all records are delivered or have failed; the commit reports failures.
+        """Wait until all records are delivered or have failed.
+
+        A failed delivery raises no error here. The commit reports it later.
 
         Raises:
-            Fenced, OutcomeUnknown: the producer is unusable.
+            Fenced, OutcomeUnknown: The producer is unusable.
         """
         deadline = env.monotonic() + timeout_s
         while True:

@@ -107,7 +107,10 @@ def split_by_partition(messages: list[Message]) -> PolledMessages:
 
 
 def build_record_run(partition: Partition, messages: list[Message], fetch: int) -> RecordRun:
-    """Convert consecutive messages of one partition into a columnar `RecordRun`."""
+    """Convert consecutive messages of one partition into a columnar `RecordRun`.
+
+    ``fetch`` is the partition's fetch generation, a number that reveals batches from before a seek.
+    """
     keys = list(map(_key, messages))
     values = list(map(_value, messages))
     try:
@@ -157,7 +160,10 @@ def _read_non_utf8_headers(message: Message) -> Headers | None:
 def build_record_runs(
     partition: Partition, messages: list[Message], fetch: int, records_max: int
 ) -> list[RecordRun]:
-    """Convert one partition's messages to `RecordRun` batches of ``records_max`` or fewer."""
+    """Convert one partition's messages to batches of at most ``records_max`` records.
+
+    ``fetch`` is the partition's fetch generation, a number that reveals batches from before a seek.
+    """
     if len(messages) <= records_max:
         return [build_record_run(partition, messages, fetch)]
     return [

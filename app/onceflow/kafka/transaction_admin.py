@@ -40,7 +40,7 @@ from onceflow.kafka.errors import classify_error
 
 
 class ProducerWithOpenTxn(NamedTuple):
-    """A producer with an open transaction in a partition, as reported by its leader."""
+    """A producer that has an open transaction in a partition, according to the partition leader."""
 
     partition: Partition
     broker: ListenerAddress

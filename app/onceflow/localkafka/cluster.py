@@ -161,10 +161,11 @@ class LocalKafka:
             undo.pop_all()
 
     def stop(self) -> None:
-        """Stop the brokers, and remove a temporary directory. Do nothing if they are not running.
+        """Stop the brokers. Do nothing if they are not running.
 
-        Brokers with a temporary directory are killed immediately. Others get ``KAFKA_STOP_S`` for a
-        controlled shutdown.
+        If the cluster's directory is temporary, the brokers are killed immediately and the
+        directory is removed. Otherwise the brokers get ``KAFKA_STOP_S`` seconds for a controlled
+        shutdown.
         """
         if self._directory is None:
             return
@@ -204,8 +205,10 @@ class LocalKafka:
     def start_broker(self, broker: int = 1, *others: int) -> None:
         """Start stopped brokers again, and wait until they have joined the cluster.
 
-        The brokers keep their ports and data. A broker can join only while a majority is running,
-        so pass all brokers after a full outage.
+        The arguments are broker ids. The brokers keep their ports and data.
+
+        A broker can join only while a majority of the brokers is running. If all brokers are
+        stopped, start them all in one call.
         """
         stopped = [
             each for each in map(self._get_broker, (broker, *others)) if each.read_pid() is None

@@ -185,10 +185,10 @@ class ClusterLayout:
     """The cluster id and broker ports of a local cluster, as stored in its directory.
 
     Fields:
-        has_default_retention: whether topics keep records for Kafka's default of seven days. It is
-            False if the stored file lacks this field, because such a cluster was created with
-            unlimited retention. That cluster keeps unlimited retention, so that Kafka does not
-            delete its old records.
+        has_default_retention: Whether topics keep records for Kafka's default of seven days. If it
+            is False, retention is unlimited. Older clusters were created with unlimited retention,
+            and their stored layout lacks this field. They are loaded with False, so that Kafka does
+            not delete their old records.
     """
 
     cluster_id: str

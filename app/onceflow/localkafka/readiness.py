@@ -35,7 +35,10 @@ _RESPONSE_BYTES_MAX = 1 << 20
 
 
 class CoordinatorKind(IntEnum):
-    """The key type of a FindCoordinator request, with the protocol's values."""
+    """Whether a FindCoordinator request asks for a group or a transaction coordinator.
+
+    The values are the key type codes of Kafka's protocol.
+    """
 
     GROUP = 0
     TRANSACTION = 1
@@ -135,7 +138,10 @@ _PROBE_ID = "onceflow-localkafka-probe"
 """Group id and transactional id of the readiness probes, which never begin a transaction."""
 
 _RETRY_DELAY_S = 0.1
-"""Delay between attempts. A broker takes two seconds to start, so this adds little."""
+"""Delay between two checks of whether a local Kafka cluster is ready.
+
+It is small compared with the two seconds that a broker needs to start.
+"""
 
 _REQUEST_TIMEOUT_S = 2.0
 """Timeout of one request. A healthy broker responds within milliseconds."""

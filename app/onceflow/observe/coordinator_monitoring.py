@@ -49,7 +49,10 @@ than any normal pause, such as loading a large state.
 
 
 class NodeHealthReason(StrEnum):
-    """Why a node's health check fails; the values are an interface for scripts."""
+    """The reason why a coordinator node's health check fails.
+
+    The values are a public interface, because scripts depend on them.
+    """
 
     LOOP_STALLED = "event_loop_stalled"
     STARTING = "starting"
@@ -58,7 +61,7 @@ class NodeHealthReason(StrEnum):
 
 
 class NodeRole(StrEnum):
-    """A node's role in the current term."""
+    """A coordinator node's Raft role in the current term, such as leader or follower."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre_candidate"
@@ -126,7 +129,13 @@ class NodeStatusDetails:
 
 @dataclass(frozen=True, slots=True)
 class LeaderChange:
-    """A change of leader: its Unix time, the term, and the new leader (None if absent)."""
+    """A change of the coordinator cluster's Raft leader.
+
+    Fields:
+        at_unix_s: The Unix time of the change.
+        term: The Raft term.
+        raft_leader: The new leader's id; None if there is no leader.
+    """
 
     at_unix_s: float
     term: int

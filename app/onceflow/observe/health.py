@@ -35,7 +35,10 @@ class WorkerState(StrEnum):
 
 
 class TaskState(StrEnum):
-    """The states that a task passes through after its assignment, in order."""
+    """The states that a task passes through, in order, once it is assigned to a worker.
+
+    A task processes the partitions with the same number in a set of co-partitioned topics.
+    """
 
     TAKING_OVER = "taking_over"
     RESTORING = "restoring"
@@ -53,7 +56,7 @@ ROLE_NAMES: Final = {
 
 
 class HeartbeatSource(StrEnum):
-    """The parts of a worker that send heartbeats."""
+    """The parts of a worker that send liveness heartbeats: poll thread and event loop."""
 
     POLL = "poll"
     LOOP = "loop"
@@ -124,7 +127,8 @@ anyway.
 LOOP_TIMEOUT_S = 60.0
 """How long the event loop may go without a heartbeat before the liveness check fails.
 
-It is four times the default processing timeout, so that the engine can act first.
+The value is four times the default timeout for processing one record. So the engine can handle a
+stuck record before the liveness check fails.
 """
 
 
@@ -202,7 +206,10 @@ class WorkerHealth:
         self.authentication_failure: Callable[[], str] = str
 
     def record_heartbeat(self, source: HeartbeatSource) -> None:
-        """Record a heartbeat; cheap enough to call on every poll."""
+        """Record that the poll thread or the event loop (``source``) is still running.
+
+        This call is cheap enough to make on every poll.
+        """
         self._beats_s[source] = self._clock()
 
     def worker(self, state: WorkerState) -> None:
@@ -230,7 +237,10 @@ class WorkerHealth:
             self._facts.assigned = True
 
     def task(self, task: TaskId, state: TaskState, remaining_records: int | None = None) -> None:
-        """Record a task's state; a task that is no longer assigned is ignored."""
+        """Record a task's state, unless the task is no longer assigned to this worker.
+
+        ``remaining_records`` is the number of changelog records that the task has yet to restore.
+        """
         at_s = self._clock()
         with self._lock:
             health = self._facts.tasks.get(task)
@@ -281,7 +291,10 @@ class WorkerHealth:
             return self._facts.fatal is not None
 
     def check_liveness(self) -> HealthVerdict:
-        """Return whether the process should be left running. Independent of Kafka's state."""
+        """Run the liveness check, which says whether the process should be left running.
+
+        The result does not depend on whether Kafka is available.
+        """
         with self._lock:
             reasons = self._get_fatal_reasons() or self._get_missed_heartbeat_reasons()
         return HealthVerdict(
@@ -302,7 +315,10 @@ class WorkerHealth:
         return self._build_readiness_verdict(self._get_unready_reasons)
 
     def active(self) -> HealthVerdict:
-        """Return whether the worker is ready and belongs to the active application version."""
+        """Check that the worker is ready, and that its application version is the active one.
+
+        In a blue/green upgrade, the active version is the one that emits output.
+        """
         return self._build_readiness_verdict(
             lambda at_s: self._get_unready_reasons(at_s) + self._get_inactive_reasons()
         )

@@ -65,12 +65,16 @@ LIBRARY_PATHS: Final = (
 """The directories that contain Python's, third-party and onceflow's own code."""
 
 LIBRDKAFKA_LOGGER: Final = "onceflow.kafka.librdkafka"
-"""Name of the standard logger that Kafka clients get as ``logger=``."""
+"""The name of the `logging` logger that receives librdkafka's log messages.
+
+This logger is passed to Kafka clients as ``logger=``.
+"""
 
 _LIBRARIES: Final = frozenset({"aiokafka", "faust", "mode", "onceflow"})
-"""The top-level logger names of libraries.
+"""The top-level names of the loggers whose plain messages count as library output.
 
-``onceflow`` is included because Faust writes plain messages to loggers under that name.
+The console hides these messages by default if they are below WARNING. ``onceflow`` is included
+because Faust writes plain messages to loggers under that name.
 """
 
 _ROUTINE: Final = frozenset(
@@ -104,7 +108,11 @@ _CONSOLE_HIDDEN_KEYS: Final = frozenset(
         "worker_id",
     }
 )
-"""Keys that the console format omits: they are constant, or printed separately."""
+"""The keys that the console format leaves out of a log line's list of fields.
+
+Some, such as ``app``, are the same on every line. Others, such as ``message``, are printed
+separately.
+"""
 
 STACK_BEGINS: Final = "Traceback (most recent call last):"
 
@@ -112,7 +120,10 @@ _REPEAT_S: Final = 30.0
 """The minimum interval between identical Kafka outage messages, as in librdkafka."""
 
 _LIST_ITEMS_MAX: Final = 4
-"""The number of list items shown on the console; longer lists end with their length."""
+"""The maximum number of items of a list that a console log line shows.
+
+A longer list is cut off, and its length is shown at the end.
+"""
 
 _MARGIN: Final = " " * 4
 
@@ -285,9 +296,11 @@ def get_librdkafka_logger() -> logging.Logger:
 def bind_process_log_keys(*, app: str, worker_id: str, incarnation: str) -> None:
     """Add the application, worker id and worker instance id to the log lines of all threads.
 
-    If a process runs several applications, a line gets the values that were bound in its context
-    (``contextvars``). A line outside any such context gets ``-``. So call this function again
-    whenever another application starts to run in the same context.
+    ``incarnation`` is the worker instance id.
+
+    A process may run several applications. Each log line then shows the values that this function
+    bound in the current ``contextvars`` context, or ``-`` if it bound none there. So call this
+    function again whenever another application starts to run in the same context.
     """
     keys = {"app": app, "worker_id": worker_id, "incarnation": incarnation}
     _context_keys.set({**_context_keys.get({}), **keys})
@@ -313,7 +326,10 @@ def with_current_log_keys(main: Callable[[], None]) -> Callable[[], None]:
 
 @contextmanager
 def bind_log_keys(*, task: str | None = None, commit_epoch: int | None = None) -> Generator[None]:
-    """Add a task name or a commit epoch to the log lines of the current context only."""
+    """Add a task name or a commit epoch to the lines logged within a ``with`` block.
+
+    Only the current ``contextvars`` context is affected.
+    """
     keys = {"task": task, "commit_epoch": commit_epoch}
     given = {key: value for key, value in keys.items() if value is not None}
     token = _context_keys.set({**_context_keys.get({}), **given})

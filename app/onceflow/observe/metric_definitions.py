@@ -58,7 +58,10 @@ class RecordDropReason(StrEnum):
 
 
 class PreparedTransactionResolution(StrEnum):
-    """The outcome of a prepared sink transaction that another worker instance left behind."""
+    """Whether a leftover prepared sink transaction was committed or rolled back.
+
+    Such a transaction was prepared by another worker instance, which did not finish it.
+    """
 
     COMMITTED = "committed"
     ROLLED_BACK = "rolled_back"
@@ -92,9 +95,10 @@ _UNITS = ("seconds", "bytes", "ratio")
 
 
 def define_metric(series: str, meaning: str, buckets: tuple[float, ...] = ()) -> MetricSpec:
-    """Return the definition of a metric.
+    """Return the definition of a Prometheus metric.
 
-    ``series`` gives the metric's name and labels, in the form ``name{label,label}``.
+    ``series`` has the metric's name and labels, in the form ``name{label,label}``. ``meaning`` is
+    the help text. If ``buckets`` are given, the metric is a histogram.
     """
     name, _, labels = series.removesuffix("}").partition("{")
     words = name.split("_")
@@ -513,7 +517,10 @@ _MEANINGS = {
 MEMBER_NUMBERS = tuple(
     define_metric(NODE_METRIC_PREFIX + name, meaning) for name, meaning in _MEANINGS.items()
 )
-"""The unlabelled counters and gauges of a coordinator node and its transaction log."""
+"""The definitions of a coordinator node's counters and gauges that have no labels.
+
+These metrics describe the node and its transaction log.
+"""
 
 MEMBER_CATALOGUE = (MEMBER_INFO, MEMBER_ROLE, MEMBER_APPEND_DURATION, *MEMBER_NUMBERS)
 """All metrics that a coordinator node exports."""

@@ -45,7 +45,10 @@ from onceflow.observe.rdkafka_metrics import RdkafkaStatisticsCollector
 from onceflow.text_sanitizing import encode_utf8
 
 OVERFLOW_LABEL = "other"
-"""The label value of the series that collects measurements beyond the cardinality limit."""
+"""The label value that is used once a metric has too many label combinations.
+
+All further combinations share one series with this label value.
+"""
 
 
 class MetricSeries:
@@ -216,10 +219,10 @@ class WorkerMetrics:
                 series.remove_series(values)
 
     def mark_transaction_empty(self) -> None:
-        """Reset the metric for the open transaction's age, because the transaction is empty.
+        """Note that the open transaction is still empty, so that its age metric restarts at 0.
 
-        Brokers learn of a transaction only with its first record, so the time before that does not
-        count.
+        Brokers learn of a transaction only with its first record. The time before that record
+        therefore does not count as part of the transaction's age.
         """
         self._opened_s = self._clock()
 

@@ -40,8 +40,8 @@ _US = 1e-6
 class StatisticsMetricMapping:
     """Maps one field of librdkafka's statistics JSON to a Prometheus metric.
 
-    ``path`` lists the nested keys that lead to the field. A string field becomes the label
-    ``state`` of a sample with the value 1.
+    ``path`` is the sequence of nested keys that leads to the field. If the field's value is a
+    string, it is exported as a label: ``"UP"`` becomes ``metric{state="UP"} 1``.
     """
 
     spec: MetricSpec

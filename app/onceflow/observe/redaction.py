@@ -141,7 +141,10 @@ def _redact_url_passwords(text: str) -> str:
 
 
 def _find_password_end(text: str, login: re.Match[str]) -> int:
-    """Return the index of the @ that ends a URL's password, or -1 if there is none."""
+    """Return the index of the @ that ends a URL's password, or -1 if there is none.
+
+    ``login`` is the match of the URL's ``://user:`` part in ``text``.
+    """
     begin = login.end()
     further = _NEXT_URL.search(text, begin)
     limit = len(text) if further is None else further.start()
@@ -183,7 +186,11 @@ def _try_decode_base64(value: str) -> bytes:
 
 
 def redact(value: object, depth: int = 0) -> object:
-    """Return ``value`` with secrets hidden, in mappings, sequences and texts at any depth."""
+    """Return ``value`` with the secrets hidden, also in nested mappings and sequences.
+
+    ``depth`` is the current nesting level of the recursion. A container at `_DEPTH_MAX` is hidden
+    entirely.
+    """
     if value is None or isinstance(value, bool | int | float):
         return value
     if isinstance(value, str | bytes):

@@ -27,11 +27,11 @@ from onceflow.text_sanitizing import format_timestamp
 
 @dataclass(frozen=True, slots=True)
 class FailingAgentRow:
-    """An agent that has dead-lettered records.
+    """The status page's row for an agent that has sent records to the dead-letter queue.
 
     Fields:
-        agent: its name; "" for a stream that is read outside of agents.
-        since_unix_s, last_unix_s: when it dead-lettered the first and the last record.
+        agent: the agent's name; "" for a stream that is read outside of agents.
+        since_unix_s, last_unix_s: when the agent dead-lettered its first and its latest record.
     """
 
     agent: str
@@ -52,9 +52,10 @@ class FailingAgentRow:
 def count_agent_failure(
     before: FailingAgentRow | None, agent: str, error: str, at_s: float
 ) -> FailingAgentRow:
-    """Return a copy of an agent's status row that counts one more dead-lettered record.
+    """Return an agent's status page row, updated with one more dead-lettered record.
 
-    ``at_s`` is the Unix time of the failure.
+    ``before`` is the agent's previous row, or None if this is its first failure. ``at_s`` is the
+    Unix time of the failure.
     """
     records, since_s = (0, at_s) if before is None else (before.records, before.since_unix_s)
     do = (
@@ -71,9 +72,9 @@ It is long enough to show when a problem began.
 """
 
 SAMPLE_S = 5.0
-"""The interval between two samples of throughput and lag.
+"""The interval between two samples for the status page's throughput and lag chart.
 
-It results in about 120 samples per chart, which suits a phone's screen.
+With this interval, the chart has about 120 samples, which suits a phone's screen.
 """
 
 
@@ -134,7 +135,10 @@ class ThroughputTrend:
 Row = TypeVar("Row")
 
 DOCUMENT_FORMAT = 1
-"""The status documents' version; incremented when a field is removed or changes meaning."""
+"""The version number of the JSON format of status documents, such as ``/status.json``.
+
+Increment it when a field is removed or changes its meaning.
+"""
 
 
 def redact_and_truncate(text: str) -> str:
@@ -169,9 +173,10 @@ class DiagramNodeKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class DiagramNode:
-    """A topic, agent, table, sink or join in the diagram. ``id`` is unique within a topology.
+    """A topic, agent, table, sink or join in the status page's topology diagram.
 
-    ``label`` is its display name, if that differs from its name.
+    ``id`` is unique within the topology. ``label`` is the text to display, if that differs from
+    ``name``.
     """
 
     id: str
@@ -191,7 +196,10 @@ class DiagramEdge:
 
 @dataclass(frozen=True, slots=True)
 class TopologyDiagram:
-    """The displayed nodes and edges of an app; ``node_count`` includes hidden nodes."""
+    """The nodes and edges that the status page draws for an application's topology.
+
+    ``node_count`` is the total number of nodes, including those that are not drawn.
+    """
 
     node_count: int = 0
     nodes: tuple[DiagramNode, ...] = ()
@@ -200,7 +208,7 @@ class TopologyDiagram:
 
 @dataclass(frozen=True, slots=True)
 class WorkerIdentity:
-    """Identifies a worker."""
+    """A worker's ids, host and software versions, for the status page."""
 
     app: str = ""
     worker_id: str = ""
@@ -422,8 +430,11 @@ class WorkerStatusValues:
 class Finding:
     """A health problem on the status page, such as a reason why a worker is not ready.
 
-    ``what`` is the affected component, and ``reason`` is a code for scripts. ``why`` explains the
-    problem, and ``do`` suggests an action.
+    Fields:
+        what: the affected component.
+        reason: a code that identifies the problem, for scripts.
+        why: an explanation of the problem.
+        do: the suggested action.
     """
 
     what: str

@@ -41,14 +41,17 @@ _UNUSED_KEY = b'"onceflow: nobody has this key"'
 
 
 class ChangelogRepairResult(NamedTuple):
-    """Number of records that were added to one changelog partition."""
+    """The number of records appended to a changelog partition so that Faust can restore it."""
 
     partition: Partition
     records: int
 
 
 async def prepare_changelogs_for_faust(app: Any) -> list[ChangelogRepairResult]:
-    """Prepare all changelogs of an application whose workers are stopped."""
+    """Append records to an application's changelogs, so that stock Faust can restore them.
+
+    The application's workers must be stopped.
+    """
     runtime = get_runtime(app)
     config = runtime.clients.config
     group = await describe_group(runtime.clients.admin, app.conf.id)

@@ -67,7 +67,8 @@ class CommittedOffsetState(StrEnum):
     UNKNOWN = "unknown"
     """The application's position is unknown, because Kafka has deleted its committed offset.
 
-    onceflow's backup of the offset does not help, because the application had already read further.
+    onceflow's backup of the offset may be out of date, because the last worker was killed while it
+    was processing records.
     """
 
 
@@ -293,13 +294,13 @@ async def fetch_committed_offsets(
 def may_offsets_have_expired(
     committed: Mapping[Partition, OffsetAndMetadata], read: Collection[Partition]
 ) -> bool:
-    """Return whether Kafka may have deleted committed offsets.
+    """Return whether Kafka may have deleted an application's committed offsets.
 
-    Callers read the offset backup topic only if the result is True, because reading it is slow. The
-    read may have to wait for the open transaction of a killed worker.
+    ``committed`` has the group's committed offset for every partition in the cluster. The argument
+    ``read`` has the application's input partitions, and is empty if they are unknown.
 
-    ``committed`` has the committed offsets of all partitions in the cluster. ``read`` has the
-    application's input partitions, and is empty if they are unknown.
+    Callers use the result to avoid reading onceflow's backup of the offsets. Reading the backup is
+    slow, and may have to wait for the open transaction of a killed worker.
     """
     if read:
         return any(committed[each].offset is None for each in read)
@@ -321,10 +322,11 @@ def compute_partition_lag(
     now_ms: int,
     is_known: bool = True,
 ) -> PartitionLag:
-    """Return the lag of a partition that resumes at ``position``.
+    """Return the lag of a partition whose consumer will resume at the offset ``position``.
 
-    ``next_ms`` is the timestamp of the next record: None if there is none, and `UNKNOWN_TIMESTAMP`
-    if it was not found in time.
+    ``next_ms`` is the timestamp of the next record. It is None if there is no next record, and
+    `UNKNOWN_TIMESTAMP` if the timestamp could not be fetched in time. ``is_known`` is False if
+    Kafka has deleted the committed offset and its backup may be out of date.
     """
     marker, is_ours = try_parse_commit_marker(committed.metadata)
     if committed.offset is None:

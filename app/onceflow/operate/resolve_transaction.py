@@ -3,12 +3,14 @@
 Operators need this if no worker will resolve the transaction, because the application is stopped
 permanently or a sink was unavailable. Nothing here runs in a worker.
 
-The sink transaction must be committed exactly if its Kafka transaction (its epoch) was committed.
+The sink transaction must be committed if and only if its Kafka transaction was committed. The
+evidence for a commit is a *marker* that refers to the Kafka transaction (epoch). A marker is either
+the metadata of a committed offset (commit marker) or a bookkeeping row in a sink (marker row).
+
 The rules are those that a worker applies in a failover (`decisions.commit.prepared_txn_recovery`):
 
-- The epoch was committed if a marker names it. A marker is either the metadata of a committed
-  offset (commit marker) or a bookkeeping row in a sink (marker row).
-- If no marker names the epoch, the epoch was not committed. This holds only if the steps run in
+- If there is such a marker, the Kafka transaction was committed.
+- If there is none, the Kafka transaction was not committed. This holds only if the steps run in
   this order: list the prepared transactions, fence the worker instance, read the markers.
 """
 
@@ -127,10 +129,11 @@ async def gather_commit_evidence(
 ) -> TxnCommitEvidence:
     """Collect the evidence that decides whether to commit a prepared sink transaction.
 
-    The evidence shows whether the matching Kafka transaction was committed. If ``fencing`` is
-    ``FENCE``, this call also fences the transaction's worker.
+    ``branch`` is the id of the sink transaction. The evidence shows whether the matching Kafka
+    transaction was committed. If ``fencing`` is ``FENCE``, this call also fences the worker that
+    began the transaction.
 
-    The runtime's two-phase-commit sinks (participants) must be started.
+    The runtime's two-phase-commit sinks (participants) must already be started.
     """
     incarnation = branch.incarnation
     listed = await runtime.participants.list_prepared_transactions(frozenset({incarnation}))
@@ -158,10 +161,10 @@ async def gather_commit_evidence(
 async def fetch_committed_epochs(
     runtime: EngineRuntime,
 ) -> dict[Incarnation, frozenset[CommitEpoch]]:
-    """Return, by worker instance, the epochs with sink rows that Kafka has committed.
+    """Return, by worker instance, the committed Kafka transactions that had rows for sinks.
 
-    An epoch is the work of one Kafka transaction. The result has only the epochs that the metadata
-    of the committed offsets names.
+    Each transaction is identified by its commit epoch. The epochs are read from the metadata of the
+    committed offsets. So an epoch that this metadata no longer mentions is not in the result.
     """
     return collect_committed_epochs(await _read_all_commit_markers(runtime))
 

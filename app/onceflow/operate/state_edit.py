@@ -1,14 +1,16 @@
 """Sets or deletes a table entry of a stopped application, for ``state set`` and ``state delete``.
 
-The command writes the entry to the changelog, from which the next worker restores it.
+The command writes the entry to the changelog in a transaction. The next worker restores the entry
+from there.
 
-No worker may miss the edit, so the same transaction recommits the current offsets unchanged. A
-worker that starts later must wait for these offsets, and so sees the entry. If a worker has already
-started, the command aborts the transaction. The command detects such a worker by its group
-membership, or by changed offset metadata. If the command is killed, Kafka aborts the transaction.
+No worker may miss the edit, so the same transaction also commits the current offsets again,
+unchanged. A worker that starts later cannot read its offsets until the transaction ends, and so
+sees the entry. If a worker has already started, the command aborts the transaction. The command
+detects such a worker by its group membership, or by changed offset metadata. If the command is
+killed, Kafka aborts the transaction.
 
-The transaction also writes a metadata record about the edit. A blue/green upgrade uses that record
-to detect that it would lose the edit.
+The transaction also writes a metadata record about the edit. This record lets a later blue/green
+upgrade detect that the new version's table would lack the edit.
 """
 
 from __future__ import annotations
@@ -181,7 +183,11 @@ def _locate_new_row(
 
 
 def _encode_row(table: StoredTable, store_key: bytes, before: bytes | None, value: str) -> bytes:
-    """Validate a value against the table's type, and encode it as a row."""
+    """Check that ``value`` fits the table's value type, and encode it for storage.
+
+    ``value`` is JSON or text from the command line. ``before`` is the entry's current stored value,
+    or None for a new entry.
+    """
     codec = table.create_codec()
     declared = codec.values.declared
     try:

@@ -37,9 +37,9 @@ class CommandTarget:
         return None if self.runtime is None else self.runtime.app
 
     def get_reset_policy(self, topic: str) -> OffsetResetPolicy:
-        """Return where a partition of a topic starts if it has no committed offset.
+        """Return where reading starts in a partition of ``topic`` that has no committed offset.
 
-        Materialized topics always start at their first record.
+        A topic that is materialized into a table is always read from its first record.
         """
         if self.runtime is None or topic in self.runtime.state_registry.materialized_topics:
             return OffsetResetPolicy.EARLIEST
@@ -89,7 +89,10 @@ def build_broker_target(broker: str | None, settings: Settings) -> CommandTarget
 
 
 def _silence_client_logs(config: ClientConfig) -> ClientConfig:
-    """Suppress librdkafka's log output. onceflow's errors include its last message anyway."""
+    """Return a client configuration that suppresses librdkafka's log output.
+
+    onceflow's errors include librdkafka's last log message anyway.
+    """
     logger = logging.getLogger(CLIENT_ID)
     logger.propagate = False
     if not logger.handlers:

@@ -197,10 +197,11 @@ def _list_topic_acls(topic: TopicNode, operations_of: _OperationsByRole) -> Iter
 
 
 def _list_upgrade_acls(own: str, old: str) -> Iterator[RequiredAcl]:
-    """Yield the ACLs that a new version needs for a blue/green upgrade.
+    """Yield the ACLs that the new version of a blue/green upgrade needs.
 
-    The old version's code is not available, so the names of its changelog topics are unknown. A
-    prefixed ACL covers these topics instead.
+    ``own`` and ``old`` are the application ids of the new and the old version. The old version's
+    code is not available, so the names of its changelog topics are unknown. A prefixed ACL covers
+    these topics instead.
     """
     kind, literal = AclResourceType.TOPIC, AclPatternType.LITERAL
     operations = ("DESCRIBE", "READ", "WRITE")

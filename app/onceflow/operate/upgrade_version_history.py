@@ -68,10 +68,10 @@ class AppVersionFamily:
 
     @property
     def inherited_metadata(self) -> dict[Partition, OffsetBackupRecord]:
-        """The metadata records that must be kept after an application version is retired.
+        """The metadata records that stay necessary after old application versions are removed.
 
-        These records identify retired versions and obsolete dead-letter records. They are collected
-        from all versions.
+        These records identify the removed (retired) versions, and the dead-letter records that are
+        obsolete. They are collected from all versions.
         """
         return {
             key: at

@@ -68,7 +68,11 @@ def parse_avro_schema_as_record(schema: SchemaDefinition) -> tuple[Any, Mapping[
 
 
 def get_avro_type(schema: Any) -> Any:
-    """Return the ``type`` of a parsed schema, which is a name or a schema; None for a union."""
+    """Return the type of a parsed Avro schema, or None if the schema is a union.
+
+    For a dict, this is its ``type`` item, which is a type name or a nested schema. A schema that is
+    only a type name is returned unchanged.
+    """
     if isinstance(schema, dict):
         return cast("dict[str, Any]", schema)["type"]
     return schema if isinstance(schema, str) else None
@@ -77,8 +81,8 @@ def get_avro_type(schema: Any) -> Any:
 def is_avro_bytes_type(schema: Any) -> bool:
     """Return whether a parsed Avro schema has the type ``bytes``.
 
-    A decimal that is stored as ``bytes`` counts too. A top-level ``bytes`` value has no length
-    prefix, as in Java's serializer.
+    A decimal that is stored as ``bytes`` counts too. This type needs special handling at the top
+    level of a schema: as in Java's serializer, its value then has no length prefix.
     """
     return get_avro_type(schema) == "bytes"
 
@@ -107,7 +111,10 @@ def _parse_with_references(
 
 
 def _drop_ignored_schema_keys(members: dict[str, Any]) -> dict[str, Any]:
-    """Remove fastavro's internal keys and invalid decimal types from a schema object."""
+    """Return a copy of one JSON object of an Avro schema, without the keys to ignore.
+
+    These are fastavro's internal keys, and ``logicalType`` if it declares an invalid decimal.
+    """
     ignored = {"__fastavro_parsed", "__named_schemas"}
     if members.get("logicalType") == "decimal" and not _is_valid_decimal(members):
         ignored.add("logicalType")
@@ -340,11 +347,11 @@ class _AvroReaderFactory:
         return counted
 
     def _limit_zero_length_values(self, read: AvroDecoder, parts: list[Any]) -> AvroDecoder:
-        """Wrap a reader so that it rejects data with too many zero-length values.
+        """Wrap the decoder ``read``, so that it rejects data with too many zero-length values.
 
         Without the limit, a few bytes could expand to a huge number of nulls or empty records.
 
-        ``parts`` are the types of the values that one call of the reader reads.
+        ``parts`` has the Avro types of the values that each call of ``read`` decodes.
         """
         empty = sum(map(self._is_zero_length, parts))
         if not empty:

@@ -89,9 +89,10 @@ def _check_null(value: Any) -> None:
 
 
 def _create_float_check(code: str) -> ValueCheck:
-    """Return a function that checks that a value fits a float of the given size.
+    """Return a function that raises if a value does not fit a 32-bit or 64-bit float.
 
-    An integer passes only if the float represents it exactly.
+    ``code`` is the `struct` format of the float. An integer fits only if the float represents it
+    exactly.
     """
     number = Struct(code)
 
@@ -298,8 +299,9 @@ class _AmbiguousUnionScanner:
     def has_ambiguous_union(self, schema: Any) -> bool:
         """Return whether an Avro type contains a union with several record or map types.
 
-        Such a union is ambiguous, because each of these types accepts a dict. A recursive record
-        also counts as ambiguous. The scan updates ``names`` and ``is_nested``.
+        Such a union is ambiguous, because each of these types accepts a dict. The result is also
+        True for a record type that contains itself. As a side effect, this method updates
+        ``self.names`` and ``self.is_nested``.
         """
         if isinstance(schema, list):
             branches = cast("list[Any]", schema)
@@ -445,10 +447,11 @@ def _get_branch_name(branch: Any) -> str:
 def create_avro_writer(
     prefix: bytes, schema: SchemaDefinition, model: ModelDescription | None
 ) -> tuple[Callable[[Any], bytes], SerializerInputTypes]:
-    """Return a function that serializes values as Avro.
+    """Return a function that serializes values as Avro, and a description of its input.
 
-    Also return a `SerializerInputTypes`, which describes the Python values that the function
-    accepts.
+    The description is a `SerializerInputTypes`, which says which Python values the function
+    accepts. Each serialized value begins with ``prefix``. If ``model`` is given, it describes the
+    class of the values, and a record schema must have all fields of that class.
     """
     write_data = cast("Callable[..., None]", fastavro.schemaless_writer)
     parsed, named = parse_avro_schema_as_record(schema)

@@ -1,12 +1,13 @@
 """Validates values against a JSON Schema, and limits the time that validation takes.
 
 The number of validation steps is limited in proportion to the length of the value. Without this
-limit, ``$ref`` references could double the work with every line of the schema. To count steps, each
-schema object with a reference counts the calls of its ``get`` method. The jsonschema library calls
-``get`` whenever it applies the object.
+limit, ``$ref`` references could double the work with every line of the schema. The jsonschema
+library calls ``get`` on a schema object whenever it applies that object. So this module counts
+steps by counting the ``get`` calls on the objects that contain a reference.
 
-Regular expressions are matched with a timeout. The library would use Python's ``re``, which has no
-timeout. A badly written pattern can take years on 60 characters, and would block the whole process.
+Regular expressions are matched with a timeout. By default, jsonschema uses Python's ``re``, which
+has no timeout. A badly written pattern can take years on 60 characters, and would block the whole
+process.
 """
 
 from __future__ import annotations
@@ -34,10 +35,10 @@ _extend = cast("Callable[[type, Mapping[str, object]], type[Validator]]", valida
 
 _REFERENCES = {"$ref", "$dynamicRef", "$recursiveRef"}
 _SHORT_BYTES = 100
-"""The number of bytes added to a JSON value's length when its step limit is computed.
+"""An allowance of extra bytes, so that short JSON values get enough validation steps.
 
-Schema validation may take a fixed number of steps per byte. Without this addition, short values
-would get too few steps.
+The maximum number of steps for validating a value against its schema is
+``JSON_SCHEMA_STEPS_PER_BYTE_MAX * (_SHORT_BYTES + len(value))``.
 """
 
 
@@ -112,10 +113,11 @@ class _ValidationStepBudget:
 
 
 class _StepCountingSchemaDict(dict[str, Any]):
-    """A dict for a JSON Schema object with a reference (``$ref``) that counts its lookups.
+    """A dict that counts its ``get`` calls, to limit the work of JSON Schema validation.
 
-    Each ``get`` call counts as one validation step. The call raises ValueError when the current
-    value has exceeded its step limit.
+    It replaces each schema object that contains a reference (``$ref``). Each ``get`` call counts as
+    one validation step. ``get`` raises ValueError once the value being validated has exceeded its
+    step limit.
     """
 
     __slots__ = ("steps",)
@@ -150,10 +152,10 @@ def create_json_validator(schema: SchemaDefinition) -> Callable[[bytes], None]:
         return found
 
     def parse_schema(text: str) -> tuple[Any, str]:
-        """Parse a schema, and return it together with the value of its ``$schema`` key.
+        """Parse a JSON Schema, and return it together with the value of its ``$schema`` key.
 
-        The key is removed from the schema, because it would make the library select another
-        validator class.
+        The key is removed from the returned schema. Otherwise jsonschema would switch from
+        onceflow's validator class to a standard one.
         """
         document: Any = json.loads(text, object_hook=add_step_counter_to_references)
         is_bare = isinstance(document, bool)

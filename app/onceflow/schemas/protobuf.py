@@ -63,10 +63,10 @@ the files as KNOWN_DEPENDENCIES in ProtobufSchema.java.
 _HIDDEN_MAP: Final = re.compile(r"\bmap\s*<")
 _MAP_OF_CONNECT: Final = re.compile(r"ConnectDefault\d+Entry")
 _SHORT_BYTES: Final = 20_000
-"""The number of bytes added to a message's length when its field limit is computed.
+"""An allowance that lets short Protobuf messages decode to enough fields.
 
-Decoding a Protobuf message may produce a fixed number of fields per byte. Without this addition,
-the limit would be too low for short messages.
+The number of decoded fields is limited in proportion to a message's length in bytes. The limit is
+``VALUES_PER_BYTE_MAX * (_SHORT_BYTES + len(message))``.
 """
 
 _DEPTH_MAX: Final = 100
@@ -98,7 +98,11 @@ def has_fields_missing_from_schema(found: Any, wanted: Any) -> bool:
 
 
 def find_fields_missing_from_schema(message: Any, wanted: Any) -> list[str]:
-    """Return the fields of a message that are missing from a schema or differ in type."""
+    """Return the fields that are set in ``message``, but that a schema cannot represent.
+
+    ``wanted`` is the descriptor of the schema's message type. A field is returned if ``wanted``
+    lacks it, or has it with an incompatible type.
+    """
     lost: list[str] = []
     for field, value in message.ListFields():
         known = wanted.fields_by_number.get(field.number)
@@ -172,7 +176,11 @@ class ProtobufSchema:
     def read_message_type_and_start(
         self, value: bytes, at: int, wanted: str | None = None
     ) -> tuple[Any, int]:
-        """Return the message type of an encoded value, and where the message's bytes begin."""
+        """Return the message type of an encoded value, and where the message's bytes begin.
+
+        ``at`` is the position of the header that identifies the type (the message indexes). If the
+        header could denote two types, the type with the full name ``wanted`` is preferred.
+        """
         length = value[at]
         if not length:
             return self._messages[0], at + 1
@@ -271,6 +279,9 @@ class ProtobufSchema:
     def create_writer(self, name: str | None, prefix: bytes = b"") -> Callable[[Any], bytes]:
         """Return a function that serializes values as the Protobuf message type ``name``.
 
+        If ``name`` is None, the schema's first message type is used. Each serialized value begins
+        with ``prefix``.
+
         The function accepts dicts and Protobuf messages. If the type is a wrapper such as
         ``StringValue``, it also accepts plain values such as strings. Kafka Connect uses such
         wrappers for keys.
@@ -319,9 +330,13 @@ def is_builtin_import(name: str) -> bool:
 
 
 def _choose_message_type_for_bytes(kinds: list[Any], wanted: str | None, content: bytes) -> Any:
-    """Decide which of several candidate message types these bytes have.
+    """Decide which of the candidate message types in ``kinds`` the bytes ``content`` have.
 
-    Producers number nested messages differently, so the same message indexes can denote two types.
+    A record's header identifies its message type by index. Producers number nested messages
+    differently, so the same index can denote two types.
+
+    The type with the full name ``wanted`` is preferred. Otherwise choose the only type that parses
+    ``content`` without unknown fields. Raise ValueError if there is not exactly one such type.
     """
     if kinds[0] is kinds[-1]:
         return kinds[0]

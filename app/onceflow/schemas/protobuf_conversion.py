@@ -40,16 +40,16 @@ _WRAPPERS: Final = {
         "Float": None,
     }.items()
 }
-"""Maps each Protobuf wrapper message to the Python type that is written with it.
+"""Maps the name of each Protobuf wrapper message to the Python type that selects it.
 
-For example, a plain ``str`` is written as a ``StringValue``. None means that the wrapper is never
-chosen automatically.
+For example, a plain ``str`` is written as a ``StringValue``. A wrapper that maps to None, such as
+``Int32Value``, is never chosen automatically.
 """
 _FLOAT: Final = Struct("<f")
 _DIGITS_MAX: Final = int(AVRO_DECIMAL_BYTES_MAX * 2.4)
-"""The maximum number of digits of a decimal that is written.
+"""The maximum number of digits that a decimal may have when it is written to Protobuf.
 
-A longer decimal would exceed the size limit that applies when it is read.
+A longer decimal could not be read back, because reading has a size limit.
 """
 _EXACT: Final = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN, traps=[Inexact])
 
@@ -132,7 +132,7 @@ def _check_bool(value: Any) -> Any:
 
 
 _SCALARS: Final[Mapping[int, FieldEncoder]] = {1: _check_double, 2: _check_float32, 8: _check_bool}
-"""Maps Protobuf field type numbers to functions that check a value.
+"""Maps the numbers of Protobuf's double, float and bool types to validation functions.
 
 Each function rejects the values that Protobuf would silently change.
 """
@@ -264,7 +264,11 @@ def _json_to_message(kind: Any, value: Any) -> Any:
 
 
 def _is_message_or_dict_of_its_fields(kind: Any, value: Any) -> bool:
-    """Return whether a value is already a message, or a dict of the message's fields."""
+    """Return whether ``value`` is a Protobuf message, or a dict of message fields.
+
+    A dict counts if it is not empty, and all its keys are field names of the message type ``kind``.
+    A dict never counts for ``google.protobuf.Struct``.
+    """
     if isinstance(value, dict) and value and kind.full_name != _STRUCT:
         return cast("dict[object, object]", value).keys() <= set(kind.fields_by_name)
     return hasattr(cast("object", value), "DESCRIPTOR")
@@ -379,9 +383,10 @@ class MessageReaderCache(dict[Any, FieldDecoder]):
         return partial(self._read_nested_message, kind)
 
     def _read_nested_message(self, kind: Any, value: Any, budget: FieldBudget) -> Any:
-        """Read a nested message.
+        """Convert the nested Protobuf message ``value``, of type ``kind``, to Python values.
 
-        The reader is created on first use, because the message type may be recursive.
+        The conversion function for ``kind`` is created on first use, because a message type may
+        contain itself. ``budget`` limits the total number of decoded fields.
         """
         return self[kind](value, budget)
 

@@ -117,7 +117,10 @@ class SerializerInputTypes(NamedTuple):
 
 
 def encode_schema_prefix(number: int) -> bytes:
-    """Return the bytes that identify this schema at the start of an encoded value."""
+    """Return the five bytes that precede a value written with the schema id ``number``.
+
+    They are a 0 byte, followed by the id in four bytes.
+    """
     return b"\0" + number.to_bytes(4, "big")
 
 
@@ -131,9 +134,9 @@ def get_schema_prefix(value: bytes) -> bytes | None:
 
 
 def strip_schema_prefix(value: bytes) -> bytes:
-    """Return a value without the leading bytes that identify its schema.
+    """Return a serialized value without the schema id or GUID at its start.
 
-    The result does not depend on the schema id.
+    A value that has no such prefix is returned unchanged.
     """
     prefix = get_schema_prefix(value)
     return value if prefix is None else value[len(prefix) :]
@@ -144,9 +147,15 @@ def prepend_header_schema_ids(
     headers: MutableSequence[list[tuple[str, bytes | None]] | None],
     name: str,
 ) -> None:
-    """Move schema ids from the header ``name`` to the front of the records' keys or values.
+    """Move each record's schema id from a header to the front of its key or value.
 
-    The header is removed, because it no longer describes the record.
+    Both lists are changed in place. The header is removed, because it no longer describes the
+    record.
+
+    Args:
+        parts: Either the keys or the values of the records.
+        headers: The headers of the same records, in the same order.
+        name: The name of the header that holds the schema id.
     """
     for index, own in enumerate(headers):
         if own and (named := _find_schema_prefix_in_headers(own, name)) is not None:

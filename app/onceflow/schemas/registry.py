@@ -156,8 +156,8 @@ class RegistryClient:
 
         A schema that is already registered keeps its id.
 
-        If a Protobuf schema imports other files, register those files first. Use each file's name
-        as its subject, as Confluent's serializers do.
+        If a Protobuf schema imports other files, the caller must register those files first. The
+        subject of an imported file must be the file's name, as Confluent's serializers do.
         """
         schema = self._registered[subject] = self._to_client_schema(kind, text)
         return self._call_registry(lambda: self._client.register_schema(subject, schema))
@@ -175,7 +175,11 @@ class RegistryClient:
         )
 
     def _to_client_schema(self, kind: str, text: str) -> Any:
-        """Build the client library's ``Schema`` object, with references to its imports."""
+        """Convert a schema's text to a ``Schema`` object of Confluent's client library.
+
+        ``kind`` is the schema format. For Protobuf, the object refers to the registered versions of
+        the files that the schema imports.
+        """
         names: list[str] = []
         if kind == PROTOBUF:
             from onceflow.schemas.protobuf import list_imports  # noqa: PLC0415 - quick starts
@@ -220,13 +224,14 @@ class RegistryClient:
                 references[each.name] = found.schema.schema_str
 
     def _call_registry(self, call: Callable[[], Any], *, is_known: bool = True) -> Any:
-        """Run one Schema Registry request, and return the response.
+        """Run ``call``, which sends one Schema Registry request, and return the response.
 
-        Return None if the registry reports that the requested object does not exist.
+        Return None if the registry reports that the requested object does not exist. A 404 response
+        without a registry error code raises an error, because it must come from another server,
+        such as a proxy.
 
-        Pass ``is_known=False`` for a request that not every registry supports. Any 404 response
-        then returns None. By default, a 404 response without a registry error code raises, because
-        it must come from another server, such as a proxy.
+        Pass ``is_known=False`` for a request that not every registry supports. Every 404 response
+        then gives None.
         """
         try:
             response = call()
@@ -290,10 +295,11 @@ def _check_registry_urls(urls: str) -> None:
 
 
 def _check_urls_use_tls(urls: str, token: str | None) -> None:
-    """Warn if a registry URL uses ``http://`` although TLS certificates are configured.
+    """Warn or raise if any of the comma-separated registry URLs uses ``http://``.
 
-    Such a URL ignores the certificates. If credentials would be sent unencrypted, raise ConfigError
-    instead.
+    This check is for a registry with TLS certificates configured, because such a URL ignores them.
+    Raise ConfigError if there is a ``token`` or a URL has credentials, because they would be sent
+    unencrypted. Otherwise only log a warning.
     """
     if not any(url.strip().startswith("http://") for url in urls.split(",")):
         return

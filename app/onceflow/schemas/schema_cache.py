@@ -268,6 +268,9 @@ class SchemaCache:
 
         Such a rule may require field encryption, for example. onceflow cannot apply rules. This
         call blocks.
+
+        ``spec`` determines the subject. ``uses`` selects the rules to check: those for reading, for
+        writing, or both.
         """
         try:
             subject = spec.resolve_subject(self.subjects)
@@ -281,7 +284,8 @@ class SchemaCache:
     def create_writer(self, spec: SchemaWriterSpec) -> Callable[[Any], bytes]:
         """Return a function that serializes the keys or values of a topic. This call blocks.
 
-        The function takes plain values, or Protobuf messages of the class that ``spec`` names.
+        ``spec`` describes the topic and its schema format. The returned function takes plain Python
+        values, or messages of the Protobuf class in ``spec``.
         """
         subject = spec.resolve_subject(self.subjects)
         found = self.registry.fetch_latest(subject)

@@ -97,8 +97,9 @@ def generate_json_schema(model: ModelDescription, describe: ModelDescriber) -> s
 def make_json_schema_compatible(text: str, latest: str) -> str:
     """Adapt a generated JSON Schema to be compatible with the subject's latest schema.
 
-    If the latest schema allows additional properties, the new schema must allow them too.
-    Registries reject it otherwise.
+    ``text`` is the generated schema, and ``latest`` is the latest registered schema. If the latest
+    schema allows additional properties, the new schema must allow them too. Registries reject it
+    otherwise.
     """
     match json.loads(latest):
         case {"additionalProperties": False}:
@@ -251,9 +252,10 @@ def _reject_bytes(value: bytes) -> str:
 
 
 def create_base64_field_decoder(annotation: Any, describe: ModelDescriber) -> BytesRestorer | None:
-    """Return a function that decodes the bytes fields of a type from base64.
+    """Return a function that decodes the base64 strings in a value's ``bytes`` fields.
 
-    Return None if the type has no bytes fields.
+    ``annotation`` is the type of the value. ``describe`` returns the fields of a model class.
+    Return None if the type has no ``bytes`` fields.
     """
     types = _Base64FieldDecoderFactory(describe)
     restore = types.create_decoder(annotation)

@@ -39,7 +39,10 @@ _active: list[Scheduler] = []
 def _redirect_when_simulated(
     real: Callable[..., Any], simulated: Callable[..., Any]
 ) -> Callable[..., Any]:
-    """Return a function that calls `simulated` on a simulated thread, and `real` elsewhere."""
+    """Return a wrapper that calls either ``simulated`` or ``real``.
+
+    The wrapper calls ``simulated`` on a thread of the simulation, and ``real`` on any other thread.
+    """
 
     def call_real_or_simulated(*args: Any) -> Any:
         is_simulated = _active and _active[-1].is_caller_the_running_thread
@@ -110,7 +113,11 @@ def _find_patch_targets(module: str) -> list[tuple[dict[str, Any], str, object]]
 
 
 def _iter_namespaces(module: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield the globals of a module, and the keyword defaults of its functions and methods."""
+    """Yield the dicts in which a module may hold a reference to a function to patch.
+
+    The first dict is ``module``, the module's globals. The other dicts hold the default values of
+    keyword-only arguments, one dict per function or method.
+    """
     yield module
     members: list[object] = [*module.values()]
     for value in module.values():

@@ -120,9 +120,9 @@ class SimulatedEnvironment(Environment):
     def _simulate_state_store_crash(self, database: LocalDatabase) -> None:
         """Close the state store of a killed process, and leave its files as a crash would.
 
-        RocksDB must be closed before it can be opened again in the same real process. But closing
-        flushes the buffered writes, which a crash would lose. So the files are copied before the
-        store is closed, and the copy then replaces the flushed store.
+        A crash loses the buffered writes, but closing RocksDB flushes them to disk. Closing cannot
+        be skipped, because the same real process must open the store again. So the files are copied
+        before the store is closed, and the copy then replaces the flushed store.
         """
         if not database.is_open:
             return

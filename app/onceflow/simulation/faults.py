@@ -97,7 +97,7 @@ class Fault:
 
 
 POINT_WAIT_S: Final = 1.5
-"""The longest time that a fault is delayed until a worker reaches its crash point.
+"""How long a simulated fault waits for any worker to reach the fault's crash point.
 
 A crash point is a named step of the commit protocol. If no worker reaches the step in time, the
 fault is injected anyway.
@@ -122,9 +122,10 @@ _LONG_DURATIONS_S: Final = {
     FaultKind.UNKNOWN_COMMIT: (COMMIT_S_MAX + 2,),
     FaultKind.UNKNOWN_ABORT: (COMMIT_S_MAX + 2,),
 }
-"""Maps kinds of fault to their possible durations, where the defaults are too short.
+"""Maps some kinds of fault to the durations from which one is chosen at random.
 
-These faults matter most when they last longer than a restart or a timeout.
+These kinds do not use the default durations (``_DURATIONS_S``). They matter most when they last
+longer than a restart or a timeout.
 """
 
 _SINK_FAULTS: Final = (FaultKind.SINK_OUTAGE, FaultKind.LOSSY_SINK)
@@ -141,9 +142,10 @@ _FATES: Final = {
 def draw_faults(
     random: Random, workers: int, duration_s: float, kinds: Sequence[FaultKind] = (*FaultKind,)
 ) -> list[Fault]:
-    """Choose random faults for a period of the simulation.
+    """Choose random faults that begin within ``duration_s`` seconds, sorted by time.
 
-    Only a few kinds of fault are used in one run, so that they repeat and overlap.
+    ``workers`` is the number of workers. Each call uses only a few of the ``kinds``, so that faults
+    of one kind repeat and overlap.
     """
     chosen = [*random.choices(kinds, k=3), *({FaultKind.KILL} & {*kinds})]
     faults = [

@@ -40,9 +40,11 @@ _END_OF_REQUESTS: Final = 113
 _END_OF_RUNS: Final = 114
 """The exit code with which a simulation child process asks to be replaced by a new child.
 
-A child exits with this code after its quota of simulations, or after an exception. The other normal
-exit code, ``_END_OF_REQUESTS``, means that no more simulations are requested. Any other code, even
-0, means that the simulated code ended the process.
+A child exits with this code after it has run its maximum number of simulations, or after an
+exception.
+
+A child exits with ``_END_OF_REQUESTS`` instead if no more simulations are requested. Any exit code
+other than these two, even 0, means that the simulated code ended the process.
 """
 
 

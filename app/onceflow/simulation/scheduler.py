@@ -98,7 +98,7 @@ class SimulatedEvent:
         self._is_set = False
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Block until the event is set; return False after the timeout."""
+        """Block until the event is set and return True, or return False on a timeout."""
         if self._is_set:
             return True
         thread = self._scheduler.running
@@ -280,9 +280,9 @@ class Scheduler:
         return self._main is not None and self.running.native.ident == threading.get_ident()
 
     def get_random(self, stream: str) -> Random:
-        """Return the random number generator with this name.
+        """Return the seeded random number generator that has the name ``stream``.
 
-        Generators with different names are independent of each other.
+        It is created on first use. Generators with different names are independent of each other.
         """
         if stream not in self._streams:
             self._streams[stream] = Random(f"{self.seed} {stream}")  # noqa: S311 - must repeat
@@ -388,7 +388,10 @@ class Scheduler:
             self.sleep(0.0)
 
     def yield_if_stopped(self) -> None:
-        """Yield control if the running thread's process was killed or paused."""
+        """Block the running thread if its simulated process has been paused or killed.
+
+        Other threads then run. Do nothing inside a timer callback.
+        """
         if not self._is_in_callback and (self.current.is_paused or not self.current.is_alive):
             self.sleep(0.0)
 

@@ -30,16 +30,16 @@ _WAKEUP_DELAYS_S: Final = (0.00005, 0.0005, 0.003)
 _CLOCK_READS_S: Final = (0.000001, 0.000001, 0.00002, 0.0003)
 """The possible amounts of virtual time that one reading of the clock takes.
 
-Each simulation picks one value at random. It also picks a thread wakeup delay from
-``_WAKEUP_DELAYS_S``. The two values model how heavily the machine is loaded.
+Each simulation picks one of these values at random, to model how heavily the machine is loaded. For
+the same purpose, it picks a thread wakeup delay from ``_WAKEUP_DELAYS_S``.
 """
 
 
 class GuaranteeViolation(NamedTuple):
     """A violation of a processing guarantee that was found in a simulation.
 
-    A failing simulation can be repeated with fewer faults, to find the cause. It counts as failing
-    in the same way if its violation has the same ``kind``.
+    A failing simulation can be repeated with fewer faults, to find the cause. The repeated
+    simulation counts as the same failure if both violations have the same ``kind`` attribute.
     """
 
     kind: str
@@ -119,6 +119,8 @@ class Simulation:
         """Add a simulated worker without starting it.
 
         `make_app` is called to create the application each time the worker starts.
+
+        The worker's name is ``prefix`` followed by a number, such as ``worker-0``.
         """
         name = f"{prefix}-{len(self.workers)}"
         worker = SimulatedWorker(self.scheduler, name, self.directory / name, make_app)
@@ -132,7 +134,7 @@ class Simulation:
         self.problems.append(GuaranteeViolation(kind, detail))
 
     def wait_until(self, condition: Callable[[], object], timeout_s: float) -> bool:
-        """Block until a condition holds; return False after the timeout."""
+        """Block until ``condition()`` is true and return True, or return False on a timeout."""
         until_s = self.scheduler.now + timeout_s
         while not condition():
             if self.scheduler.now >= until_s:

@@ -151,7 +151,10 @@ class SimulatedDatabase:
     def sink(
         self, delivery: str, name: str | None = None
     ) -> SimulatedTwoPhaseSink | SimulatedOutboxSink:
-        """Return a new sink for ``@app.agent(sink=[...])``."""
+        """Return a new sink that writes to this database, for ``@app.agent(sink=[...])``.
+
+        ``delivery`` is ``"two_phase"`` or ``"outbox"``. ``name`` defaults to the database's name.
+        """
         kind = SimulatedTwoPhaseSink if delivery == "two_phase" else SimulatedOutboxSink
         return kind(self, name or self.name)
 
@@ -183,9 +186,11 @@ class SimulatedDatabase:
     def decode_and_check_rows(self, messages: Sequence[bytes], culprit: int | None) -> list[Any]:
         """Decode outbox messages into rows, and check the rows against the table's constraint.
 
-        Raise `RowsRefused` if a message or a row is invalid. ``culprit`` is the position of these
-        messages in the caller's batch. The error usually includes it, so that the caller can tell
-        which input was rejected.
+        Raise `RowsRefused` if a message or a row is invalid.
+
+        ``culprit`` is the index by which the caller identifies these messages. It is copied into
+        the error, so that the caller can tell which input was rejected. For a constraint violation,
+        the index is omitted at random, as with a deferred constraint.
         """
         try:
             rows = [

@@ -30,8 +30,8 @@ loops cheap to simulate.
 _NAMES: Final = "names"
 """The subdirectory of a worker's data directory in which the worker's name is stored.
 
-A simulated backup or restore of the data directory skips this subdirectory. The name is tied to the
-inode of its file, and a copy would have another inode.
+A simulated backup or restore of the data directory skips this subdirectory. The stored name is
+valid only in a file with the original inode, so a copy of the file would not work.
 """
 
 
@@ -123,7 +123,7 @@ class SimulatedWorker:
             self.process.kill()
 
     def stop(self) -> None:
-        """Send SIGTERM, on which the worker commits, releases its partitions and exits."""
+        """Send SIGTERM to the worker, which then commits, releases its partitions and exits."""
         if self.process is not None:
             self._is_terminated = True
             self.process.on_terminate()

@@ -90,8 +90,8 @@ def derive_sink_name(kind: str, *identity: str) -> str:
 
     Args:
         kind: a short word for the system, such as ``pg``.
-        identity: a string that distinguishes this sink from the application's other sinks, such as
-            the table name. It must not contain secrets. It must not change when a server moves,
+        identity: strings that distinguish this sink from the application's other sinks, such as the
+            table name. They must not contain secrets. They must not change when a server moves,
             because prepared transactions are found by the sink's name.
     """
     digest = hashlib.sha256("\0".join(identity).encode()).hexdigest()
@@ -101,7 +101,9 @@ def derive_sink_name(kind: str, *identity: str) -> str:
 def format_gid(scope: Scope, branch: BranchId, name: str) -> str:
     """Return the global id (gid) under which a sink transaction is prepared.
 
-    ``name`` is the name of the sink. The id is ASCII and has at most 64 bytes.
+    ``scope`` identifies the application and its Kafka cluster. ``branch`` identifies the worker
+    instance and the epoch. ``name`` is the name of the sink. The id is ASCII and has at most 64
+    bytes.
     """
     gid = f"{scope.gid_prefix}{branch.incarnation}.{branch.commit_epoch}.{name}"
     invariant(
@@ -116,7 +118,8 @@ def format_gid(scope: Scope, branch: BranchId, name: str) -> str:
 def parse_gid(gid: str, scope: Scope, name: str) -> BranchId | None:
     """Parse the global id (gid) of a prepared sink transaction.
 
-    Return None if the id belongs to another application or another sink.
+    Return the transaction's worker instance and epoch. Return None unless the id belongs to the
+    application in ``scope`` and to the sink called ``name``.
     """
     found = _GID_PATTERN.fullmatch(gid)
     if found is None or found["scope"] != scope.scope or found["name"] != name:

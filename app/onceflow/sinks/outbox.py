@@ -70,8 +70,9 @@ class OutboxRun:
         next_offset: The offset to store in the progress row.
         offsets: The Kafka offset of each message.
         messages: The messages, as `OutboxSink.encode` produced them.
-        refusal: Normally None. If the batch has one message and the target has rejected it, this is
-            the reason. The sink must then store the message as rejected instead of applying it.
+        refusal: The reason why the target rejected the batch's only message, or None for a normal
+            batch. If a reason is set, the sink must then store the message as rejected instead of
+            applying it.
     """
 
     number: int
@@ -223,16 +224,18 @@ class OutboxSink(ABC):
     def write(self, runs: Sequence[OutboxRun]) -> None:
         """Begin a transaction in the target system, and write batches of outbox messages in it.
 
-        The same transaction must store each partition's next offset in its progress row. If an
-        earlier `write` was not committed, roll it back first. Rows take effect in order, so the
-        last row of a key wins. After an error, no effect of the call may remain.
+        The target keeps one *progress row* per outbox partition, which stores the partition's next
+        offset. The same transaction must update these rows. If an earlier `write` was not
+        committed, roll it back first. Rows take effect in order, so the last row of a key wins.
+        After an error, no effect of the call may remain.
 
         Args:
             runs: The batches of messages to apply, as `OutboxRun` objects.
 
         Raises:
-            RowsRefused: The target rejects the data, or a message is malformed. If there is only
-                one batch, set the error's `culprit` to the index of the message.
+            RowsRefused: The target rejects the data, or a message is malformed. If `runs` has only
+                one batch, set the error's `culprit` to the index of the rejected message in that
+                batch.
             LaterVersion: A message was written by a newer version. The worker exits.
             ProgressMoved: A progress row does not have the expected offset, because another worker
                 applies that partition.
@@ -253,7 +256,7 @@ class OutboxSink(ABC):
         """Return rejected messages that have not been copied to the dead-letter queue yet.
 
         Args:
-            numbers: The partitions whose messages are wanted.
+            numbers: The numbers of the outbox partitions whose rejected messages are returned.
 
         Returns:
             At most 100 `RefusedMessage` objects, ordered by partition and offset.

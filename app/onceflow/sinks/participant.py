@@ -10,9 +10,10 @@ the row proves that a branch was committed. The row is updated with a compare-an
 worker takes over the instance's partitions, it sets the row's ``raised`` field to fence the
 instance.
 
-The marker rows of dead instances are kept, and take about 200 bytes each. The reason is that only
-an operator can know that an instance has exited. For example, a worker without partitions appears
-in no committed offset in Kafka, but still needs its marker row.
+The marker rows of dead instances are kept, and take about 200 bytes each. They are not deleted
+automatically, because only an operator can know that an instance has exited. For example, Kafka's
+committed offsets do not mention a running worker that has no partitions. That worker still needs
+its marker row.
 
 The engine decides when each method is called. ``onceflow.testing.participant_contract`` tests an
 implementation against each rule.
@@ -54,7 +55,8 @@ class FinishOutcome(StrEnum):
     Attributes:
         DONE: The transaction is committed, by this call or by an earlier call.
         MISSING: The sink has no such prepared transaction, and no record of its commit. This can
-            happen after a backup was restored. An operator must investigate this heuristic outcome.
+            happen after a backup was restored. An operator must investigate. Two-phase commit calls
+            this a heuristic outcome.
     """
 
     DONE = "done"
@@ -66,7 +68,7 @@ class FinishOutcome(StrEnum):
     """The sink has no prepared transaction with this id, and no record of its commit.
 
     The rows were lost outside the protocol, for example because a backup was restored. An operator
-    must investigate this heuristic outcome.
+    must investigate. Two-phase commit calls this a heuristic outcome.
     """
 
 
@@ -192,12 +194,15 @@ class Participant(ABC):
     def commit(self, branch: BranchId) -> FinishOutcome:
         """Commit a prepared transaction.
 
+        The sink's marker row records the epoch that the worker instance last committed. If that row
+        shows exactly the epoch of `branch`, an earlier call has already committed the transaction.
+
         Args:
             branch: Identifies the prepared transaction.
 
         Returns:
-            `FinishOutcome.DONE` if the transaction was committed now, or if the marker row shows
-            exactly this epoch. Otherwise `FinishOutcome.MISSING`.
+            `FinishOutcome.DONE` if this call or an earlier call committed the transaction.
+            Otherwise `FinishOutcome.MISSING`.
 
         Raises:
             ParticipantUnavailable: The outcome is unknown. The worker retries.

@@ -5,9 +5,9 @@ converted to such mappings. A list becomes one row per element. Arrow data is al
 unless the sink accepts Arrow data directly. This module also checks key columns, and rejects values
 that JSON cannot represent.
 
-``bisect_rejected_rows`` finds the rows that a database rejects, by writing batches on trial. The
-batch size grows after a success, and shrinks after a rejection. So a few bad rows among thousands
-cost a few extra statements each. If all rows are bad, each row costs one statement.
+``bisect_rejected_rows`` finds the rows that a database rejects, by trying to write them in batches.
+The batch size grows after a success, and shrinks after a rejection. So a few bad rows among
+thousands cost a few extra statements each. If all rows are bad, each row costs one statement.
 
 This module must never import Faust or a database driver, and does no I/O.
 """
@@ -270,9 +270,10 @@ def to_json_text_rejecting_nan(value: object, encoded: bytes) -> str:
 
 
 def reject_non_finite_floats(value: object, encoded: bytes) -> None:
-    """Raise SerializationError if a value that was encoded as JSON has NaN or infinity.
+    """Raise SerializationError if ``value`` contains NaN or infinity.
 
-    JSON has neither infinity nor NaN, and encoders silently write null for them.
+    JSON cannot represent these numbers, and encoders silently write null for them. ``encoded`` is
+    the JSON encoding of ``value``. The check is skipped if it contains no null.
     """
     if b"null" in encoded and _may_contain_non_finite_float(value := prepare_for_msgspec(value)):
         try:

@@ -32,8 +32,8 @@ class ErrorClassifier(NamedTuple, Generic[E]):
         plain: Returns an error's message as one line.
         is_refusal: Returns True if a retry cannot fix the error. Examples are a failed login, an
             unknown database, a missing privilege and an invalid statement.
-        is_lasting: Returns True if the database would always reject the row, regardless of its
-            other contents.
+        is_lasting: Returns True if the database would always reject the row, regardless of the
+            other data in the database.
         is_of_columns: Returns True if the database would reject every row with the same columns.
     """
 
@@ -123,9 +123,9 @@ class SqlSession(ABC, Generic[E]):
         The retries end when the call succeeds or the deadline passes.
 
         Args:
-            attempt: the call.
-            should_retry: whether to repeat the call after an error other than a lost connection; it
-                may remove the cause first.
+            attempt: the idempotent function to call.
+            should_retry: a function that receives any error other than a lost connection, and
+                returns whether to retry. It may also remove the cause of the error.
 
         Raises:
             ParticipantUnavailable: the deadline has passed, or ``should_retry`` returned False or
@@ -181,10 +181,16 @@ class SqlSession(ABC, Generic[E]):
         rows: Sequence[EncodedRows],
         write: Callable[[Sequence[EncodedRows]], E | None],
     ) -> dict[int | None, E]:
-        """Find the yielded values that the database rejects, by writing them on trial.
+        """Find the values that the database rejects, with trial writes that are rolled back.
 
         The result maps the index of each rejected value to its error. The search has a time limit,
-        so the result may be incomplete. Nothing is committed.
+        so the result may be incomplete.
+
+        Args:
+            begin: The SQL that begins the transaction for the trial writes.
+            rows: The encoded rows, with one item per value that an agent yielded.
+            write: A function that writes some of these items. It returns None on success, or the
+                database's error if they are rejected.
         """
 
         def try_write(part: Sequence[EncodedRows]) -> E | None:

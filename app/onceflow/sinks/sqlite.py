@@ -164,9 +164,10 @@ def get_column_affinity(type_name: str) -> ColumnAffinity | None:
 
 
 def _convert_losslessly_for_affinity(affinity: ColumnAffinity, plain: Any, value: object) -> Any:
-    """Convert a value so that a column of this affinity stores it without loss.
+    """Return ``plain`` in a form that a column of this type affinity stores without loss.
 
-    Return None if there is no such conversion.
+    Return None if there is no such form. ``value`` is the original Python value. ``plain`` is the
+    same value, already converted to an int, float, str or bytes.
     """
     if type(plain) is float:
         # SQLite's own text would be shorter, so that two keys might become one.
@@ -391,7 +392,7 @@ class SQLite(SqlOutbox):
             env.sleep(PARTICIPANT_CALL_RETRY_S)
 
     def _set_up_tables(self, connection: sqlite3.Connection) -> list[SqliteColumn]:
-        """Create missing tables, and check the user's table."""
+        """Create any missing tables, check the sink's target table, and return its columns."""
         if self._has_missing_tables(connection):
             self._create_tables(connection)
         return self._check_table(connection)

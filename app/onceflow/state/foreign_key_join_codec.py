@@ -87,9 +87,9 @@ A subscriber is a left-table entry that refers to a right-table key.
 PENDING_RANGE: KeyRange = b'["left",', b'["left-'
 """The range of store keys under which a foreign-key join tracks unsent notifications.
 
-When a right-table key changes, the join must notify every left-table entry that refers to it. The
-right-table key has a row in this range until all those entries are notified. This range sorts after
-`SUBSCRIBER_RANGE`.
+When a right-table key changes, the join must notify every left-table entry that refers to it. Until
+all those entries are notified, the store keeps one entry for the changed key in this range. This
+range sorts after `SUBSCRIBER_RANGE`.
 """
 
 
@@ -117,10 +117,11 @@ def unpack_key_ranges(row: bytes) -> tuple[KeyRange, ...]:
 
 
 def pack_subscription_state(state: SubscriptionState) -> bytes:
-    """Encode a left-table entry's subscription to a right-table key, with the response.
+    """Encode the state of one left-table entry in a foreign-key join.
 
-    The first line identifies the subscription. The second line has the status of the response. The
-    value from the right table follows.
+    The entry subscribes to the right-table key that it refers to, and receives that key's value as
+    a response. The first line of the result identifies the subscription. The second line has the
+    status of the response. The value from the right table follows.
     """
     (key, number, version), status, right = state
     return b"%d %d %b\n%b\n%b" % (

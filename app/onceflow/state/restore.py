@@ -108,8 +108,8 @@ class RestoreLoader:
         """Write changelog records to the store, atomically with the next changelog offset.
 
         Args:
-            keys: The keys of consecutive changelog records. With more than RESTORE_CHUNK_RECORDS
-                keys, the write stalls the event loop.
+            keys: The keys of consecutive changelog records. Pass at most RESTORE_CHUNK_RECORDS
+                keys, because a larger write stalls the event loop.
             values: The values of these records. None is a tombstone.
             position: The next offset to read after these records.
             now_ms: The current wall-clock time.
@@ -127,8 +127,9 @@ class RestoreLoader:
     ) -> Iterator[int]:
         """Write any number of changelog records, in chunks of limited size.
 
-        The next changelog offset is yielded after each chunk. The caller should let the event loop
-        run between chunks. Raises the same errors as `load`.
+        ``keys``, ``values`` and ``offsets`` have one item per record. The next changelog offset to
+        read is yielded after each chunk. The caller should let the event loop run between chunks.
+        Raises the same errors as `load`.
         """
         start = 0
         while start < len(keys):

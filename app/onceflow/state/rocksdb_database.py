@@ -61,8 +61,8 @@ def translate_rocksdb_error(error: Exception, path: Path) -> Exception:
     """Convert an error from rocksdict to the onceflow error that should be raised.
 
     ``path`` is the store's directory. This function also clears the frames in the error's
-    traceback. Otherwise the traceback could keep a cursor alive, and the cursor would keep
-    RocksDB's lock. The store could then not be reopened while the error is handled.
+    traceback. Otherwise the traceback could keep a RocksDB iterator alive, and the iterator would
+    keep the database locked. The store could then not be reopened while the error is handled.
 
     Returns:
         ConfigError if the store is open elsewhere. TaskCorrupted if files are damaged or missing;
@@ -101,9 +101,10 @@ def build_store_locked_error(path: Path, details: str) -> ConfigError:
 
 
 _MEMTABLE_SHARE = 4
-"""Memtables may use 1 / ``_MEMTABLE_SHARE`` of the memory budget for state stores.
+"""The divisor that gives the memtables' share of the memory budget for state stores.
 
-The rest of the budget goes to the block cache, where memory speeds up reads more.
+The memtables may use at most the budget divided by this number. The rest goes to the block cache,
+where memory speeds up reads more.
 """
 
 _STALL_STEP_S = 0.001
@@ -111,20 +112,21 @@ _STALL_STEP_S = 0.001
 
 _ARENA_BYTES = 64 * 1024
 _ARENA_BYTES_MIN = 4 * 1024
-"""The smallest step, in bytes, by which RocksDB can grow a memtable (arena block size).
+"""The lower limit of the arena block size, the unit in which a RocksDB memtable allocates.
 
-onceflow prefers steps of ``_ARENA_BYTES``. It reduces the step toward this minimum if the first
-blocks of all memtables would take more than half of the memtable budget.
+onceflow normally uses blocks of ``_ARENA_BYTES``. It uses smaller blocks if one block per memtable
+would take more than half of the memory budget for memtables.
 
 RocksDB's default of 1 MB is too large. A few rows in each table would exceed the budget, and every
 write would wait for flushes.
 """
 
 _MEMTABLE_BYTES = 4 * 1024 * 1024
-"""The size at which RocksDB flushes a memtable.
+"""The maximum size that a memtable reaches before RocksDB flushes it.
 
-If a quarter of the memory budget for memtables is smaller, that size is used instead. Small
-memtables stay in the CPU cache: a random insert takes 0.8 us, compared with 1.7 us at 32 MB.
+The actual limit is the smaller of this value and a quarter of the memory budget for all memtables.
+The value is small so that a memtable stays in the CPU cache. A random insert then takes 0.8 us,
+compared with 1.7 us in a memtable of 32 MB.
 """
 
 _FILTER_SHARE = 0.01
@@ -135,9 +137,10 @@ the time of an agent that mostly sees new keys.
 """
 
 _FILTERS_SHARE = 4
-"""The memtables' Bloom filters may use 1 / ``_FILTERS_SHARE`` of the memtable budget.
+"""The divisor that limits the total size of the memtables' Bloom filters.
 
-The limit is needed because even an idle memtable has a filter.
+The filters may use at most the memory budget for memtables, divided by this number. The limit is
+needed because even an idle memtable has a filter.
 """
 
 _MEMTABLES_MAX = 8
@@ -162,13 +165,13 @@ reduce write stalls to a third.
 
 _L1_BYTES_MAX = 64 * 1024 * 1024
 _L1_TOTAL_BYTES = 512 * 1024 * 1024
-"""The size of RocksDB's level 1 that is divided among all tables.
+"""The total size that all tables share for level 1 of their RocksDB files.
 
 One table gets at most ``_L1_BYTES_MAX``.
 
 A large level 1 helps a busy table, because the table then needs one level fewer. In a table of 0.8
-GB, compactions rewrite 250 instead of 550 bytes for each changed 80-byte row. A large level 1 is
-wasteful for a rarely written table, because each compaction rewrites the whole level for a few
+GB, compactions then rewrite 250 instead of 550 bytes for each changed 80-byte row. A large level 1
+is wasteful for a rarely written table, because each compaction rewrites the whole level for a few
 rows. This waste grows with the number of tables, so the total is limited.
 """
 
@@ -251,16 +254,19 @@ class StoreMemoryBudget:
         """
 
     def register(self, flush: Callable[[], None], flush_if_old: Callable[[int], None]) -> None:
-        """Register a store, so that the budget can flush it.
+        """Register a store's flush callbacks, so that the memory budget can flush the store.
 
-        The store is flushed when memory is short, or when its rows have been unflushed for too
-        long.
+        ``flush`` is called when memory is short. ``flush_if_old`` receives the current time in
+        milliseconds, and flushes the store if its rows have been unflushed for too long.
         """
         with self._registry_lock:
             self._stores[flush] = flush_if_old
 
     def unregister(self, flush: Callable[[], None]) -> None:
-        """Remove a store that is being closed. Idempotent."""
+        """Remove a store that is being closed from the memory budget. Idempotent.
+
+        ``flush`` identifies the store. It is the callback that was passed to ``register``.
+        """
         with self._registry_lock:
             self._stores.pop(flush, None)
 

@@ -35,7 +35,11 @@ from onceflow.errors import DeserializationError
 from onceflow.state.window_key_codec import BOUNDS_BYTES, from_changelog_key, to_changelog_key
 
 ADD, DISCARD, UPDATE = 0x1, 0x2, 0xF
-"""Faust's codes for the set operations."""
+"""Faust's codes for the operations in the changelog of a set table.
+
+``ADD`` adds one member, ``DISCARD`` removes one member, and ``UPDATE`` adds and removes several
+members.
+"""
 
 BYTES_REPR_PREFIXES = (b"\"b'", b'"b\\"')
 """The ways in which a JSON string can begin if it holds the ``repr`` of a bytes object.
@@ -60,13 +64,18 @@ Earlier versions of onceflow wrote the set's key as raw bytes instead of JSON.
 def build_set_key_prefix(inner: bytes, bounds: bytes = b"") -> bytes:
     """Return the prefix that the store keys of all members of one set share.
 
-    The prefix consists of the window bounds, the length of the set's key, and that key as JSON.
+    ``inner`` is the set's table key, as JSON. ``bounds`` is the encoded window start and end, or
+    empty for a table without windows. The prefix consists of ``bounds``, the length of ``inner``,
+    and ``inner``.
     """
     return bounds + len(inner).to_bytes(_LENGTH_BYTES, "big") + inner
 
 
 def build_set_key_range_end(prefix: bytes) -> bytes:
-    """Return a store key that sorts after all rows of a set."""
+    """Return a store key that sorts after the store keys of all members of one set.
+
+    ``prefix`` is the prefix that those store keys share; see `build_set_key_prefix`.
+    """
     # A member is JSON text, whose bytes are below 0xff.
     return prefix + b"\xff"
 
@@ -108,7 +117,11 @@ def unquote_raw_bytes(text: bytes) -> bytes:
 
 
 def encode_operation_key(operation: int, bounds: bytes, inner: bytes) -> bytes:
-    """Return Faust's changelog key for an operation on a set."""
+    """Return Faust's changelog key for an operation on a set.
+
+    ``operation`` is ``ADD``, ``DISCARD`` or ``UPDATE``. ``bounds`` is the encoded window start and
+    end, or empty for a table without windows. ``inner`` is the set's table key.
+    """
     inner = quote_raw_bytes(inner)
     key = to_changelog_key(bounds + inner) if bounds else inner
     return b"[%d,%b]" % (operation, key)

@@ -21,8 +21,9 @@ The time at which a table was last caught up is determined as follows:
 - Normally it is the time of the last transaction that was written to the store. The task's owner is
   the only writer, so all its tables are current at that time.
 - During a restore, a table keeps its previous time until the first transaction is written.
-- An empty table gets the time at which its restore began. If the restore reads a key's old value,
-  Kafka keeps the key's tombstone for at least ``delete.retention.ms`` from that time.
+- An empty table gets the time at which its restore began. This is safe even if the restore reads a
+  value that was later deleted. Kafka keeps that key's tombstone for at least
+  ``delete.retention.ms`` from the start of the restore.
 - A read-only copy, such as a GlobalTable on another worker, updates the time whenever it reaches
   the end of its changelog.
 
@@ -131,6 +132,10 @@ def find_rebuild_reasons(
     """Find the tables whose local state cannot be trusted and must be restored again.
 
     The result maps each such table to the reason. The key ``"*"`` means the whole store.
+
+    ``stored`` is the metadata on disk. It must match the application, cluster and topic ids in
+    ``identity``. A table is also not trusted if it was last caught up with its changelog at least
+    ``trusted_for_ms`` ago.
     """
     if stored.app and stored.app != identity.app:
         return {
@@ -191,8 +196,8 @@ APPLIED_ROW = b"applied_ms"
 FLUSHED_ROW = b"flushed_ms"
 """The metadata key that a store writes only to trigger a flush of RocksDB.
 
-A write is the only way to start an atomic flush of all column families. The value is the time of
-the oldest unflushed row.
+A write is the only way to start an atomic flush of all column families. The value under this key is
+the time at which the oldest unflushed row was written.
 """
 
 _TOPIC_PREFIX = b"topic/"
@@ -328,7 +333,10 @@ class StoreDirectory:
             self._write_marker_file({"format": FORMAT_VERSION, "opened": True})
 
     def mark_damaged(self, text: str) -> None:
-        """Record that the store's files are damaged, so that the next open rebuilds the store."""
+        """Record that the store's files are damaged, so that the next open rebuilds the store.
+
+        ``text`` describes the damage.
+        """
         self._write_marker_file({"format": FORMAT_VERSION, "opened": True, "damage": text})
 
     def wipe(self) -> None:

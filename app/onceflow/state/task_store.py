@@ -7,9 +7,10 @@ The store is never ahead of the changelog. Two invariants ensure this:
 - INV-STATE-2: A table's rows and its changelog offset are written in one atomic batch. So whenever
   the store is opened, each table matches its changelog up to the stored offset.
 
-RocksDB's write-ahead log is off. The log would preserve only a killed worker's latest writes, which
-can be restored from the changelog. The log would write every byte to disk once more. It would also
-add 0.06 us to the 0.69 us per row (measured in batches of 10,000 rows of 60 bytes).
+RocksDB's write-ahead log is off. Its only benefit would be to preserve a killed worker's latest
+writes, and those can be restored from the changelog. With the log, every byte would be written to
+disk once more. Writing a row would also take 0.06 us longer than the current 0.69 us (measured in
+batches of 10,000 rows of 60 bytes).
 
 Running without the log is safe, because all column families are flushed atomically
 (``atomic_flush`` and ``StoreMemoryBudget.force_flush_on_write``). After a kill, all column families
@@ -188,7 +189,7 @@ class TaskStore(StoreReader):
         has committed the epoch, and only when every table of the store is restored.
 
         The call marks all tables as caught up at ``now_ms``, including tables that did not change.
-        An epoch without changes may be applied only to update that time.
+        To update only that time, pass no changes.
 
         Raises:
             TaskCorrupted: RocksDB found damaged files. Close the store, open it again and restore
@@ -301,7 +302,7 @@ class TaskStore(StoreReader):
         self._dirty_since_ms = None
 
     def flush_if_old(self, now_ms: int) -> None:
-        """Flush the store if its oldest unflushed row was written STORE_FLUSH_MS ago or earlier.
+        """Flush the store if any row has been unflushed for at least ``STORE_FLUSH_MS``.
 
         The store is also flushed if the clock was set back. `StoreMemoryBudget` calls this method.
         """
@@ -397,9 +398,11 @@ class TaskStore(StoreReader):
     def _write(
         self, batch: WriteBatch, changes: Mapping[str, TableChanges], now_ms: int | None
     ) -> None:
-        """Write a batch to RocksDB.
+        """Write ``batch`` to RocksDB, and then update the changelog offsets in memory.
 
-        The changelog offsets in memory are updated only if the write succeeds.
+        ``changes`` has the new offset of each table. The offsets are updated only if the write
+        succeeds. If the store had no unflushed rows, ``now_ms`` becomes the time of its oldest
+        unflushed row.
         """
         try:
             self._database.write(batch)

@@ -39,15 +39,17 @@ from onceflow.state.window_key_codec import (
 )
 
 ROWS_FROM = encode_window_bounds(END_OF_TIME_S, END_OF_TIME_S)
-"""The prefix of the store keys of all rows that hold timers or sessions.
+"""The prefix of the store keys of all rows that hold timers or session windows.
 
-All timer index entries sort before this prefix.
+The same table also has index entries, which record when each row is due. All index entries sort
+before this prefix.
 """
 
 LEGACY_INDEX_VALUE = b"1"
 """The constant value that earlier versions of onceflow stored in timer index entries.
 
-This value does not show whether the table holds timers or session windows.
+An index entry schedules a check of a key's timers or session windows. An entry with this value does
+not show which of the two the table holds.
 """
 
 _EMPTY = -1

@@ -38,7 +38,10 @@ _DIGIT_GROUPS: Final = [bytes(group) for group in product(_DIGITS, repeat=6)]
 _ENDINGS: Final = [group + WRITE_TIME_SUFFIX for group in _DIGIT_GROUPS]
 
 _ZERO_MS: Final = -(1 << 46)
-"""The time that is encoded as zero. It is long before the earliest valid timestamp."""
+"""The origin from which the write times of a table with a TTL are counted, in Unix ms.
+
+It lies long before the earliest valid timestamp, so that encoded times are never negative.
+"""
 
 _NUMBER_MAX: Final = (1 << 48) - 1
 

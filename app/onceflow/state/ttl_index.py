@@ -1,8 +1,9 @@
 """The TTL index, which sorts a table's keys by write time so that expired rows can be found.
 
-Every row has at least one index entry at or before its write time (INV-TTL-1). Rewriting a row does
-not update its index entry. The entry is checked when it becomes due. It is then moved if the row
-was rewritten, or dropped if the row is gone.
+Every row has at least one index entry whose time is at or before the row's last write (INV-TTL-1).
+Rewriting a row does not update its index entry. The entry is checked when the TTL has passed since
+the entry's time. It is then moved to a later time if the row was rewritten, or dropped if the row
+is gone.
 
 The index is not in the changelog, because it can be computed from the rows. It is a column family
 of the task's store, and is written in the same batches as the rows. The index also stores the
@@ -36,7 +37,8 @@ The index covers all writes to its table before that offset.
 _BLOCK_KEYS_MAX: Final = 256
 """The maximum number of keys that are packed into one entry (block) of the TTL index.
 
-If a block becomes due before all its keys are due, each remaining key gets a separate entry.
+A block is checked when its oldest key expires. Each key of the block that has not expired yet then
+gets a separate entry.
 """
 
 _decode_block: Final = msgpack.Decoder(list[bytes]).decode

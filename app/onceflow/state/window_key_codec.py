@@ -111,7 +111,11 @@ def split_window_key(store_key: bytes) -> WindowKeyParts:
 
 
 def expired_key_range(table: str, horizon_start_s: float) -> tuple[bytes, bytes]:
-    """Return the half-open key range of all windows that start before ``horizon_start_s``."""
+    """Return the store key range of all windows that start before ``horizon_start_s``.
+
+    The range is ``(start, stop)``, and excludes ``stop``. ``table`` is used only in an error
+    message.
+    """
     invariant(
         math.isfinite(horizon_start_s),
         "INV-KEY-1: an expiry horizon must be a finite number",
@@ -177,10 +181,10 @@ def from_changelog_keys(keys: Iterable[bytes]) -> list[bytes]:
 
 
 def to_changelog_keys(store_keys: Collection[bytes]) -> list[bytes]:
-    """Convert a column of store keys to changelog keys.
+    """Convert many store keys of a windowed table to changelog keys.
 
-    The distinct bounds are formatted together and are not cached, because the bounds of timer index
-    entries rarely repeat.
+    Each distinct pair of window start and end is formatted once per call. The formatted pairs are
+    not cached between calls, because the times in timer index entries rarely repeat.
     """
     bounds = [key[:BOUNDS_BYTES] for key in store_keys]
     distinct = dict.fromkeys(bounds)
@@ -230,7 +234,11 @@ def _convert_uncached_key(key: bytes, cut: int) -> bytes:
 
 
 def _parse_bounds(key: bytes, suffix: bytes) -> bytes:
-    """Parse the key suffix ``,[start,end]]`` into encoded bounds, or raise if it is invalid."""
+    """Parse the window start and end of a changelog key, and encode them for a store key.
+
+    ``suffix`` is the end of ``key``, in the form ``,[start,end]]``. Raise DeserializationError if
+    the key does not have the format of a windowed table.
+    """
     try:
         parsed: object = orjson.loads(suffix.rstrip()[1:-1]) if key.startswith(b"[") else None
     except orjson.JSONDecodeError:

@@ -49,10 +49,10 @@ EXIT_NOT_NEEDED = 0
 
 
 def build_coordinator_app_args(app_path: str) -> list[str]:
-    """Return the command-line arguments that name an application for the coordinator.
+    """Return the command-line arguments that pass ``app_path`` to the coordinator process.
 
-    The coordinator process imports the application to find out whether it is needed, and where to
-    store its data.
+    That process imports the application to find out whether a coordinator is needed, and where to
+    store the coordinator's data.
     """
     return [f"--app={app_path}"]
 
@@ -66,7 +66,11 @@ def build_coordinator_directory_args(directory: os.PathLike[str]) -> list[str]:
 def run_embedded_coordinator(
     arguments: Sequence[str], program: Sequence[str] = COORDINATOR_PROGRAM
 ) -> Generator[str]:
-    """Keep a single-node coordinator running within the block, and yield its address."""
+    """Run a single-node coordinator during the ``with`` block, and yield its address.
+
+    The coordinator is a child process, and is restarted if it exits. ``program`` is the command
+    that starts it, and ``arguments`` are appended to that command.
+    """
     (port,) = find_free_ports(1)
     lifeline, writer = open_supervisor_liveness_pipe()
     command = [*program, *arguments, f"--port={port}", f"--lifeline={lifeline}"]
@@ -128,7 +132,10 @@ class _CoordinatorRestarter:
             backoff_s = min(2 * backoff_s, limits.RESTART_BACKOFF_S_MAX)
 
     def _run_process_once(self) -> int:
-        """Run the process until it exits, and return its exit code. Do nothing after ``stop``."""
+        """Start the coordinator process, wait until it exits, and return its exit code.
+
+        If ``stop`` has been called, start nothing and return ``EXIT_NOT_NEEDED``.
+        """
         with self._lock:
             if self._stopping.is_set():
                 return EXIT_NOT_NEEDED

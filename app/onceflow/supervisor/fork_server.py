@@ -198,8 +198,11 @@ def _explain_missing_fork_support() -> str:
 def run_fork_server(app_path: str, control: int) -> Sequence[str]:
     """Import the application, and fork a worker for each request. Linux only.
 
+    ``control`` is the file descriptor of the socket on which the requests arrive.
+
     Returns:
-        In each forked worker, its command-line arguments. In the fork server it never returns.
+        The worker's command-line arguments. The call returns only in each forked worker, and never
+        in the fork server itself.
     """
     control_socket = socket.socket(fileno=control)
     files = _list_open_files()
@@ -293,7 +296,11 @@ def _fork_worker() -> int | None:
 
 
 def _find_fork_obstacle(files: set[str]) -> str:
-    """Return the reason why forking this process is unsafe, or "" if it is safe."""
+    """Return the reason why forking this process is unsafe, or "" if it is safe.
+
+    Forking is unsafe if importing the application has opened a file or started a thread. ``files``
+    has the files that were already open before the import.
+    """
     opened = sorted(_list_open_files() - files)
     if opened:
         return f"importing the application opened {', '.join(opened)}"

@@ -31,10 +31,11 @@ from onceflow.limits import (
 )
 
 RUN_RESTART_WINDOW_S = 3600.0
-"""The period over which a worker's restarts count toward the limit, with ``--until-end``.
+"""The period in which a worker's restarts count toward the restart limit in a bounded run.
 
-In that mode, a stalled worker exits only after five minutes. With the shorter `RESTART_WINDOW_S`, a
-worker that keeps stalling would never reach the restart limit.
+In a bounded run (``--until-end``), a stalled worker exits only after five minutes. The usual
+period, `RESTART_WINDOW_S`, is too short for that: a worker that keeps stalling would never reach
+the limit.
 """
 
 EXIT_FAILURE = 1
@@ -80,7 +81,10 @@ REACTIONS: dict[int, WorkerExitReaction] = {
     3: WorkerExitReaction.RESTART_UNBOUNDED,  # Kafka may come back
     EXIT_DATA_AT_RISK: WorkerExitReaction.STOP_ALL,  # a blind restart could make it worse
 }
-"""The reaction to each worker exit code. Any other code or a signal means ``RESTART``."""
+"""Maps a worker's exit code to the supervisor's reaction.
+
+The reaction is ``RESTART`` if the code is not listed, or if a signal ended the worker.
+"""
 
 BOUNDED_REACTIONS = {**REACTIONS, 0: WorkerExitReaction.MARK_DONE}
 """The supervisor's reaction to each exit code in a bounded run (``--until-end``).
@@ -101,7 +105,11 @@ class RestartPolicyAction(Enum):
 
 
 class WorkerExited(Struct, frozen=True):
-    """Worker number ``part`` exited at ``at_s`` with ``code`` (negative for a signal)."""
+    """The event that a worker process has exited.
+
+    ``part`` is the worker's number, and ``at_s`` is the time of the exit. ``code`` is the exit
+    code, which is negative if a signal ended the worker.
+    """
 
     part: int
     code: int
@@ -109,7 +117,7 @@ class WorkerExited(Struct, frozen=True):
 
 
 class RestartBackoffElapsed(Struct, frozen=True):
-    """The restart delay of worker number ``part`` has elapsed."""
+    """The event that a worker's restart delay has elapsed. ``part`` is the worker's number."""
 
     part: int
 
@@ -126,16 +134,16 @@ SupervisorEvent = WorkerExited | RestartBackoffElapsed | StopRequested | Shutdow
 
 
 class StartWorker(Struct, frozen=True):
-    """Start worker number ``part``."""
+    """Instructs the supervisor to start a worker. ``part`` is the worker's number."""
 
     part: int
 
 
 class ScheduleRestart(Struct, frozen=True):
-    """Schedule the restart of worker number ``part``, which exited with ``code``.
+    """Instructs the supervisor to restart a worker after a delay.
 
-    The supervisor logs the exit, waits for ``delay_s``, and then delivers
-    ``RestartBackoffElapsed``.
+    ``part`` is the worker's number, and ``code`` is its exit code. The supervisor logs the exit,
+    waits for ``delay_s``, and then passes ``RestartBackoffElapsed`` to the restart policy.
     """
 
     part: int

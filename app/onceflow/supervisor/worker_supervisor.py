@@ -95,7 +95,11 @@ class WorkerPoolConfig:
 
 
 def build_worker_command(config: WorkerPoolConfig, part: int, lifeline: int) -> WorkerCommand:
-    """Return the command and environment that start worker number ``part``."""
+    """Return the command line and the environment variables that start one worker.
+
+    ``part`` is the worker's number. ``lifeline`` is the file descriptor of the pipe by which the
+    worker detects that the supervisor has exited.
+    """
     command = (
         *config.program,
         config.app_path,
@@ -126,7 +130,8 @@ def build_worker_command(config: WorkerPoolConfig, part: int, lifeline: int) -> 
 def supervise(config: WorkerPoolConfig) -> int:
     """Run the workers until they finish or a signal stops them, and return the exit code.
 
-    SIGTERM and SIGINT drain all workers within the drain timeout; a second one kills them.
+    On SIGTERM or SIGINT, all workers shut down gracefully within the drain timeout. A second such
+    signal kills the workers.
     """
     return asyncio.run(_WorkerProcessSupervisor(config).run())
 

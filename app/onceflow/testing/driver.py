@@ -57,8 +57,8 @@ _IDLE_STEPS_MAX = 20
 """The number of polls without progress after which the test driver forces a commit.
 
 The driver normally commits only after all records are processed. But the remaining records may
-themselves be waiting for a commit. Polls are counted instead of seconds, because a busy machine can
-stall.
+themselves be waiting for a commit. The limit counts polls instead of seconds, so that a pause on a
+busy machine does not force a commit.
 """
 
 _CHECK_INTERVAL_S = 0.02
@@ -476,7 +476,8 @@ class TopologyDriver:
     async def _commit_epoch_with_retries(self) -> None:
         """Process and commit all pending records, then commit once more to advance watermarks.
 
-        If that last transaction is aborted, its watermarks are lost, so the method starts over.
+        If the extra transaction is aborted, the watermarks that it carried are lost. Both steps are
+        then repeated.
         """
         machine = self._runtime.inbox.machine
         while True:

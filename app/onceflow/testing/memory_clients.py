@@ -1,18 +1,22 @@
-"""The topology driver's in-memory log, and the clients that replace Kafka's.
+"""The in-memory log and Kafka clients that `TopologyDriver` uses in place of Kafka.
 
-``MemoryLog`` has topics, records and committed offsets. It contains only committed records. They
-get consecutive offsets, because no control records are between them. It is used by the event loop
-and by the threads of the engine, so each operation takes the lock. It models no broker: nothing
-here fails, is fenced, or comes late.
+``MemoryLog`` holds topics, committed records and committed offsets. The records have consecutive
+offsets, because there are no transaction markers. The event loop and the engine's threads share the
+log, so each operation takes a lock. The log does not model a broker: there are no failures, no
+fencing and no delays.
 
-Each client has only the methods that the engine calls on the real client. ``MemoryConsumer``, the
-consumer, keeps the guarantees that the engine relies on. An assigned partition delivers nothing
-until ``start_at`` is called. Each such call begins a new fetch generation, which makes records from
-earlier fetches stale. At the in-flight limits, only partitions without records in flight are read.
-One worker owns all partitions, so there is one assignment, or one more for each topic that is
-subscribed later.
+Each client has only the methods that the engine calls on the real client. ``MemoryConsumer`` keeps
+the guarantees that the engine relies on:
 
-Must not import confluent_kafka.
+- An assigned partition delivers nothing until ``start_at`` is called.
+- Each call of ``start_at`` makes the earlier fetched records of its partitions stale.
+- When the limits on unprocessed (in-flight) records are reached, only partitions without such
+  records are read.
+
+One worker owns all partitions. So partitions are assigned once, and again only if a further topic
+is subscribed later.
+
+This module must not import confluent_kafka.
 """
 
 from __future__ import annotations
@@ -185,8 +189,9 @@ class MemoryLog:
     ) -> RecordRun | None:
         """Return up to ``records_max`` consecutive records of a partition, from ``offset`` on.
 
-        Return None if there are no such records. ``fetch`` is copied into the result; the consumer
-        uses it to recognise stale records.
+        Return None if there are no such records. ``fetch`` is a counter that the consumer
+        increments when it restarts a partition. It is copied into the result, so that the consumer
+        can recognise records from before a restart.
         """
         first = max(0, offset - self._starts.get(partition, 0))
         records = self._records[partition][first : first + records_max]
@@ -387,9 +392,10 @@ class MemoryOffsetReader:
         """Do nothing: there is no coordinator to find."""
 
     async def replace_invalid_probe(self, *_witness: object) -> None:
-        """Do nothing: the in-memory log has no invalid offsets to repair.
+        """Do nothing: the in-memory log has no test offset to repair.
 
-        The real reader repairs a test offset that an earlier onceflow version committed.
+        With real Kafka, workers commit a test offset (a *probe*) to check the group coordinator.
+        The real reader overwrites that offset if its metadata would make older workers exit.
         """
 
     def close(self) -> None:
@@ -474,7 +480,7 @@ class MemoryTransactionalProducer:
         return discard_later_records
 
     def poll(self) -> int:
-        """Do nothing: delivery callbacks are called by the commit."""
+        """Do nothing, because ``commit_transaction`` calls the delivery callbacks."""
         return 0
 
     def init(self, timeout_s: float) -> None:
@@ -649,7 +655,7 @@ class MemoryConsumer:
         """
 
     async def subscribe(self, topics: Iterable[str]) -> None:
-        """Assign the partitions of these topics, except any that a test has revoked."""
+        """Assign all partitions of these topics, except for partitions that a test revoked."""
         subscribed = frozenset(each for topic in topics for each in self._log.partitions(topic))
         added = subscribed - self._subscribed
         if not added:

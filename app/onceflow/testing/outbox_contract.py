@@ -329,9 +329,10 @@ class OutboxContract:
 def _try_apply_row_once(
     target: TargetSystem, sink: OutboxSink, number: int, before_commit: Callable[[], None]
 ) -> bool:
-    """Apply one row unless it is already applied; return False if the target is unavailable.
+    """Write and commit the test row ``number`` through ``sink``, unless it is already applied.
 
-    ``before_commit`` is called between the write and the commit.
+    Return False if the target system is unavailable, and True otherwise. ``before_commit`` is
+    called between the write and the commit.
     """
     try:
         at = sink.progress().get(0)

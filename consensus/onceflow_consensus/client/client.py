@@ -62,7 +62,10 @@ _TIMEOUT_CHECK_S = 0.05
 """How often timeouts are checked."""
 
 _PAUSE_MIN_S, _PAUSE_MAX_S = 0.005, 0.1
-"""Range of the reconnect backoff. It is short because a leader may be elected at any time."""
+"""The shortest (``_PAUSE_MIN_S``) and longest (``_PAUSE_MAX_S``) delay before a reconnect.
+
+Both delays are short, because the cluster may elect a leader at any time.
+"""
 
 _NODE_TIMEOUT_FACTOR_MAX = 8
 """The cap on the response timeout, as a multiple of ``ClientOptions.silence_s``.

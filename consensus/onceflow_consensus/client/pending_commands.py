@@ -20,10 +20,10 @@ from onceflow_consensus.sessions import CommandStatus
 from onceflow_consensus.transport.codec import SubmitRequest
 
 _FRAME_BYTES = 128 * 1024
-"""The maximum bytes of commands in one frame. A single command may exceed it.
+"""The size limit of the commands that are sent in one frame, in bytes.
 
-A burst of commands is split into several frames. The cluster can then process one frame while the
-client handles the responses to the previous frame.
+A single command that is larger is still sent. A burst of commands is split into several frames. The
+cluster can then process one frame while the client handles the responses to the previous frame.
 """
 
 _OK = int(CommandStatus.OK)
@@ -32,9 +32,9 @@ _SESSION_LOST_STATUSES = frozenset({CommandStatus.SESSION_EXPIRED, CommandStatus
 _WINDOW = MAX_UNANSWERED_COMMANDS // 2
 """The maximum number of commands that a client has in flight.
 
-This is half the number of results that the cluster stores per session. The margin is needed because
-the cluster also stores results that the client already has, until the client's next command
-acknowledges them.
+The cluster stores each command's result until a later command acknowledges it. So it stores both
+the results of in-flight commands and results that the client has just received. This limit is
+therefore half the number of results that the cluster can store per session.
 """
 
 
@@ -117,8 +117,9 @@ class PendingCommands:
     def resolve_outcomes(self, first_sequence: int, outcomes: list[bytes]) -> bool:
         """Complete the futures of commands with the outcomes that the cluster returned.
 
-        Return False if the cluster rejected a command temporarily. The caller must then resend the
-        pending commands.
+        ``outcomes`` belongs to consecutive commands, starting with the sequence number
+        ``first_sequence``. Return False if the cluster rejected a command temporarily. The caller
+        must then resend the pending commands.
         """
         in_flight = self._in_flight
         is_complete = True

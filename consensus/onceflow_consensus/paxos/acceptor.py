@@ -59,7 +59,10 @@ def handle_prepare(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def _send_snapshot_to_proposer(state: PaxosState, message: PaxosMessage) -> None:
-    """Send a snapshot in place of compacted entries, at most once per election timeout."""
+    """Send the newest snapshot to a proposer that needs entries that are already compacted.
+
+    At most one snapshot is sent per election timeout.
+    """
     now, newest = state.elections.now, state.log.latest_snapshot()
     if newest is None or now < state.next_snapshot_tick:
         return
@@ -82,8 +85,9 @@ def handle_accept(state: PaxosState, message: PaxosMessage) -> None:
 
     The entries are rejected if the local log lacks the entry that precedes them.
 
-    This function also handles DECIDE messages. A successful DECIDE normally gets no response. The
-    exception is a delayed DECIDE, whose log position is below the local decided index.
+    This function also handles DECIDE messages, which announce the decided index. A DECIDE gets a
+    response only if it is rejected, or if it is outdated. It is outdated if its log position is
+    below the local decided index.
     """
     previous = message.position
     if not is_contiguous(previous, message.entries, message.term):
@@ -136,9 +140,10 @@ def handle_snapshot(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def install_snapshot(state: PaxosState, received: RaftSnapshot) -> bool:
-    """Replace the log and the configuration with a snapshot.
+    """Replace the log and the cluster membership with a received snapshot, and return True.
 
-    Return False if the snapshot was not installed.
+    Return False instead if the log already contains the snapshot's last entry, or has decided that
+    index. Also return False if the snapshot does not list this replica as a member.
     """
     if received.index <= state.log.commit_index:
         return False

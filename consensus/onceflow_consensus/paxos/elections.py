@@ -5,10 +5,10 @@ ballot that the peer considers elected, and whether the peer is *content*. Conte
 leader appears to work. The leader is content if a responsive quorum has promised no higher ballot.
 A follower is content if the leader reports being content.
 
-A replica starts a higher ballot only if it reaches a quorum, and neither it nor any responsive peer
-is content. A leader that loses its quorum is therefore replaced. A replica that has only lost its
-link to a working leader causes no election. Logs play no part, because the elected replica fetches
-the entries that it lacks.
+A replica starts a higher ballot only under two conditions. A quorum must respond to its heartbeats.
+Neither the replica itself nor any responsive peer may be content. A leader that loses its quorum is
+therefore replaced. A replica that has only lost its link to a working leader causes no election.
+Logs play no part, because the elected replica fetches the entries that it lacks.
 
 A reply's age counts from the tick of its request, so delayed or duplicated replies do not look
 recent. The algorithm is Ballot Leader Election (Ng, Haridi and Carbone, EuroSys'23), with
@@ -127,7 +127,7 @@ class BallotElection:
         )
 
     def has_leaderless_higher_ballot(self) -> bool:
-        """Return whether a peer follows a higher ballot that has no working leader.
+        """Return whether a peer follows a higher ballot than our own, with no working leader.
 
         Such a peer rejects everything that this replica sends.
         """

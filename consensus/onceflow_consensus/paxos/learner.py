@@ -71,6 +71,8 @@ def _advance_applied_index(state: PaxosState, index: LogIndex, entry_bytes: int)
     """Record that the state machine has applied the entries up to ``index``.
 
     Then resume any work that was waiting for those entries.
+
+    ``entry_bytes`` is the size of the newly applied entries.
     """
     state.cursor.applied_to(max(index, state.cursor.applied_index), entry_bytes)
     advance_preparation(state)

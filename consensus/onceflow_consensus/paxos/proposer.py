@@ -174,9 +174,9 @@ def handle_promise(state: PaxosState, message: PaxosMessage) -> None:
 def handle_ballot_refusal(state: PaxosState, message: PaxosMessage) -> None:
     """Handle an acceptor's rejection of this replica's ballot.
 
-    The replica steps down if too few acceptors remain for a quorum, or if it was copying that
-    acceptor's log. If a replica with a lower id chose the same ballot number, this replica starts a
-    higher ballot instead.
+    If the acceptor has promised the same ballot number to a replica with a lower id, this replica
+    starts a higher ballot. Otherwise this replica stops proposing in two cases: too few acceptors
+    remain for a quorum, or it was copying the log of the rejecting acceptor.
     """
     other = Ballot(message.term, message.vote)
     state.elections.observe(other)

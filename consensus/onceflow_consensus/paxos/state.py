@@ -162,7 +162,8 @@ class PaxosState:
         next_snapshot_tick: the earliest tick at which another snapshot may be sent to a proposer.
         silence_ticks: the number of ticks since the last message from the promised ballot's
             proposer.
-        contested_ticks: for how many ticks this replica has had a reason to start a higher ballot.
+        contested_ticks: the number of ticks for which this replica has had a reason to start a
+            higher ballot.
         election_timeout_ticks: the current election timeout, or None until the next tick sets it.
     """
 

@@ -20,9 +20,10 @@ PeerId = int
 """The id of a node: a positive number below 2**64 - 2 that is never reused."""
 
 EVERY_INDEX = 2**64 - 1
-"""The committed index of an empty set of voters.
+"""The value that `committed_index` returns for an empty set of voters.
 
-The value is larger than any real index, so it does not affect the result of ``min``.
+The commit index of a joint quorum is the minimum over two sets of voters. This value is larger than
+any real index, so an empty set does not affect that minimum.
 """
 
 
@@ -40,7 +41,10 @@ def majority_size(voter_count: int) -> int:
 
 
 def committed_index(voters: AbstractSet[PeerId], acked: Mapping[PeerId, int]) -> int:
-    """Return the largest index that a majority of ``voters`` has acknowledged."""
+    """Return the largest index that a majority of ``voters`` has acknowledged.
+
+    ``acked`` maps each voter to the highest log index that it has acknowledged.
+    """
     if not voters:
         return EVERY_INDEX
     indices = sorted([acked.get(voter, 0) for voter in voters])

@@ -57,8 +57,9 @@ def handle_timeout_now(state: RaftState, _message: Message) -> None:
 def maybe_campaign(state: RaftState, campaign: CampaignType) -> None:
     """Start an election, unless this replica is the leader or may not be elected.
 
-    ``is_promotable`` says whether the replica may be elected. The replica must also have applied
-    all committed membership changes, because a change may remove the replica or alter the quorum.
+    ``state.is_promotable`` says whether the replica may be elected. The replica must also have
+    applied all committed membership changes, because a change may remove the replica or alter the
+    quorum.
     """
     if state.role is Role.LEADER or not state.is_promotable or _has_unapplied_change(state):
         return
@@ -174,8 +175,8 @@ def handle_vote_response(state: RaftState, message: Message) -> None:
 def _adopt_commit_index_from_rejection(state: RaftState, committed: EntryId) -> bool:
     """Adopt the commit index that a peer sent with its vote rejection.
 
-    The index is adopted only if the local log contains the same entry, so this is safe for any
-    sender.
+    ``committed`` has the term and index of the peer's last committed entry. The index is adopted
+    only if the local log contains that entry, so this is safe for any sender.
 
     Return True if the commit index advanced and a committed membership change now waits to be
     applied.

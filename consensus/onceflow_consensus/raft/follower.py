@@ -102,9 +102,10 @@ def handle_snapshot(state: RaftState, message: Message) -> None:
 
 
 def _restore_snapshot(state: RaftState, received: RaftSnapshot) -> bool:
-    """Replace the log and the configuration with a snapshot.
+    """Replace the log and the cluster membership with a received snapshot, and return True.
 
-    Return False if the snapshot was not installed.
+    Return False instead if the log already contains the snapshot's last entry, or has committed
+    that index. Also return False if the snapshot does not list this replica as a member.
     """
     if received.index <= state.log.commit_index:
         return False

@@ -126,9 +126,9 @@ class InMemoryEntries:
         return truncate_entries_to_size(tuple(self._entries[low - first : high - first]), max_bytes)
 
     def put(self, entries: tuple[Entry, ...]) -> None:
-        """Store entries at their indices, after deleting the old entries from there on.
+        """Store entries at their indices, replacing all old entries from the first new index on.
 
-        Entries at or before ``base`` are skipped, because a snapshot already covers them.
+        Entries that a snapshot already covers (up to ``self.base``) are skipped.
         """
         if entries and entries[0].index == self.last_index + 1:
             # Fast path: the entries continue the log.
@@ -149,14 +149,18 @@ class InMemoryEntries:
     def compact_to(self, base: EntryId) -> None:
         """Drop the entries up to and including ``base``, unless they are already dropped.
 
-        If ``base`` has the same index as the current base, only the stored term is updated.
+        The log remembers the term and index of the last dropped entry. If ``base`` has that same
+        index, only the remembered term is updated.
         """
         if base.index >= self._base.index:
             del self._entries[: base.index - self._base.index]
             self._base = base
 
     def reset_to(self, base: EntryId) -> None:
-        """Drop all entries and restart the log at ``base``, after a snapshot has replaced it."""
+        """Drop all entries, because a snapshot has replaced the log.
+
+        ``base`` is the last entry that the snapshot covers. The log continues after it.
+        """
         self._base = base
         self._entries = []
 
@@ -195,7 +199,7 @@ class UnstableLog:
         return EntryId(self.entries[-1].term, self.entries[-1].index)
 
     def term_at(self, index: LogIndex) -> Term | None:
-        """Return the term of the unstable entry or snapshot at ``index``, or None."""
+        """Return the term of the buffered entry or snapshot at ``index``, or None if absent."""
         position = index - self.offset
         if 0 <= position < len(self.entries):
             return self.entries[position].term
@@ -480,7 +484,10 @@ def find_conflict_by_term(log: RaftLog, index: LogIndex, term: Term) -> EntryId:
 
 
 def is_up_to_date(log: RaftLog, candidate: EntryId) -> bool:
-    """Return whether a candidate's log is at least as up to date as this one (Raft paper 5.4.1)."""
+    """Return whether a candidate's log is at least as up to date as ``log``.
+
+    ``candidate`` has the term and index of the candidate's last entry. See the Raft paper, 5.4.1.
+    """
     own = log.last_id
     return (candidate.term, candidate.index) >= (own.term, own.index)
 
@@ -504,7 +511,10 @@ class AppliedIndexTracker:
         self.applying_index: LogIndex = log.commit_index
 
     def has_next(self, *, allow_unstable: bool) -> bool:
-        """Return whether there are committed entries that may be applied now."""
+        """Return whether there are committed entries that may be applied now.
+
+        With ``allow_unstable``, entries count even if they are not on the local disk yet.
+        """
         if self._is_paused or self._log.unstable.raft_snapshot is not None:
             return False
         return self.applying_index < self._get_last_appliable_index(allow_unstable=allow_unstable)
@@ -521,6 +531,9 @@ class AppliedIndexTracker:
 
         If the byte limit has been reached, no further entries are passed on until the state machine
         reports progress.
+
+        ``entry_bytes`` is the size of these entries. ``allow_unstable`` says whether entries may be
+        applied before they are on the local disk.
         """
         invariant(
             self.applying_index <= index <= self._log.commit_index,
@@ -535,7 +548,11 @@ class AppliedIndexTracker:
         self._is_paused = self._applying_bytes >= self._max_bytes or index < appliable
 
     def applied_to(self, index: LogIndex, entry_bytes: int) -> None:
-        """Record that all entries up to ``index`` are applied."""
+        """Record that all entries up to ``index`` are applied.
+
+        ``entry_bytes`` is the size of the newly applied entries. It no longer counts toward the
+        limit on bytes that wait to be applied.
+        """
         invariant(
             self.applied_index <= index <= self._log.commit_index,
             "INV-RAFT-4: what is applied is committed, and never taken back",

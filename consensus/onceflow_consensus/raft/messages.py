@@ -6,9 +6,9 @@ type covers all kinds, including local events. Unused fields keep their defaults
 Peer ids, terms and indices are plain integers, because the engine constantly does arithmetic on
 them. Zero means "none" for each of them, so the log's first entry has index 1.
 
-The types are msgspec structs for speed. A node creates several objects per entry, and creating one
-frozen dataclass of this size takes a tenth as long as a fast disk sync. The structs cannot form
-reference cycles, so the garbage collector does not track them.
+The types are msgspec structs for speed. A node creates several objects per entry. Frozen
+dataclasses would be too slow: creating just one takes a tenth of the time of a fast disk sync. The
+structs cannot form reference cycles, so the garbage collector does not track them.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""The public interface of the Raft engine: events in, ``Ready`` out.
+"""The public interface of the Raft engine, which takes events and returns work to do.
 
-How to drive it, with storage written by ``Ready``::
+The work comes as a ``Ready``: the data to write, the messages to send and the entries to apply.
+With ``StorageMode.READY``, the caller runs this loop::
 
     node.step(message) / node.tick(timeout) / node.propose(data) ...
     while node.has_ready():
@@ -11,8 +12,9 @@ How to drive it, with storage written by ``Ready``::
         apply(ready.committed_entries)      # node.apply_conf_change for membership changes
         node.advance()
 
-With ``StorageMode.MESSAGES`` the writes go to two local threads as messages, whose responses are
-stepped when they are done, and ``advance`` is not called.
+With ``StorageMode.MESSAGES``, the caller does not call ``advance``. The work goes as messages to
+two local threads, the log writer and the state machine. When a thread has finished, the caller
+passes its responses to ``step``.
 """
 
 from __future__ import annotations

@@ -58,8 +58,8 @@ class RaftOptions:
             it, a change that no replica can apply may enter the log.
         step_down_on_removal: whether a leader steps down when it is removed or becomes a learner.
         refusals_tell_commit: whether a vote rejection carries the commit index. Without it, a
-            cluster can be stuck forever if a leader leaves before the last voter learns that the
-            leader's removal is committed.
+            cluster can be stuck forever after its leader is removed. This happens if the leader
+            leaves before the remaining voter learns that the removal is committed.
         max_message_bytes: the size limit of the entries in one append. A single entry may exceed
             it.
         max_inflight_messages, max_inflight_bytes: the limits on unacknowledged appends per

@@ -75,14 +75,20 @@ def _send_snapshot(state: RaftState, to: PeerId, progress: FollowerProgress) -> 
 
 
 def broadcast_append(state: RaftState) -> None:
-    """Send an append to every other member that is not paused."""
+    """Send the commit index and any missing entries to every other member.
+
+    A member is skipped if flow control has paused sending to it.
+    """
     for peer_id in state.tracker.progress:
         if peer_id != state.peer_id:
             send_append(state, peer_id)
 
 
 def broadcast_pending_entries(state: RaftState) -> None:
-    """Send entries to every other member that lacks some and is not paused."""
+    """Send every other member the next log entries that it lacks, if any.
+
+    A member is skipped if flow control has paused sending to it.
+    """
     for peer_id in state.tracker.progress:
         if peer_id != state.peer_id:
             send_pending_entries(state, peer_id)

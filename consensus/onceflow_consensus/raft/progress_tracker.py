@@ -175,7 +175,8 @@ class FollowerProgress:
     def resume(self, first_index: LogIndex) -> None:
         """Resume replication after the follower has acknowledged entries.
 
-        ``first_index`` is the index of the first entry in the leader's log.
+        ``first_index`` is the index of the first entry in the leader's log. A follower that is
+        waiting for a snapshot resumes only if it has all entries before that index.
         """
         if self.state is FollowerReplicationMode.REPLICATE:
             self.inflights.drop_acknowledged_messages(self.match_index)
@@ -278,6 +279,9 @@ class ProgressTracker:
 
         A new member counts as recently active, because it has had no time to respond. Otherwise the
         leader could wrongly conclude that it has lost its quorum.
+
+        ``outcome`` has the new membership. ``last_index`` is the end of the local log, and is used
+        to initialize the progress of new members.
         """
         known = self.progress
         self.configuration = outcome.configuration
@@ -296,7 +300,11 @@ class ProgressTracker:
         }
 
     def reset(self, own_id: PeerId, last_index: LogIndex) -> None:
-        """Discard all votes, and the progress that was recorded under the previous leadership."""
+        """Discard all votes, and reset the replication progress of every member.
+
+        ``last_index`` is the end of the local log. This replica (``own_id``) counts as having the
+        whole log. The other members count as having acknowledged nothing.
+        """
         self.votes = {}
         for peer_id in self.progress:
             match_index = last_index if peer_id == own_id else 0

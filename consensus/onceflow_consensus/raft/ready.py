@@ -357,6 +357,10 @@ class ConsensusEngine(ABC, Generic[S, M]):
     ) -> tuple[M, ...]:
         """Hold back the responses addressed to this replica, and return the responses for peers.
 
+        ``promises`` has the votes and acknowledgements that wait for a disk write. The reports that
+        the snapshot ``received`` is written and that the entries ``committed`` are applied are held
+        back too.
+
         ``advance`` later delivers the held responses, such as the replica's vote for itself. They
         must wait because only ``advance`` confirms that the writes are durable.
         """
@@ -413,6 +417,9 @@ class ConsensusEngine(ABC, Generic[S, M]):
         """Build the message that asks the log writer to persist data.
 
         Return None if there is nothing to persist.
+
+        ``received`` is a snapshot from a peer. ``promises`` has the votes and acknowledgements to
+        deliver once the data is durable.
         """
         if not entries and hard_state is None and received is None and not promises:
             return None

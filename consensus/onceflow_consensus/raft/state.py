@@ -176,9 +176,9 @@ def render_mermaid_state_diagram(
 
 
 _WITHOUT_TERM = frozenset({MessageKind.PROP, MessageKind.READ_INDEX})
-"""The kinds of requests that carry no term.
+"""The kinds of Raft requests that are sent without a term number.
 
-These requests are forwarded to whichever replica is currently the leader.
+They need no term, because they are forwarded to whichever replica is currently the leader.
 """
 
 _FOR_ANOTHER_TERM = frozenset(

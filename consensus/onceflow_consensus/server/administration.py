@@ -52,8 +52,8 @@ _OPS = {
 _TRANSFER_TIMEOUTS = 20
 """The time limit for a leadership transfer, as a number of election timeouts.
 
-The limit is generous because of slow disks. The target must first write its missing entries, and
-then its vote.
+The limit is generous because of slow disks. The node that is to become the leader must write to
+disk twice: first its missing entries, and then its vote.
 """
 
 _TRANSFER_RETRY_TIMEOUTS = 2

@@ -117,7 +117,11 @@ class ClientConnection:
     def send_refusal(
         self, request_id: int, refusal: RefusalReason, count: int = 0, detail: str = ""
     ) -> None:
-        """Reject a request, and include the leader's address if it is known."""
+        """Queue a response that rejects a request, with the leader's address if it is known.
+
+        ``count`` is the number of outstanding commands or queries that the rejection completes.
+        ``detail`` is an optional explanation for the client.
+        """
         self._outbox.count_refusal(refusal)
         leader_address = self._outbox.leader_address
         self.send_response(RefusalResponse(request_id, refusal, leader_address, detail), count)

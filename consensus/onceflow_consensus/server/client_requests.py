@@ -143,7 +143,9 @@ class ProposalQueue:
     def on_entry_applied(self, index: int, term: int, outcomes: list[bytes]) -> None:
         """Send clients the results of their commands in an applied log entry.
 
-        Do nothing if this node did not propose an entry at that index.
+        ``outcomes`` has one result per command. Do nothing if this node did not propose an entry at
+        ``index``. If it proposed one in another term than ``term``, that entry was replaced, and
+        its commands are rejected.
         """
         in_flight = self._in_flight.pop(index, None)
         if in_flight is None:
@@ -222,8 +224,8 @@ class QueryScheduler:
     Each query's consistency level determines how recent the state must be. To catch up, the node
     asks the leader for its commit index (the *read index*), and waits until that index is applied.
 
-    ``_fresh_s`` is the start time of the last such request that has completed, on the event loop's
-    clock. The state is at least as recent as that time.
+    The attribute ``_fresh_s`` is the time at which the node asked for the last read index that it
+    has since applied, on the event loop's clock. The state is at least as recent as that time.
     """
 
     def __init__(

@@ -68,7 +68,10 @@ class ClusterNode(SharedNodeState):
         }
 
     async def _transfer_leadership(self) -> None:
-        """Transfer leadership before shutdown, to spare the cluster an election timeout."""
+        """Hand leadership to another node before shutdown.
+
+        The cluster then does not have to wait for an election timeout.
+        """
         replica, own_id = self.replica, self.options.peer_id
         status = replica.status
         matched = {
@@ -110,7 +113,9 @@ async def start_member(
     machine: StateMachine,
     start: Callable[..., Replica] = start_replica,
 ) -> ClusterNode:
-    """Create and start a node.
+    """Create and start a node of a cluster, which replicates the state machine ``machine``.
+
+    ``start`` is the function that creates the node's Raft or Paxos engine.
 
     Raises:
         StorageError, SnapshotUnreadable: the data directory cannot be used.

@@ -162,7 +162,10 @@ class StateFileStore:
             return PartialStateFile(path, path.open("wb"))
 
     def finish(self, partial: PartialStateFile, index: int, term: int) -> None:
-        """Sync a temporary file and rename it to its final name, durably."""
+        """Sync a temporary snapshot file, and rename it durably to its final name.
+
+        The name is formed from the snapshot's log ``index`` and ``term``.
+        """
         with _convert_os_errors("finish", partial.path):
             partial.file.flush()
             os.fsync(partial.file.fileno())
@@ -184,10 +187,11 @@ class StateFileStore:
         return self._directory / f"state-{index:020d}-{term:020d}.bin"
 
     def delete_old_files(self, newest_index: int) -> None:
-        """Delete the snapshot files before ``newest_index``, except for the most recent of them.
+        """Delete old snapshot files, given the log index of the newest recorded snapshot.
 
-        That file is kept because a peer may still be receiving it. Files after ``newest_index`` are
-        also kept, because they are about to be recorded in the log.
+        Of the files with an index below ``newest_index``, only the most recent is kept, because a
+        peer may still be receiving it. Files with an index above ``newest_index`` are kept, because
+        they are about to be recorded in the log.
         """
         names = sorted(path.name for path in self._directory.iterdir())
         found = [match for match in map(_NAME.fullmatch, names) if match is not None]
@@ -205,7 +209,10 @@ class StateFileStore:
 
 
 def encode_state_file(header: StateFileHeader, pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the bytes of a state file, about a chunk at a time."""
+    """Yield the bytes of a snapshot file, in blocks of about one snapshot chunk.
+
+    ``pieces`` is the serialized state of the state machine.
+    """
     yield encode_frame(msgspec.msgpack.encode(header))
     gathered: list[bytes] = []
     gathered_bytes = 0
@@ -266,7 +273,7 @@ def _convert_os_errors(action: str, path: Path) -> Generator[None]:
 
 
 FIRST_INDEX, FIRST_TERM = 1, 1
-"""The index and term of the initial snapshot of a new cluster."""
+"""The log index (``FIRST_INDEX``) and term (``FIRST_TERM``) of a new cluster's first snapshot."""
 
 
 @dataclass(slots=True)

@@ -7,9 +7,9 @@ A client specifies the cluster and presents a token, a certificate or both, as t
 require. The number of clients and their outstanding requests are limited.
 
 A peer must specify the cluster, the engine and this node's id. With TLS its certificate must be
-signed by the peers' CA. A snapshot arrives as an announcing message followed by its file. The
-message is passed to the engine only when the file is durable, so the engine never refers to a
-missing file.
+signed by the peers' CA. To send a snapshot, a peer first sends a message that announces it, and
+then the snapshot's file. The message is passed to the engine only when the file is durable, so the
+engine never refers to a missing file.
 """
 
 from __future__ import annotations
@@ -76,7 +76,10 @@ class ConnectionListener(ABC):
     def __init__(
         self, member: SharedNodeState, address: Address, tls: TlsFiles | None, max_frame_bytes: int
     ) -> None:
-        """Create a listener that closes connections on frames above ``max_frame_bytes``."""
+        """Create a listener for ``address``.
+
+        A connection is closed if it sends a frame that is larger than ``max_frame_bytes``.
+        """
         self._member = member
         self._address = address
         self._tls = tls

@@ -34,11 +34,12 @@ _AVERAGE_WINDOW = 8
 """The approximate number of writes in the moving average of the write duration."""
 
 _AVERAGE_AFTER_SLOW_S = 0.9 * SLOW_WRITE_MS / 1000
-"""The value to which the average write duration is reset when the disk is found slow.
+"""The value to which the moving average of write durations is reset after slow writes.
 
-Writes then use the writer thread for a while, before the event loop is tried again. The value is
-just below ``SLOW_WRITE_MS``, so one or two slow writes are enough to detect that the disk is still
-slow. If the disk has recovered, a few fast writes lower the average.
+When the average exceeds ``SLOW_WRITE_MS``, log writes move from the event loop to the writer thread
+for a while. The event loop is then tried again. This value is just below that threshold, so one or
+two slow writes are enough to detect that the disk is still slow. If the disk has recovered, a few
+fast writes lower the average.
 """
 
 

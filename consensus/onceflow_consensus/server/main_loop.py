@@ -163,9 +163,9 @@ class NodeDriver:
     def _election_timeout_spread(self) -> int:
         """The random range of the election timeout, as a multiple of the base timeout.
 
-        The range grows with each failed election. On a slow disk, a vote's two syncs can outlast
-        the election timeout. Without a growing range, each election would interrupt the previous
-        election forever.
+        The range grows with each failed election. An election needs two disk syncs, which on a slow
+        disk can take longer than the election timeout. Without a growing range, each election would
+        interrupt the previous election forever.
         """
         if self._member.raft_leader:
             return 1

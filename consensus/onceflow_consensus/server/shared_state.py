@@ -130,7 +130,7 @@ class SharedNodeState:
         self.links.set_addresses(addresses)
 
     def set_leader_hint(self, raft_leader: PeerId) -> None:
-        """Set the leader address to which rejected clients are redirected."""
+        """Redirect rejected clients to the address of ``raft_leader`` from now on."""
         known = self.known_addresses.get(raft_leader)
         self.outbox.leader_address = "" if known is None else str(known.client)
 

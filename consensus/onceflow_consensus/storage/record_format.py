@@ -34,7 +34,7 @@ from onceflow_consensus.raft.messages import Entry, EntryKind, HardState
 
 # The library's functions carry no types.
 extend_crc32c = cast("Callable[[int, bytes], int]", google_crc32c.extend)  # pyright: ignore[reportUnknownMemberType]
-"""Continue a CRC32C checksum: takes the checksum so far, and the further bytes."""
+"""Extend a CRC32C checksum: ``extend_crc32c(checksum so far, further bytes)``."""
 
 
 def crc32c(*parts: bytes) -> int:
@@ -127,14 +127,22 @@ def encode_record(record: Record) -> bytes:
 
 
 def encode_batch(salt: bytes, sequence: int, payload: bytes) -> bytes:
-    """Encode a batch, the unit that is written and synced at once."""
+    """Encode a batch of log records, which is written to disk with a single sync.
+
+    ``payload`` has the encoded records, and ``sequence`` is the batch's sequence number. ``salt``
+    is specific to this log, and is included in the checksum.
+    """
     checked = _CHECKED_OF_BATCH.pack(len(payload), 0, sequence)
     checksum = crc32c(salt, checked, payload).to_bytes(4, "little")
     return BATCH_MAGIC + checksum + checked + payload
 
 
 def read_record_batch(salt: bytes, data: bytes, offset: int) -> tuple[int, bytes]:
-    """Return the sequence number and the payload of the batch at ``offset``."""
+    """Return the sequence number and the payload of the batch at ``offset``.
+
+    ``data`` has the stored bytes of the log. ``salt`` is specific to this log, and is included in
+    the checksum. Raise ``CorruptDataError`` if no intact batch begins at ``offset``.
+    """
     if offset + _BATCH.size > len(data):
         raise CorruptDataError("a batch's header is truncated")
     magic, checksum, length, _, sequence = cast(

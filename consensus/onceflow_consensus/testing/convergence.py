@@ -3,10 +3,10 @@
 Usage: ``python -m onceflow_consensus.testing.convergence FILE``, where the file is a recorded
 history of client operations.
 
-Only reads that name their ``replica`` and began after the last write are checked. A write with an
-unknown outcome counts by its start time, and any other write by its end time. For each key, the
-last such read from every replica must return the same value. That value must be a written value or
-the initial value.
+A read is checked only if it has a ``replica`` field and began after the last write. The time of a
+write is its end time, or its start time if its outcome is unknown. For each key, the last such read
+from every replica must return the same value. That value must be a written value or the initial
+value.
 
 The history must have such reads from at least two replicas, and each of these replicas must be read
 for every key.

@@ -199,11 +199,13 @@ def _format_diff(expected: str, got: str) -> str:
 
 
 def main(kind: CaseFileType, arguments: Sequence[str]) -> int:
-    """Run the files named in ``arguments`` and print a line per directive.
+    """Run the test case files in ``arguments``, and print one line per test step.
+
+    ``kind`` determines how the steps are executed.
 
     Returns:
-        0 if all pass, 1 if a directive differs, 2 if a file is unreadable or uses an unknown
-        directive, regardless of the other files.
+        The exit code. It is 2 if any file is unreadable or uses an unknown directive. Otherwise it
+        is 1 if any step's output differs from the expected output, and 0 if all steps pass.
     """
     if not arguments:
         sys.stderr.write(f"usage: python -m onceflow_consensus.testing.{kind.name} FILE...\n")

@@ -207,7 +207,10 @@ class ScriptedCluster:
         self.messages.extend(responses)
 
     def deliver_messages(self, peer_id: PeerId, kind: MessageKind | None = None) -> int:
-        """Deliver the in-flight messages to a replica, and return their number."""
+        """Deliver the in-flight messages to a replica, and return their number.
+
+        If ``kind`` is given, only messages of that kind are delivered.
+        """
         taken = self._take_messages(
             lambda message: message.to == peer_id and kind in (None, message.kind)
         )
@@ -220,7 +223,11 @@ class ScriptedCluster:
         return len(taken)
 
     def drop_messages(self, peer_id: PeerId, kind: MessageKind | None = None) -> int:
-        """Drop messages to a replica and return their number. Local messages are never dropped."""
+        """Drop the in-flight messages to a replica, and return their number.
+
+        If ``kind`` is given, only messages of that kind are dropped. Messages from the replica
+        itself or from its storage threads are never dropped.
+        """
         taken = self._take_messages(
             lambda message: (
                 message.to == peer_id

@@ -7,8 +7,8 @@ taking effect between its start and its end (Herlihy and Wing, 1990). Each key i
 separately.
 
 If no valid order exists, the checker reports a minimal counterexample. It takes the shortest
-failing prefix of the history, and removes unnecessary operations. It removes only a read, or a
-value with all of its writes and reads, because that cannot create a violation.
+failing prefix of the history, and removes unnecessary operations. Each step removes either a read,
+or all writes and reads of one value. Such a removal cannot create a new violation.
 
 The search is Wing and Gong's, with Lowe's memoization ("Testing for linearizability", 2017). To
 *linearize* an operation means to append it to the order. These shortcuts never miss a valid order:
@@ -271,6 +271,10 @@ class _LinearizationSearch:
         """Yield the writes of unknown outcome that the search should try as its next step.
 
         A write is worth trying only if one of the possible next operations observed its value.
+
+        ``at`` is the current search state. ``enabled`` has the indices of the completed operations
+        that can come next, and ``first_end`` is their earliest end time. Only writes that began
+        before that time are considered.
         """
         count = bisect_left(self._optional_invoked, first_end)
         open_ones = [index for index in range(count) if not at.optional_taken >> index & 1]
@@ -321,9 +325,10 @@ not whether the history is valid.
 """
 
 RELAXED = ", whatever it found"
-"""The suffix that marks a compare-and-set in a counterexample as a plain write.
+"""The text that is printed after a compare-and-set that was simplified to a plain write.
 
-It means that the history is invalid regardless of the value that the operation expected.
+The checker makes this simplification when it minimizes a counterexample. The text tells the reader
+that the history is invalid regardless of the value that the operation expected.
 """
 
 
@@ -409,6 +414,9 @@ class _CounterexampleShrinker:
 
         Large groups of candidates are tried first. A removal is kept only if the remaining
         operations are still not linearizable.
+
+        ``without(operations, group)`` returns the operations that remain after a group of
+        candidates is removed.
         """
         left = sorted(candidates, key=str)
         size = max(1, len(left) // 2)

@@ -282,10 +282,13 @@ def group_operations_by_key(
 def run_history_checker(
     name: str, check: Callable[[list[ClientOperation]], tuple[int, str]], arguments: Sequence[str]
 ) -> int:
-    """Check the history file in ``arguments`` and print the verdict.
+    """Check a file of recorded client operations, and print the verdict.
+
+    ``arguments`` must hold exactly one file name. ``check`` takes the operations, and returns the
+    exit code and the verdict. ``name`` is the checker's module name, for the usage message.
 
     Returns:
-        0 if the history is valid, 1 if not, 2 if it cannot be checked.
+        The exit code: 0 if the history is valid, 1 if it is invalid, 2 if it cannot be checked.
     """
     if len(arguments) != 1:
         sys.stderr.write(f"usage: python -m onceflow_consensus.testing.{name} FILE\n")

@@ -234,6 +234,8 @@ def _find_cycle_candidates(following: dict[str, dict[str, OrderConstraint]]) -> 
     """Return the values that may be part of a cycle of ordering constraints.
 
     Every value on a cycle is included. The result is empty if there is no cycle.
+
+    ``following[a][b]`` is the constraint that the value ``a`` is older than the value ``b``.
     """
     forwards = {older: set(edges) for older, edges in following.items()}
     backwards: dict[str, set[str]] = {}
@@ -251,7 +253,8 @@ def _prune_nodes_without_predecessor(
 ) -> set[str]:
     """Repeatedly remove the graph nodes without incoming edges, and return the other nodes.
 
-    The removed nodes cannot be part of a cycle.
+    ``values`` has the nodes. ``forwards`` maps each node to its successors, and ``backwards`` to
+    its predecessors. The removed nodes cannot be part of a cycle.
     """
     none: set[str] = set()
     left = set(values)
@@ -270,7 +273,11 @@ def _prune_nodes_without_predecessor(
 def _find_cycle_through(
     start: str, following: dict[str, dict[str, OrderConstraint]]
 ) -> list[OrderConstraint]:
-    """Return the shortest cycle through a value, or an empty list if there is none."""
+    """Return the shortest cycle of ordering constraints that includes the value ``start``.
+
+    Return an empty list if there is no such cycle. ``following[a][b]`` is the constraint that the
+    value ``a`` is older than the value ``b``.
+    """
     came_by: dict[str, OrderConstraint] = {}
     frontier = deque([start])
     while frontier and start not in came_by:

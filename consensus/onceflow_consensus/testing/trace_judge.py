@@ -210,7 +210,10 @@ class ExpectedReplicaState:
         self._check_campaign_start(event, PRE_CANDIDATE_ROLE)
 
     def become_candidate(self, event: TracedEvent) -> None:
-        """Replay a ``BecomeCandidate`` trace line: expect the next term and a vote for itself."""
+        """Replay a ``BecomeCandidate`` trace line.
+
+        The replica is expected to increment its term and to vote for itself.
+        """
         self.term += 1
         self.vote = self._peer_id
         self._check_campaign_start(event, CANDIDATE_ROLE)
@@ -325,7 +328,11 @@ class ExpectedReplicaState:
             event.reject(f"tells {message.commit_index}, has committed {self.commit_index}")
 
     def check_acknowledgement(self, event: TracedEvent, message: TracedMessage) -> None:
-        """Check that a replica acknowledges only in its current term, and only entries it has."""
+        """Check that a replica's acknowledgement is possible.
+
+        The message must carry the replica's current term. It must not acknowledge entries beyond
+        the end of the replica's log.
+        """
         if message.term != self.term:
             event.reject("acknowledges in another term")
         if not message.rejected and message.index > self.log.last_index:

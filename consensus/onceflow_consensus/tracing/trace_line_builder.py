@@ -161,6 +161,9 @@ class StateTracer(Generic[_Message]):
     ) -> None:
         """Write one trace line with an event and the replica's state.
 
+        ``tag`` is the category of the line, and ``name`` is the type of event. ``prop`` has further
+        details of the event.
+
         The commit index, log position and configuration in the line are the last traced values, so
         they omit changes that are not yet traced. ``last`` overrides the log position.
         """

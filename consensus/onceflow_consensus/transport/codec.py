@@ -84,7 +84,11 @@ class QueryConsistencyLevel(IntEnum):
 
 
 class HandshakeRequest(msgspec.Struct, array_like=True, frozen=True):
-    """The handshake that opens a connection. ``sender`` and ``to`` are zero for clients."""
+    """The first message on a connection, with which the caller identifies itself.
+
+    ``sender`` and ``to`` are the ids of the calling and the called node. Both are zero if the
+    caller is a client.
+    """
 
     version: Number
     purpose: ConnectionPurpose

@@ -6,8 +6,8 @@ A frame is::
 
 Numbers are little-endian. A frame whose length exceeds the limit is rejected before it is buffered.
 A checksum mismatch closes the connection, because later bytes cannot be trusted either. The
-checksum is needed because TCP's own checksum misses about one damaged segment in some ten thousand.
-Damaged entries would otherwise be acknowledged and stored.
+checksum is needed because TCP's own checksum fails to detect roughly one in ten thousand damaged
+segments. Damaged entries would otherwise be acknowledged and stored.
 
 ``FramedConnection`` is an asyncio protocol and needs no task. It delivers received frames from its
 callback. Outgoing frames are buffered until ``flush``, normally once per event loop iteration.
@@ -95,7 +95,7 @@ class FramedConnection(StreamCallbacks):
 
     Args:
         frames: splits the received bytes into frames.
-        on_bodies: receives the link and the frames that arrived together.
+        on_bodies: receives this connection and the bodies of the frames that arrived together.
         on_closed: called once when the connection has ended, with the error if there was one.
         on_opened: called when the connection is established, which with TLS is after the handshake.
     """

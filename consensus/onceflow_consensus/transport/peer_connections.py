@@ -45,10 +45,10 @@ It is long enough for any network that is fast enough to run a cluster.
 """
 
 _RETRY_MIN_S, _RETRY_MAX_S = 0.02, 0.5
-"""The minimum and maximum delay between attempts to reconnect to a peer.
+"""The shortest (``_RETRY_MIN_S``) and longest (``_RETRY_MAX_S``) delay before a reconnect.
 
-The first delay is short because a restarting peer is back soon. The delay is capped because the
-cluster needs the peer.
+The first delay is short, because a peer that restarts is soon available again. The delay is capped
+because the cluster needs the peer.
 """
 
 
@@ -86,7 +86,7 @@ async def open_framed_connection(
     tls: ssl.SSLContext | None,
     on_closed: Callable[[FramedConnection, Exception | None], None],
 ) -> FramedConnection:
-    """Connect, perform the handshake, and return the link once the other side has accepted it.
+    """Connect to a node, send the handshake ``hello``, and return the accepted connection.
 
     Raises:
         OSError, TimeoutError: the connection failed; retry later.
@@ -212,7 +212,7 @@ class PeerConnectionPool:
         return min(waiting_s) if waiting_s else None
 
     def queue_deferred_appends(self, until_s: float) -> None:
-        """Queue for sending the commit index updates that have waited since ``until_s`` or longer.
+        """Queue for sending the commit index updates that were delayed at or before ``until_s``.
 
         Such an update is an append without entries. It was delayed because the next append with
         entries would have made it unnecessary.

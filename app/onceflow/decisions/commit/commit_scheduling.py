@@ -1,21 +1,22 @@
 """Decides when the next commit is due.
 
-An epoch is the work between two commits. No record is processed during a commit, so commits may
-take only a limited share of a busy worker's time.
+An epoch is the work between two commits. No record is processed during a commit, so the share of
+time that a busy worker spends on commits is limited. The rules are:
 
-- A worker that keeps up with its input commits at every interval, for the lowest latency. Its
-  commits cost no throughput.
-- A worker whose agents always have work makes its epochs longer if commits are slow. Slow commits
-  come from several two-phase sinks, a busy broker or three replicas. Waiting records alone do not
-  make a worker count as busy, because under load a few records are always waiting.
-- An epoch stops growing when it modifies `ROWS_MAX` table entries, unless commits would then take
-  too much time. In a large table, few entries change twice. A longer epoch would save no writes,
-  and would only lengthen the pause.
-- An aborted epoch is processed again. So epochs start short after each abort, and grow with the
-  time since that abort.
+- A worker that keeps up with its input commits once per commit interval, for the lowest latency. It
+  has time to spare, so its commits cost no throughput.
+- A busy worker makes its epochs longer if commits are slow, for example with several two-phase
+  sinks, a busy broker or three replicas. A worker is busy if its agents are never idle. Queued
+  records alone do not make it busy, because under load a few records are always queued.
+- An epoch is not made longer once it modifies `ROWS_MAX` table entries, unless commits would then
+  take too much time. A longer epoch saves writes only if entries change twice, which is rare in a
+  large table. It would only lengthen the pause for the commit.
+- The work of an aborted epoch must be repeated. So epochs start short after each abort, and grow
+  with the time since that abort.
 - A worker with no work left commits early. A single record can then pass through several agents
-  without waiting for the interval. Early commits come in bursts of at most ten, and average one per
-  interval. A shorter interval would be costlier, because each commit takes 6 ms of CPU time.
+  without waiting for the interval. Up to ten early commits can follow each other, but on average
+  there is at most one per interval. Simply shortening the interval would cost more, because each
+  commit takes 6 ms of CPU time.
 
 This module must never import a clock. All times are passed in.
 """
@@ -28,9 +29,10 @@ from statistics import median
 from typing import Final, NamedTuple
 
 OPEN_SHARE_MIN: Final = 0.25
-"""The minimum processing time between two commits, as a share of the commit interval.
+"""The minimum processing time between two commits, as a fraction of the commit interval.
 
-The minimum applies however slow a commit was.
+Even after a very slow commit, the worker processes records for this long before the next commit is
+due.
 """
 
 CLOSED_SHARE_MAX: Final = 0.1
@@ -43,28 +45,30 @@ Transactions stay short soon after an abort, so that another abort discards litt
 """
 
 ROWS_MAX: Final = 15_000
-"""The number of modified table entries beyond which a commit is not postponed further.
+"""The number of modified table entries at which a busy worker stops postponing its commit.
 
-A busy worker postpones commits to gain throughput. Writing this many entries takes about 0.1 s.
+A busy worker makes its transactions longer to gain throughput, but the commit must write every
+modified entry. Writing this many entries takes about 0.1 s.
 """
 
 _OPEN_PER_CLOSED_MIN: Final = 2
-"""A busy worker processes records for at least this many times as long as a commit takes.
+"""The minimum ratio of processing time to commit time for a busy worker.
 
-This minimum applies even if the transaction then modifies more than `ROWS_MAX` table entries.
+With a ratio of 2, a commit that takes 1 s is followed by at least 2 s of processing. This minimum
+applies even if the transaction then modifies more than `ROWS_MAX` table entries.
 """
 
 _HISTORY_SIZE: Final = 7
-"""The number of recent commits whose durations are remembered.
+"""The number of recent commits whose durations are used to schedule the next commit.
 
-The pacer uses their median, so that one slow commit has no effect.
+`CommitPacer` uses the median duration, so that one slow commit has no effect.
 """
 
 _EARLY_MAX: Final = 10
-"""The maximum number of commits in a burst that do not wait for the commit interval.
+"""The maximum number of early commits that a worker can make in quick succession.
 
-A worker commits early when it has no work left. The limit lets one record pass through several
-agents without delay.
+A worker that has no work left commits early, without waiting for the commit interval. Several early
+commits in a row let one record pass through a chain of agents without delay.
 """
 
 
@@ -96,9 +100,10 @@ class CommitPacer:
         self._closed_s: Final[deque[float]] = deque([0.0], _HISTORY_SIZE)
         self._waited_s: Final[deque[float]] = deque([0.0], _HISTORY_SIZE)
         self._filled_s = inf
-        """The time that a transaction needs to modify `ROWS_MAX` table entries.
+        """The estimated seconds of processing after which `ROWS_MAX` table entries are modified.
 
-        The estimate is based on the write rate of the last transaction.
+        The estimate is based on the write rate of the last transaction. A busy worker normally
+        commits by that time.
         """
         self._aborted_s = -inf
 
@@ -114,8 +119,11 @@ class CommitPacer:
     ) -> None:
         """Record the timing of a finished commit.
 
-        ``at_s`` is when the commit ended. ``open_s`` is how long records were processed before the
-        commit. ``closed_s`` is how long processing was paused for the commit.
+        Args:
+            at_s: the time when the commit ended.
+            open_s: how long records were processed before the commit.
+            closed_s: how long processing was paused for the commit.
+            written: how many table entries the commit wrote, and how long that took.
         """
         self._committed_s.append(at_s)
         self._open_s.append(open_s)

@@ -1,19 +1,23 @@
 """Groups assigned partitions into tasks, and checks that topics are co-partitioned.
 
-Only topics with the same partition count can be joined or share tables. Partition ``n`` of all
-topics with ``count`` partitions forms the task ``(count, n)``. Kafka's range assignor gives a whole
-task to one worker, but only if all workers subscribe to the same topics. Kafka does not report
-differing subscriptions, so this module checks for split tasks.
+Only topics with the same partition count can be joined or share tables. A *task* is the set of
+partitions that have the same number in such topics. For example, the task ``(8, 3)`` is partition 3
+of every topic with 8 partitions.
 
-The range assignor moves more tasks than necessary. When one of eight workers leaves, 19 to 35 of 64
-tasks move, instead of 8. The alternatives are worse:
+Kafka's range assignor gives a whole task to one worker, but only if all workers subscribe to the
+same topics. Kafka does not report differing subscriptions, so this module checks that no task is
+split between workers.
 
-- Kafka's other assignors know nothing about tasks. They split 8 to 62 tasks between two workers.
-  ``uniform`` would work for an application with a single input topic.
+The range assignor moves more tasks than necessary. With 64 tasks and eight workers, 19 to 35 tasks
+move when one worker leaves, although 8 would be enough. The alternatives are worse:
+
+- Kafka's other assignors know nothing about tasks. They would split between 8 and 62 of the tasks
+  across two workers. The ``uniform`` assignor would work for an application with a single input
+  topic.
 - The group could subscribe to an empty topic with one partition per task. Each worker would then
   assign itself the matching input partitions. But the group would show no consumer for any input
-  topic. A running application also could not switch in a rolling restart, because the broker
-  rejects members with another strategy.
+  topic. A running application also could not adopt this scheme in a rolling restart, because the
+  broker rejects members with another assignment strategy.
 """
 
 from __future__ import annotations
@@ -131,7 +135,11 @@ def infer_topic_partitions(
 def check_tables_copartitioned(
     table_partition_counts: Mapping[str, int], sources: Mapping[str, Mapping[str, int]]
 ) -> None:
-    """Raise `TopologyError` if a table has no source topic with the same partition count."""
+    """Raise `TopologyError` unless each table has an input topic with the same partition count.
+
+    ``sources`` maps each table to the input topics of its agents, with their partition counts. A
+    table without input topics is not checked.
+    """
     for table, count in sorted(table_partition_counts.items()):
         counts = sources.get(table, {})
         if not counts or count in counts.values():

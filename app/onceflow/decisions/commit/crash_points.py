@@ -1,8 +1,10 @@
-"""Names the steps of a commit or partition takeover at which fault tests can kill a worker.
+"""Defines the steps of a commit or partition takeover at which fault tests can kill a worker.
 
-The engine announces each of these points when it reaches it. The test's fault plan then decides
-whether to kill or stop the worker. This module holds only the names, which fault plans, the engine
-and test reports share. It must never import anything with side effects.
+The engine announces each of these points when it reaches it. The test's fault plan, which lists the
+faults to inject, then decides whether to kill or stop the worker.
+
+This module holds only the names of the points. Fault plans, the engine and test reports all use
+these names. The module must never import anything with side effects.
 """
 
 from __future__ import annotations
@@ -85,7 +87,8 @@ class CrashAt(NamedTuple):
     """The point at which a fault test makes the process kill itself.
 
     For example, ``CrashAt(CrashPoint.BEFORE_COMMIT, 3)`` kills the process the third time that it
-    reaches ``BEFORE_COMMIT``. The count ``passing`` starts at 1.
+    reaches ``BEFORE_COMMIT``. The second field, ``passing``, is this occurrence number. It counts
+    from 1.
     """
 
     name: CrashPoint

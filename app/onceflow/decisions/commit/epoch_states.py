@@ -48,7 +48,10 @@ class EpochState(Enum):
     It replaces the producer, and then reads the metadata of the committed offsets.
     """
     FINISHING = auto()
-    """The worker waits for its prepared sink transaction to end, then stops or restarts."""
+    """The worker is waiting for the sinks to commit or roll back its prepared transaction.
+
+    Afterwards, the worker stops or restarts.
+    """
     RESTARTING = auto()
     """The worker is creating producers for its new instance id (incarnation)."""
     STOPPED = auto()
@@ -61,7 +64,10 @@ BETWEEN_EPOCHS: Final = (EpochState.UNASSIGNED, EpochState.TAKING_OVER, EpochSta
 In these states, a rebalance or stop request is carried out immediately.
 """
 SEALED: Final = (EpochState.AWAITING_BRANCH, EpochState.PREPARING)
-"""The states in which all output is produced, and the commit waits for the sinks to prepare."""
+"""The states in which a transaction has all its output, but the sinks have yet to prepare.
+
+In these states, the Kafka commit waits for the two-phase-commit sinks.
+"""
 UNDECIDED: Final = (EpochState.DRAINING, EpochState.SEALING, *SEALED)
 """The states in which a commit has started, but the transaction can still be aborted."""
 COMMITTING: Final = (EpochState.CLAIMING, EpochState.DECIDING)
@@ -105,8 +111,11 @@ def is_stale_event(event: EpochEvent, attempt_id: AttemptId, begun: CommitEpoch)
     """Return whether an event is outdated, so that the commit state machine must ignore it.
 
     An outdated event refers to an earlier transaction, processing attempt or partition assignment.
-    The end of a sink transaction is never outdated, because a sink may finish after later Kafka
-    transactions have begun.
+    ``attempt_id`` identifies the current attempt and assignment. ``begun`` is the number of the
+    latest transaction.
+
+    An event that reports the end of a sink transaction is never outdated, because a sink may finish
+    after later Kafka transactions have begun.
     """
     match event:
         case ev.RecordFailed():

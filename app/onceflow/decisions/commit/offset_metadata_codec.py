@@ -1,22 +1,27 @@
 """Defines commit markers and the offset backup, which are committed with the input offsets.
 
-**A commit marker** is the metadata of a committed Kafka offset. It names the worker instance and
-the transaction (epoch) that committed the offset. Every transaction writes a marker for each
-partition that the worker owns. Kafka stores a marker per partition and commit, so the format is
-compact and limited in size. The format is versioned, and parsing is strict. Unknown metadata comes
-from another program or a newer onceflow, so resuming from its offset would be unsafe. A marker also
-counts the ``attempts`` at its offset. No other attempt count survives a killed process.
+**A commit marker** is the metadata of a committed Kafka offset. It identifies the worker instance
+and the transaction (epoch) that committed the offset. Every transaction writes a marker for each
+partition that the worker owns. Kafka stores all these markers, so the format is compact and limited
+in size.
+
+The format is versioned, and parsing is strict. Unknown metadata comes from another program or a
+newer onceflow, so resuming from its offset would be unsafe.
+
+A marker also counts the failed attempts to process the record at its offset (``attempts``). The
+count is stored there because counts in memory are lost when a process is killed.
 
 **The offset backup** is a copy of the committed offsets in a compacted topic. Kafka deletes a
 group's offsets a few days after its last worker has left. Without the backup, the application would
-mistake that for its first start, and would duplicate or skip input.
+then assume that it had never run, and would duplicate or skip input.
 
-A backup record is written in the transaction that commits its offset. Writing it in every
-transaction would cost milliseconds, so the backup may lag. Each backup record therefore says
-whether its offset is *final*, which means exact. A final record is written when a partition is
-taken over, handed over or idle. The next transaction that advances the partition must write a
-non-final record (INV-KEPT-1). So the backup is inexact only if a worker was killed while it was
-processing records.
+A backup record is written in the same transaction that commits its offset. Not every transaction
+writes one, because that would add milliseconds to each commit. So the backup may lag, and each
+backup record says whether it is *final*: whether no later offset was committed.
+
+A final record is written when a partition is taken over, handed over or idle. The next transaction
+that advances the partition must write a non-final record (INV-KEPT-1). So once all workers have
+stopped, the backup is inexact only if a worker was killed while it was processing records.
 """
 
 from __future__ import annotations
@@ -41,8 +46,11 @@ PROBATION_ATTEMPTS: Final = 2
 """The number of crashes at one offset after which the record there is processed alone.
 
 One crash is ordinary, for example when a process is killed. Two crashes without progress suggest a
-poison pill. From then on, the worker commits an increased attempt count before each attempt on that
-record. Counts above this number are therefore exact, and refer to that single record.
+poison pill, which is a record that crashes the worker. That record then gets a transaction to
+itself.
+
+Before each further attempt, the worker increases the attempt count in the offset metadata and
+commits it. A count above this number is therefore exact, and refers to that single record.
 """
 
 
@@ -58,9 +66,11 @@ This time is in the year 2223.
 _WATERMARK_BASE: Final = 10**12
 _EPOCH_MODULUS: Final = 500_000
 _PACKED_EPOCH_MIN: Final = _WATERMARK_BASE * 2 * _EPOCH_MODULUS
-"""The smallest value of a commit marker's epoch field that also encodes a watermark.
+"""The threshold from which a transaction number in offset metadata also encodes a watermark.
 
-A smaller value is a plain transaction number. A value with a watermark has 19 digits.
+One integer field of the offset metadata (commit marker) serves both purposes. A value below this
+threshold is a plain transaction number (epoch). A value at or above it has 19 digits, and packs the
+transaction number together with a watermark.
 """
 
 
@@ -77,8 +87,9 @@ class PartitionReleaseState(StrEnum):
     UNFINISHED = "u"
     """The owner released the partition before the sinks had committed its last transaction.
 
-    This offset metadata is the only evidence that the sinks must still commit. An application that
-    no longer has these sinks must therefore not overwrite the metadata.
+    This value is stored in the offset metadata, which is then the only evidence that the
+    two-phase-commit sinks must still commit. If these sinks were removed from the application, its
+    workers must not overwrite the metadata.
     """
 
 
@@ -112,32 +123,39 @@ class CommitMarker:
     with_participants: CommitEpoch = NO_COMMIT_EPOCH
     """The number of the worker's last committed transaction that wrote to two-phase sinks.
 
-    The number is 0 if this worker instance has committed no such transaction.
+    "Participants" is the two-phase commit term for these sinks. The number is 0 if this worker
+    instance has committed no such transaction.
     """
     released: PartitionReleaseState = PartitionReleaseState.HELD
     attempts: int = 0
-    """The number of unsuccessful attempts to process records from this offset.
+    """The number of unsuccessful attempts to process the records that start at this offset.
 
-    The count detects poison pills. Up to ``PROBATION_ATTEMPTS``, it counts the workers that crashed
-    in a row at this offset. After that, the record is processed alone, and the count grows before
-    each attempt. Invariant: the count returns to 0 when the offset advances.
+    The count is used to detect poison pills (records that crash the worker). Up to
+    ``PROBATION_ATTEMPTS``, it is the number of workers that crashed in a row at this offset. After
+    that, the record at the offset is processed alone, and the count is increased before each
+    attempt.
+
+    Invariant: the count returns to 0 when the offset advances.
     """
     participants: tuple[str, ...] = ()
-    """The names of the two-phase sinks that took part in transaction ``with_participants``.
+    """The names of the sinks that took part in the worker's last two-phase commit.
 
-    Recovery checks each sink for that transaction. If a listed sink lacks it, the sink has lost
-    data, for example by a restore from backup. A sink that is not listed was added later. The list
-    also shows whether a sink was removed from the application.
+    The field ``with_participants`` holds that transaction's number. Recovery looks for the
+    transaction in each sink, and uses this list to interpret the result:
+
+    - A listed sink that lacks the transaction has lost data, for example by a restore from backup.
+    - A sink that is not listed was added to the application later.
+    - A listed sink that the application no longer has was removed.
     """
     clock: MarkerWatermark | None = None
     """The partition's watermark; None if it is not known or not needed."""
 
     def is_written_by(self, incarnation: Incarnation, commit_epoch: CommitEpoch) -> bool:
-        """Return whether this marker comes from the given worker instance and transaction.
+        """Return whether the given worker instance and transaction committed this metadata.
 
-        If the marker holds a watermark, transaction numbers (epochs) are compared modulo 500,000.
-        That is precise enough, because callers ask only about the current transaction and the last
-        committed transaction.
+        Metadata that includes a watermark stores the transaction number (epoch) only modulo
+        500,000. The numbers are then compared modulo 500,000. That is precise enough, because
+        callers ask only about the current transaction and the last committed transaction.
         """
         own = self.commit_epoch
         if self.clock is not None:
@@ -246,12 +264,15 @@ def compute_attempt_count_on_takeover(
 ) -> int:
     """Return the number of failed attempts at a partition's offset, when this worker takes over.
 
-    The count detects poison pills, and is stored in the offset metadata ``previous``. It grows by
-    one if the previous owner crashed, up to ``PROBATION_ATTEMPTS``. It does not grow if the
-    previous owner released the partition. A commit of records resets the count.
+    The count is used to detect poison pills (records that crash the worker). The stored count is
+    increased by one if the previous owner crashed, but not beyond ``PROBATION_ATTEMPTS``. It is not
+    increased if that owner released the partition. A later commit of records resets the count.
 
-    ``own`` holds the instance ids of this process. If the previous owner is among them, the process
-    only lost the partition for a while. Its last attempt then does not count as a crash.
+    Args:
+        previous: the offset metadata that the previous owner committed, with the stored count.
+        own: the current and earlier instance ids of this process. If the previous owner is among
+            them, this process did not crash, but only lost the partition for a while. Its last
+            attempt is then not counted.
     """
     if previous is None:
         return 0
@@ -280,8 +301,9 @@ def compute_attempt_count_on_commit(present: int, *, moved: bool, is_isolating: 
 def count_single_record_attempts(attempts: int) -> int:
     """Return how often a possible poison pill was processed alone without success.
 
-    ``attempts`` is the count from the offset metadata. That count also includes the crashes before
-    the record was isolated.
+    ``attempts`` is the total count from the offset metadata. The total also includes the first
+    crashes, when the record was still processed together with other records. These crashes are
+    subtracted.
     """
     return max(0, attempts - PROBATION_ATTEMPTS)
 
@@ -292,9 +314,9 @@ class OffsetBackupState:
 
     offset: Offset
     is_last: bool
-    """Whether this backup is exact ("final"), so that it equals the committed offset.
+    """Whether the backed-up offset is known to equal the committed offset (a "final" backup).
 
-    A transaction that commits a later offset must then also write a new backup record.
+    If so, the next transaction that advances the offset must also write a new backup record.
     """
 
 
@@ -306,14 +328,14 @@ def compute_next_backup_state(
 ) -> OffsetBackupState:
     """Decide whether the commit of ``offset`` must also write to the offset backup topic.
 
-    Return the new backup state to write. Return ``last`` itself if no write is needed.
+    If so, return the new backup state to write. Otherwise return the argument ``last`` unchanged.
 
     Args:
-        last: the state that was last written for the partition.
+        last: the backup state that was last written for the partition.
         offset: the offset that is being committed. It never decreases.
-        is_backup_due: whether the periodic backup is due. For an idle partition, that backup marks
-            the offset as exact (final). For a busy partition, it updates the offset, so that the
-            backup is recent if the worker is killed.
+        is_backup_due: whether the periodic backup is due. For an idle partition, that backup
+            records that the backed-up offset is exact (final). For a busy partition, it updates the
+            offset, so that the backup is recent if the worker is killed.
     """
     if offset == last.offset and (last.is_last or is_backup_due):
         return last if last.is_last else OffsetBackupState(offset, is_last=True)
@@ -369,8 +391,8 @@ def restore_offsets_from_backup(
 def explain_lost_offsets(committed: Mapping[Partition, CommittedOffset]) -> str | None:
     """Return an error message if Kafka has deleted offsets that the backup cannot restore.
 
-    Such a partition has a ``marker`` but no ``offset`` in ``committed``. Return None if there is no
-    such partition.
+    In ``committed``, an affected partition still has its metadata (``marker``), but its ``offset``
+    is None. Return None if no partition is affected.
     """
     lost = [p for p, at in sorted(committed.items()) if at.offset is None and at.marker is not None]
     if not lost:

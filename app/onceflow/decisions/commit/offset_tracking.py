@@ -43,17 +43,18 @@ class OwnedPartitionPosition:
     attempts: int = 0
     released: PartitionReleaseState = PartitionReleaseState.HELD
     is_attempt_recorded: bool = False
-    """Whether ``attempts`` includes an attempt that this worker counted in advance.
+    """Whether the count ``attempts`` already includes an attempt that has not finished yet.
 
-    A worker commits an increased count before it processes a possible poison pill. The flag is
-    cleared when the offset advances.
+    Before a worker processes a possible poison pill, it commits an increased attempt count. The
+    attempt is then counted even if the process crashes. This flag is cleared when the offset
+    advances.
     """
     survived_attempts: int = 0
     """The number of attempts at this offset that were aborted without crashing this process.
 
-    This number is subtracted from ``attempts`` when the offset metadata is written. Otherwise the
-    next owner would mistake these attempts for crashes. It would then withhold the record even from
-    agents that never failed on it.
+    This number is subtracted from the total, ``attempts``, when the offset metadata is written.
+    Otherwise the partition's next owner would mistake these attempts for crashes. It would treat
+    the record as a poison pill, and withhold it even from agents that never failed on it.
     """
     backup: OffsetBackupState = NO_BACKUP
     """The last offset backup record that this worker wrote for the partition."""
@@ -92,11 +93,15 @@ class PendingTransaction:
     If this pending transaction writes to the sinks, the value is its own number.
     """
     participants: tuple[str, ...] = ()
-    """The names of the two-phase sinks that took part in transaction ``with_participants``."""
-    released: PartitionReleaseState = PartitionReleaseState.RELEASED
-    """The value to write to the offset metadata of the partitions that the worker gives up.
+    """The names of the sinks that took part in the latest two-phase commit.
 
-    The value is UNFINISHED if the sinks still have to commit, and RELEASED otherwise.
+    The field ``with_participants`` holds that transaction's number.
+    """
+    released: PartitionReleaseState = PartitionReleaseState.RELEASED
+    """The release state to commit for any partitions that this transaction gives up.
+
+    It is written to their offset metadata. The state is UNFINISHED if the two-phase sinks still
+    have to commit, and RELEASED otherwise.
     """
 
     def check_includes_partitions(self, claimed: AbstractSet[Partition]) -> None:
@@ -199,11 +204,13 @@ def advance_positions(
 def mark_positions_released(
     positions: Mapping[Partition, OwnedPartitionPosition], leaving: AbstractSet[Partition]
 ) -> dict[Partition, OwnedPartitionPosition]:
-    """Return a copy of ``positions`` in which the ``leaving`` partitions are marked as released.
+    """Return a copy of ``positions`` with the partitions in ``leaving`` marked as released.
 
-    The worker counts an attempt on a possible poison pill before the attempt begins. For a leaving
-    partition, this function undoes that increment. The worker has not crashed, but the next owner
-    would read the increment as a crash.
+    "Released" tells the next owner that this worker gave up the partition cleanly.
+
+    The worker increases a partition's attempt count before it processes a possible poison pill. If
+    that attempt is still outstanding, this function undoes the increase. Otherwise the next owner
+    would mistake it for a crash.
     """
     return {
         partition: replace(
@@ -234,9 +241,11 @@ def build_commit_offsets(
     own: Incarnation,
     committed: Mapping[Partition, OwnedPartitionPosition],
 ) -> dict[Partition, PositionToCommit]:
-    """Return the offset and encoded metadata that a transaction commits for each partition.
+    """Return the offset and encoded metadata that ``pending`` commits for each partition.
 
-    The result also has the record for the offset backup topic, where a backup is needed.
+    ``own`` is this worker's instance id, and ``committed`` holds the positions of its previous
+    commit. If a partition's offset backup must be updated, its entry also has the record for the
+    backup topic.
     """
     invariant(
         pending.positions and all(at.offset >= 0 for at in pending.positions.values()),
@@ -321,6 +330,12 @@ def determine_commit_outcome(
 
     The caller must first fence the transaction's producer. It must then fetch ``markers`` with a
     stable read, which waits for open transactions.
+
+    Args:
+        markers: the committed offsets and metadata, as Kafka has them now.
+        pending: the transaction whose outcome is unknown, if there is one.
+        committed: the offsets of this worker's last known commit.
+        identity: this worker's instance id, and the transaction number of that last commit.
     """
     own, last_epoch = identity
     if pending is not None:

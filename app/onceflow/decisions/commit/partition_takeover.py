@@ -2,16 +2,18 @@
 
 The worker performs these steps in order (see ARCHITECTURE):
 
-1. Fence the previous owners. An owner that released its partition is not fenced, and neither is
-   this worker.
-2. Commit or roll back their prepared transactions in two-phase sinks (`prepared_txn_recovery`).
+1. Fence the previous owners. The worker skips itself, and any owner that released its partition
+   cleanly.
+2. Commit or roll back the transactions that previous owners left prepared in two-phase sinks
+   (`prepared_txn_recovery`).
 3. Restore the state.
 4. Make a first commit on the partitions (the *claim*). Records are processed only afterwards.
 
-The committed offsets are reliable only after every worker that might still commit is fenced. So
-step 1 reads them twice. The first read does not wait for open transactions, and only identifies the
-workers to fence. The second read waits for open transactions, and is authoritative. If the second
-read shows an owner that is not fenced yet, the worker fences that owner and reads again.
+The metadata of each committed offset identifies the previous owner. But the offsets are reliable
+only after every worker that might still commit is fenced. So step 1 reads them twice. The first
+read does not wait for open transactions, and only identifies the workers to fence. The second read
+waits for open transactions, and is authoritative. If the second read shows an owner that is not
+fenced yet, the worker fences that owner and reads again.
 
 This module must never import clocks, I/O or Faust. It yields requests (effects), and the engine
 does the waiting and reading.
@@ -156,18 +158,20 @@ class RestoreStateStores(Struct, frozen=True):
 
 
 class TakeoverReadyToCommit(Struct, frozen=True):
-    """The takeover has succeeded, and only the first commit on the partitions remains.
+    """Tells the engine that a partition takeover is complete, except for the first commit.
 
-    The engine passes ``starts`` to the commit state machine in a ``TakeoverCompleted`` event.
+    The field ``starts`` holds the start position of each new partition. The engine passes it to the
+    commit state machine in a ``TakeoverCompleted`` event.
     """
 
     starts: Mapping[Partition, PartitionStartPosition]
     settled: Mapping[Incarnation, CommitEpoch] = field(
         default_factory=dict["Incarnation", "CommitEpoch"]
     )
-    """Maps each fenced previous owner to its last committed transaction that wrote to sinks.
+    """Maps each fenced previous owner of the partitions to the number of its last sink commit.
 
-    The mapping is copied from ``PreviousSinkTxnsResolved.settled``.
+    That is the owner's last committed transaction that wrote to two-phase sinks. The mapping is
+    copied from ``PreviousSinkTxnsResolved.settled``.
     """
 
 
@@ -314,9 +318,9 @@ def _resolve_previous_owners_sink_txns(
     """Commit or roll back the prepared sink transactions of the partitions' previous owners.
 
     Returns:
-        The last committed transaction with sink writes of each fenced owner
-        (``PreviousSinkTxnsResolved.settled``). The result is None if the committed offsets or their
-        metadata changed in the meantime. The takeover must then begin again.
+        A mapping from each fenced owner to the number of its last committed transaction that wrote
+        to the sinks (``PreviousSinkTxnsResolved.settled``). The result is None if the committed
+        offsets or their metadata no longer match ``markers``. The takeover must then begin again.
     """
     if (message := explain_lost_offsets(markers)) is not None:
         raise _TakeoverError(message, exit_code=4)

@@ -36,9 +36,10 @@ class PendingAssignmentChanges:
         A partition is removed after the worker's first commit on it, or when it is lost or revoked.
         """
         self.membership: int | None = None
-        """The sequence number of new consumer group metadata that is not in use yet.
+        """Identifies the consumer group metadata of a new assignment that is not applied yet.
 
-        The value returns to None when the commit state machine starts to use that metadata.
+        The engine saves the group metadata at each assignment, and numbers the copies. This value
+        is such a number. It returns to None when the commit state machine starts to use that copy.
         """
         self.leaving: frozenset[Partition] | None = None
         """The partitions that the group is revoking, or None if no revocation is pending."""
@@ -51,16 +52,20 @@ class PendingAssignmentChanges:
         self.stopping = False
         """Whether the worker was asked to stop (``StopRequested``). The flag is never reset."""
         self.release_chance = CleanHandoverPossibility.POSSIBLE
-        """Whether the worker can still make a last commit that releases its partitions.
+        """Whether the worker can still make a last commit that marks its partitions as released.
 
-        The value becomes ABANDONED if a revocation or shutdown times out, or if that commit fails.
-        It returns to POSSIBLE when the revocation ends.
+        The value is POSSIBLE or ABANDONED. It becomes ABANDONED if that commit fails, or if a
+        revocation or shutdown times out. It returns to POSSIBLE when the revocation ends.
         """
 
     def on_assigned(
         self, partitions: frozenset[Partition], membership: int, held: AbstractSet[Partition]
     ) -> None:
-        """Record newly assigned partitions."""
+        """Record newly assigned partitions, so that the worker takes them over later.
+
+        ``membership`` is the sequence number of this assignment's consumer group metadata. ``held``
+        is the set of partitions that the worker already owns.
+        """
         mine = held - self.lost
         invariant(
             not partitions & mine,
@@ -74,7 +79,11 @@ class PendingAssignmentChanges:
     def on_revoked(
         self, partitions: frozenset[Partition], in_transaction: AbstractSet[Partition]
     ) -> None:
-        """Record partitions that the group revokes."""
+        """Record that the consumer group is revoking ``partitions`` from this worker.
+
+        Any planned takeover of these partitions is dropped, unless they are in ``in_transaction``.
+        That set holds the partitions of the commit in progress, which must finish first.
+        """
         invariant(
             not self.leaving,
             "INV-EPOCH-4: only one revocation may be in progress at a time",
@@ -100,7 +109,8 @@ class PendingAssignmentChanges:
     def schedule_repeated_takeover(self, claimed: AbstractSet[Partition]) -> None:
         """Make the worker drop its partitions and take them over again, after it was fenced.
 
-        The method marks the ``claimed`` partitions as lost, and also as newly assigned.
+        ``claimed`` is the set of partitions that the worker owns. They are marked as lost, and also
+        as newly assigned.
         """
         self.joining |= claimed - self.lost
         self.lost |= claimed
@@ -111,16 +121,21 @@ class PendingAssignmentChanges:
         return self.leaving is not None or self.stopping
 
     def select_departing_partitions(self, claimed: AbstractSet[Partition]) -> set[Partition]:
-        """Return the partitions that the worker is giving up, by revocation or shutdown."""
+        """Return the partitions that the worker is giving up, by revocation or shutdown.
+
+        The result is a subset of ``claimed``, the partitions that the worker owns.
+        """
         wanted = claimed if self.stopping else (self.leaving or frozenset[Partition]())
         return set(wanted & claimed)
 
     def select_partitions_to_release(
         self, departing: set[Partition], claimed: Mapping[Partition, OwnedPartitionPosition]
     ) -> set[Partition]:
-        """Return the ``departing`` partitions that no commit has marked as released yet.
+        """Return the partitions in ``departing`` that still need a commit to mark them as released.
 
-        Return an empty set if the worker has abandoned the clean handover.
+        ``departing`` holds the partitions that the worker is giving up. ``claimed`` holds the last
+        committed position of each partition that it owns. Return an empty set if the worker has
+        given up on that commit, for example after a timeout.
         """
         if self.release_chance is CleanHandoverPossibility.ABANDONED:
             return set()

@@ -4,35 +4,38 @@ The module uses these terms:
 
 - A *branch* is a prepared transaction in a sink, and a *participant* is a sink.
 - An *incarnation* is one instance of a worker, and an *epoch* is one of its Kafka transactions.
-- A *commit marker* is the metadata of a committed Kafka offset. It names the incarnation's last
+- A *commit marker* is the metadata of a committed Kafka offset. It records the incarnation's last
   committed epoch that wrote to the sinks.
 - A *marker row* is a row in a sink that stores an incarnation's last committed epoch.
 
-``resolve_previous_sink_txns`` runs in each takeover of partitions. ``resolve_orphaned_sink_txns``
-runs periodically. Each function yields one request (effect) at a time, and receives one event as
-the response. If sinks or brokers do not respond, the engine raises an alert and retries
-indefinitely.
+``resolve_previous_sink_txns`` runs whenever a worker takes over partitions.
+``resolve_orphaned_sink_txns`` is a periodic scan. Each function yields one request (effect) at a
+time, and receives one event as the response. If sinks or brokers do not respond, the engine raises
+an alert and retries indefinitely.
 
-**Takeover.** If a commit marker names the epoch of a branch, that epoch is committed. Otherwise the
-epoch may be aborted, or may still be committing. To prove an abort, the steps must run in this
-order:
+**Takeover.** If a branch's epoch appears in a commit marker, Kafka has committed that epoch.
+Otherwise the epoch was either aborted, or is still committing. To prove an abort, the steps must
+run in this order:
 
 1. List the branches.
 2. Fence the incarnation. Every transaction in flight is then committed or aborted.
 3. Read the commit markers of all the app's partitions.
 4. Commit or roll back only the branches that step 1 listed.
 
-An owner that released its partition is still running. The takeover commits that owner's branches
-only if a commit marker names them, and leaves the other branches to the owner. An owner that did
-not release its partition is also fenced in the marker row of every sink, so that a PREPARE in
-flight fails. The branches are then listed again.
+Previous owners are treated in two ways:
 
-Finally, the marker rows are compared with Kafka. If a row is behind or ahead of Kafka, then the
-sink or Kafka has lost commits, for example by a restore from backup.
+- An owner that released its partition cleanly is still running. The takeover commits those of its
+  branches that appear in a commit marker, and leaves the rest to that owner.
+- Any other owner is also fenced in every sink, through its marker row, so that a PREPARE in flight
+  fails. The branches are then listed again.
+
+Finally, the marker rows are compared with Kafka. A row that is behind Kafka means that the sink has
+lost commits, for example by a restore from backup. A row that is ahead means that Kafka has lost
+commits.
 
 **The periodic scan** finds three kinds of branch that no takeover checks:
 
-- This worker's branches of aborted attempts, whose PREPARE arrived late.
+- This worker's branches of aborted epochs, whose PREPARE reached the sink late.
 - This worker's branch of the last committed epoch. It reappears if a sink is restored from a
   backup.
 - Branches of incarnations that own no partition according to the commit markers. Such an
@@ -40,9 +43,10 @@ sink or Kafka has lost commits, for example by a restore from backup.
 
 An incarnation without partitions may still be running, and may take over a partition at any time.
 So the scan fences it, lists its branches, and only then reads the commit markers again. If a marker
-now names the incarnation as an owner, the scan leaves its branches alone. Otherwise the fence has
-ended their transactions. Any other order could lose rows of a running worker. The scan never
-commits the branches of other incarnations, and never fences marker rows.
+now shows the incarnation as an owner, the scan leaves its branches alone. Otherwise the fencing has
+ended the Kafka transactions of these branches, so the uncommitted ones can be rolled back. Any
+other order could lose rows of a running worker. The scan never commits the branches of other
+incarnations, and never fences through marker rows.
 """
 
 from __future__ import annotations
@@ -105,8 +109,9 @@ class FenceIncarnations(Struct, frozen=True):
 class ListPreparedSinkTxns(Struct, frozen=True):
     """Asks the engine to list the prepared transactions in all two-phase sinks.
 
-    The engine waits ``after_s`` seconds first. ``incarnations`` selects the worker instances whose
-    transactions are listed. None selects all instances. The response is ``PreparedSinkTxnsListed``.
+    The engine waits ``after_s`` seconds first. It lists only the transactions of the worker
+    instances in ``incarnations``, or of all instances if that field is None. The response is
+    ``PreparedSinkTxnsListed``.
     """
 
     incarnations: frozenset[Incarnation] | None
@@ -137,9 +142,11 @@ class FenceIncarnationsInSinks(Struct, frozen=True):
     """Asks the engine to block these worker instances from preparing transactions in any sink.
 
     Each two-phase sink has one bookkeeping row (marker row) per worker instance. The engine marks
-    that row as fenced. It tries only once, because a prepared transaction may be locking the row,
-    and must then be resolved first. The response is ``IncarnationsFencedInSinks`` or
-    ``SinkFenceRejected``.
+    that row as fenced.
+
+    The engine does not retry on failure. A prepared transaction may hold a lock on the row, and
+    that transaction must be committed or rolled back first. The response is
+    ``IncarnationsFencedInSinks`` or ``SinkFenceRejected``.
     """
 
     incarnations: frozenset[Incarnation]
@@ -155,12 +162,15 @@ class ReadLastSinkCommits(Struct, frozen=True):
 
 
 class PreviousSinkTxnsResolved(Struct, frozen=True):
-    """All sink transactions that previous owners left prepared are committed or rolled back.
+    """Reports that the sink transactions of the partitions' previous owners are resolved.
 
-    This result covers every transaction that affects the newly assigned partitions. The keys of
-    ``settled`` are the previous owners that did not release their partitions. These owners are now
-    fenced in the sinks. Each value is the number of the owner's last committed transaction that
-    wrote to the sinks, or 0.
+    Every prepared transaction that affects the newly assigned partitions is now committed or rolled
+    back.
+
+    Fields:
+        settled: maps previous owners to the number of their last committed transaction that wrote
+            to the sinks, or to 0. It contains only the owners that did not release their partitions
+            cleanly. These owners are now fenced in the sinks.
     """
 
     settled: Mapping[Incarnation, CommitEpoch] = field(
@@ -191,10 +201,10 @@ class SinkKafkaMismatchFound(Struct, frozen=True):
 
 
 class RemovedSinksStillNeeded(Struct, frozen=True):
-    """A partition's previous owner may have left a prepared transaction in a removed sink.
+    """Reports that a sink was removed from the application, but may hold a prepared transaction.
 
-    That owner did not stop cleanly, and the sink is no longer configured. This worker cannot finish
-    the transaction, so it exits with code 2.
+    A partition's previous owner wrote to that sink, and did not stop cleanly. Without the sink,
+    this worker cannot finish the transaction, so it exits with code 2.
     """
 
     message: str
@@ -233,15 +243,15 @@ class IncarnationsFenced(Struct, frozen=True):
 class PreparedSinkTxnsListed(Struct, frozen=True):
     """The prepared sink transactions that ``ListPreparedSinkTxns`` found.
 
-    Only the periodic scan for orphaned transactions uses ``dropped`` and ``committed``. The engine
-    copies these two values from ``CommitStateMachine.branch`` at the same moment, after it has
-    listed the sinks.
-
     Args:
         branches: all prepared transactions of the requested worker instances.
         dropped: the numbers of the sink transactions that this worker has aborted.
         committed: the number of this worker's last committed transaction that wrote to two-phase
             sinks.
+
+    Only the periodic scan for orphaned transactions uses the last two fields. The engine copies
+    both at the same moment from the worker's `SinkTxnTracker` (``CommitStateMachine.branch``),
+    after it has queried the sinks.
     """
 
     branches: frozenset[ParticipantBranch]
@@ -270,10 +280,10 @@ class IncarnationsFencedInSinks(Struct, frozen=True):
 
 
 class SinkFenceRejected(Struct, frozen=True):
-    """A sink could not fence the worker instances, as ``FenceIncarnationsInSinks`` requested.
+    """A sink could not fence the worker instances named in ``FenceIncarnationsInSinks``.
 
-    A prepared transaction may be in the way. The sink's prepared transactions must therefore be
-    listed before the next try.
+    A prepared transaction may hold a lock that blocks the fencing. The sink's prepared transactions
+    must therefore be listed before the next try.
     """
 
 
@@ -402,14 +412,20 @@ def _commit_or_roll_back_sink_txns(
     listed: frozenset[ParticipantBranch],
     proven: dict[Incarnation, frozenset[CommitEpoch]],
 ) -> Generator[BranchEffect, object, frozenset[ParticipantBranch] | None]:
-    """Commit each ``listed`` sink transaction if Kafka committed it, and otherwise roll it back.
+    """Commit each prepared sink transaction that Kafka committed, and roll back the others.
 
     Before a rollback, the function fences the transaction's worker and rereads the offset metadata.
-    If this read shows further committed transactions, they are added to ``proven``.
+
+    Args:
+        own: this worker's instance id. This worker is never fenced.
+        acquired: the committed offsets and metadata of the newly assigned partitions.
+        listed: the prepared sink transactions to commit or roll back.
+        proven: the transaction numbers that Kafka is known to have committed, by worker instance.
+            The function adds any further commits that it finds.
 
     Returns:
-        the transactions that had to be committed but no longer existed in their sinks. The result
-        is None if the offsets or metadata of the ``acquired`` partitions have changed.
+        The transactions that had to be committed but no longer existed in their sinks. The result
+        is None if the offsets or metadata in Kafka no longer match ``acquired``.
     """
     unproven = frozenset(
         at[1].incarnation for at in listed if not is_committed_in_kafka(at, proven)
@@ -487,11 +503,15 @@ def extract_commit_markers(offsets: Mapping[Partition, CommittedOffset]) -> list
 def explain_missing_sinks(
     markers: Iterable[CommitMarker], configured: AbstractSet[str]
 ) -> str | None:
-    """Return an error message if a previous owner wrote to sinks that are no longer configured.
+    """Return an error message if a removed sink may still hold a prepared transaction.
 
-    Return None if that owner finished its sink transactions and released the partition. Otherwise a
-    removed sink may still hold a prepared transaction. Only the offset metadata shows whether that
-    transaction must commit, and this worker's first commit would overwrite the metadata.
+    ``markers`` is the offset metadata of the partitions' previous owners, which lists the sinks
+    that they wrote to. ``configured`` holds the names of the application's current sinks.
+
+    A removed sink is harmless if the owner finished its sink transactions and released the
+    partition. If all removed sinks are harmless, return None. Otherwise this worker must not
+    continue. Its first commit would overwrite the metadata, which is the only evidence of whether
+    the prepared transaction must commit.
     """
     for marker in sorted(markers, key=lambda each: each.incarnation):
         gone = sorted(frozenset(marker.participants) - configured)

@@ -11,9 +11,10 @@ from typing import Final
 from onceflow.limits import PARTICIPANT_RETRY_S, PARTICIPANT_RETRY_S_MAX, REFUSED_BACKOFF_S
 
 _DOUBLINGS_MAX: Final = 10
-"""The maximum exponent in the exponential back-off.
+"""The maximum number of times that the exponential back-off doubles the retry delay.
 
-The cap only keeps the number small. The delay reaches its maximum after fewer doublings.
+This cap only prevents a huge exponent. The delay has its own maximum, which it reaches after fewer
+doublings.
 """
 
 
@@ -22,7 +23,11 @@ class RetryBackoff:
 
     def __init__(self) -> None:
         self._wait_s = 0.0
-        """The next delay. Failures set it, and ``take_delay`` resets it."""
+        """The seconds to wait before the next attempt.
+
+        Each ``on_...`` method for a failure can set this delay. ``take_delay`` returns it and
+        resets it to zero.
+        """
         self._aborts_in_a_row = 0
         """The number of aborted attempts since the last commit."""
 

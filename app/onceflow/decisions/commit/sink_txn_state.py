@@ -68,7 +68,8 @@ class SinkTxnTracker:
         self._dropped: set[CommitEpoch] = set()
         """The numbers of the sink transactions that were aborted since the last sink commit.
 
-        A commit clears the set, because the sinks then reject transactions with lower numbers.
+        The set is cleared when the sinks commit a later transaction. From then on, the sinks
+        themselves reject transactions with lower numbers.
         """
         self.left_unreleased = False
         """Whether this worker ever lost a partition without first marking it as released.
@@ -89,13 +90,13 @@ class SinkTxnTracker:
 
     @property
     def commit_marker_fields(self) -> tuple[CommitEpoch, tuple[str, ...], PartitionReleaseState]:
-        """The three values about two-phase sinks that go into the next offset metadata.
+        """The information about two-phase sinks that the next commit stores in its offset metadata.
 
         Returns:
-            a tuple of a transaction number, sink names and a release state. The number identifies
-            the last transaction that wrote to the sinks. The names are empty if there is no such
-            transaction. The release state applies to partitions that the worker gives up, and is
-            UNFINISHED if the sinks still have to commit.
+            A tuple of three values. The first is the number of the last transaction that wrote to
+            the sinks. The second holds the names of the sinks, and is empty if there is no such
+            transaction. The third is the release state for partitions that the worker gives up:
+            UNFINISHED if the sinks still have to commit, and RELEASED otherwise.
         """
         last = self.number if self.phase is SinkTxnPhase.PREPARE_SENT else self.last_committed
         unfinished = self.phase in (SinkTxnPhase.PREPARE_SENT, SinkTxnPhase.FINISHING)
@@ -109,9 +110,10 @@ class SinkTxnTracker:
     def dropped(self) -> frozenset[CommitEpoch]:
         """The numbers of the sink transactions that this worker has aborted.
 
-        If a sink still lists such a transaction as prepared, it is rolled back. The worker never
-        rolls back its other transactions. They may be committed, and appear as prepared only
-        because the sink was restored from a backup.
+        If a sink still lists one of them as prepared, the worker rolls it back. The worker never
+        rolls back any of its transactions that is not in this set. Such a transaction may have
+        committed, and may appear as prepared again only because the sink was restored from a
+        backup.
         """
         return frozenset(self._dropped)
 
@@ -145,7 +147,8 @@ class SinkTxnTracker:
     def on_partition_handed_over(self, released: PartitionReleaseState) -> None:
         """Record that this worker no longer owns a partition.
 
-        If the partition was not released cleanly, the method sets ``left_unreleased``.
+        If ``released`` is HELD, the worker did not release the partition cleanly. The next owner
+        will then fence this worker in the sinks, so the method sets the flag ``left_unreleased``.
         """
         if released is PartitionReleaseState.HELD:
             self.left_unreleased = True
@@ -165,8 +168,9 @@ class SinkTxnTracker:
         The next owners of the partitions determine the outcome, and then commit or roll back in the
         sinks.
 
-        The method also sets ``left_unreleased``. If the commit succeeded, Kafka may show this
-        worker as the owner of new partitions that it never released.
+        If the commit succeeded, Kafka may show this worker as the owner of new partitions that it
+        never released. Their next owner would fence this worker in the sinks. So the method also
+        sets the flag ``left_unreleased``, after which this worker instance must not prepare again.
         """
         self.left_unreleased = True
         if self.phase is SinkTxnPhase.PREPARE_SENT:

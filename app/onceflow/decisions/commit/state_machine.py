@@ -109,14 +109,14 @@ class CommitStateMachine:
         self.attempt_id = AttemptId(0, 0)
         """Identifies the current attempt to process records. An id is never used twice.
 
-        The id consists of two numbers. ``assignment`` grows with each change of partitions or group
-        membership. ``attempt`` grows with each abort.
+        The id is a pair of counters. The ``assignment`` counter increases when the worker's
+        partitions or group membership change. The ``attempt`` counter increases with each abort.
         """
         self.commit_epoch = CommitEpoch(0)
         """The number of the most recently begun Kafka transaction.
 
-        Invariant: two transactions never share a number. An empty transaction is not committed, but
-        stays open for the next records.
+        Invariant: two transactions never share a number. If a transaction is empty when a commit is
+        due, it stays open for the next records and keeps its number.
         """
         self._claimed: dict[Partition, OwnedPartitionPosition] = {}
         """Maps each partition that this worker owns to its committed offset and metadata.
@@ -127,9 +127,10 @@ class CommitStateMachine:
         self._committed_epoch = CommitEpoch(0)
         """The number of the last committed epoch. It is updated together with ``_claimed``."""
         self._membership = 0
-        """The sequence number of the consumer group metadata that is sent with the offsets.
+        """Identifies the consumer group metadata that commits send with their offsets.
 
-        The number changes only between transactions (INV-EPOCH-4).
+        The engine saves the group metadata at each assignment, and numbers the copies. This value
+        is such a number. It changes only between transactions (INV-EPOCH-4).
         """
         self._is_txn_open = False
         """Whether a transaction is open on the producer. Invariant: False while RESOLVING."""
@@ -158,7 +159,7 @@ class CommitStateMachine:
         self.is_rewind_due = False
         """Whether the consumer must seek back after an abort, before records are delivered."""
         self._backoff: Final = RetryBackoff()
-        """The delay before record delivery resumes or the next takeover starts."""
+        """Computes how long to wait before record delivery resumes or the next takeover starts."""
         self._stop_message: str | None = None
         """The error message with which the worker exits after the current abort, or None.
 
@@ -197,9 +198,10 @@ class CommitStateMachine:
 
     @property
     def membership(self) -> int:
-        """The sequence number of the consumer group metadata that commits currently use.
+        """Identifies the consumer group metadata that commits currently send with their offsets.
 
-        Metadata with a lower number is obsolete.
+        The engine saves the group metadata at each assignment, and numbers the copies. This value
+        is such a number. Copies with a lower number are obsolete.
         """
         return self._membership
 
@@ -319,8 +321,9 @@ class CommitStateMachine:
     def _apply_pending_requests(self) -> list[EpochEffect]:
         """Carry out the waiting rebalance and stop requests, now that a transaction has ended.
 
-        Unless the worker stops, it then starts a partition takeover or resumes processing. The
-        steps are safe only in this order.
+        The worker forgets lost partitions, and releases the partitions that it is giving up. It
+        then stops, takes over new partitions, or resumes processing. The steps are safe only in
+        this order.
         """
         invariant(
             self._pending is None, "INV-EPOCH-4: the assignment may change only between epochs"
@@ -407,8 +410,8 @@ class CommitStateMachine:
     def _select_departing_partitions(self) -> set[Partition]:
         """Return the partitions that the worker can give up now, in a revocation or shutdown.
 
-        While a sink transaction is unfinished, the result has only revoked partitions. A shutdown
-        waits for that transaction to end.
+        Revoked partitions can always be given up. In a shutdown, the other partitions are included
+        only after the worker's transaction in the two-phase sinks has ended.
         """
         departing = self._requests.select_departing_partitions(self._claimed.keys())
         return (
@@ -699,7 +702,8 @@ class CommitStateMachine:
     ) -> list[EpochEffect]:
         """Discard the uncommitted work of the current transaction.
 
-        The caller must still end the transaction in Kafka.
+        The caller must still end the transaction in Kafka. ``sends`` says what happens to messages
+        that no input record caused, such as those from timers. By default, they are sent again.
         """
         kind = TransactionPurpose.RECORDS if self._pending is None else self._pending.kind
         self._pending = None
@@ -749,15 +753,16 @@ class CommitStateMachine:
         return [*effects, *self._apply_pending_requests()]
 
     def _on_commit_marker_read_blocked(self, _: ev.CommitMarkerReadBlocked) -> list[EpochEffect]:
-        """Handle a read of the committed offsets that an open transaction has blocked.
+        """Retry or skip a read of the committed offsets that an open transaction has blocked.
 
-        The read is normally retried. If this worker's last commit is known to have succeeded, the
-        worker skips the read and continues.
+        The worker reads the offsets after a producer failure, to learn what was committed. A
+        blocked read is normally retried. It is skipped if the worker already knows that its last
+        commit succeeded.
 
         Skipping the read avoids a hang in Kafka 4.4. If Kafka considers a partition's only broker
-        offline, it may never write the end of a committed transaction to that partition. Only this
-        producer's next transaction on the partition ends the wait. Another worker would wait
-        forever.
+        offline, it may never write a committed transaction's end marker to that partition. The
+        transaction then appears open until the same producer runs its next transaction on the
+        partition. So this worker must continue, because any other worker would wait forever.
         """
         if self._outcome_check.reason is not CommitOutcomeCheckReason.COMMITTED:
             return self._read_commit_markers()

@@ -31,10 +31,11 @@ class BeginPartitionTakeover(Struct, frozen=True):
     """Asks the engine to take over these partitions from their previous owners.
 
     The engine reports ``TakeoverCompleted`` on success. On ``TakeoverFailed``, the worker exits. At
-    most one takeover runs at a time, and ``assignment`` identifies it.
+    most one takeover runs at a time. The field ``assignment`` is the sequence number of the
+    partition assignment, and identifies the takeover.
 
-    The takeover starts after ``after_s`` seconds. A delay is set when a rebalance is expected:
-    after the group rejected the worker's first commit, or after the worker was fenced.
+    The takeover starts after ``after_s`` seconds. This delay is used when a rebalance is expected,
+    because the worker was fenced or the group rejected its first commit.
     """
 
     assignment: int
@@ -56,9 +57,12 @@ class BeginTransaction(EpochScopedEffect, frozen=True):
 class ResumeRecordDelivery(Struct, frozen=True):
     """Asks the engine to resume delivering records to agents, after ``after_s`` seconds.
 
-    A ``PauseAndDrainRecords`` effect during the delay cancels the request. All further work belongs
-    to the processing attempt ``attempt_id``, including agent instances and unread batches. The
-    records of earlier attempts are already finished or discarded.
+    A ``PauseAndDrainRecords`` effect during the delay cancels the request.
+
+    ``attempt_id`` identifies the current attempt to process records, and changes after an abort or
+    a rebalance. All further work belongs to this attempt, including the running agents and the
+    batches that they have not read yet. The records of earlier attempts are already finished or
+    discarded.
     """
 
     attempt_id: AttemptId
@@ -117,11 +121,13 @@ class CommitSinkTxn(EpochScopedEffect, frozen=True):
 class RollBackSinkTxn(EpochScopedEffect, frozen=True):
     """Asks the engine to roll back an aborted transaction in every two-phase sink.
 
-    The engine retries failures forever. A PREPARE that failed or has an unknown outcome may still
-    take effect later. So after the rollback, the engine lists this worker's prepared transactions,
-    and rolls back any with a number up to ``commit_epoch``. That is safe, because the worker
-    prepares and commits nothing in the sinks meanwhile. The engine reports ``SinkTxnRolledBack``
-    when the list is empty.
+    ``commit_epoch`` is the transaction's number. The engine retries failures forever.
+
+    A PREPARE that failed or has an unknown outcome may still take effect later. So after the
+    rollback, the engine lists this worker's prepared transactions, and rolls back any with a number
+    up to ``commit_epoch``. That is safe, because the worker neither prepares nor commits anything
+    in the sinks meanwhile. The engine reports ``SinkTxnRolledBack`` when no such transaction is
+    left.
     """
 
 
@@ -184,10 +190,10 @@ class AbortedSendAction(StrEnum):
 
 
 class DiscardUncommittedWork(Struct, frozen=True):
-    """Discard all uncommitted writes, caches and buffers, and restart the agents.
+    """Asks the engine to discard uncommitted writes, caches and buffers, and restart the agents.
 
-    The restarted agents belong to the new processing attempt ``attempt_id``. Work from any other
-    attempt is rejected from now on.
+    This effect follows an abort. ``attempt_id`` identifies the new attempt to process the records,
+    to which the restarted agents belong. Work from any other attempt is rejected from now on.
     """
 
     attempt_id: AttemptId

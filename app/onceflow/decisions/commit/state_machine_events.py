@@ -35,7 +35,7 @@ class CommitReason(StrEnum):
 
 
 class SendFailureKind(StrEnum):
-    """How a failed produce, flush or offset send affects the Kafka transaction."""
+    """The effect on the Kafka transaction when producing, flushing or sending offsets fails."""
 
     ABORTABLE = "abortable"
     """The transaction must be aborted; the producer remains usable."""
@@ -172,12 +172,14 @@ class PartitionStartPosition(Struct, frozen=True):
     is_new: bool = False
     """Whether onceflow has never committed an offset for the partition.
 
-    Such a partition has no stored watermark, so it starts with the watermark of its task.
+    The flag is True even if another consumer, such as plain Faust, has committed an offset. Such a
+    partition has no stored watermark. It starts with the watermark of its task, the group of
+    co-partitioned partitions that it belongs to.
     """
     last_owner: Incarnation | None = None
     """The worker instance that last committed an offset for the partition.
 
-    All partitions of one task have the same last owner.
+    Co-partitioned partitions are processed together, as one task, so they have the same last owner.
     """
     is_first: bool = False
     """Whether the group has never committed an offset for the partition."""
@@ -187,8 +189,10 @@ class TakeoverCompleted(Struct, frozen=True):
     """The worker is ready to make its first commit on newly assigned partitions.
 
     It has fenced the previous owners, chosen the start offsets and restored the state stores.
-    ``assignment`` is copied from ``BeginPartitionTakeover``. The event is ignored if the assignment
-    has changed since then.
+
+    The field ``assignment`` is the sequence number of the partition assignment, copied from the
+    request ``BeginPartitionTakeover``. The event is ignored if the assignment has changed since
+    that request.
     """
 
     assignment: int
@@ -266,10 +270,10 @@ class RecordFailed(Struct, frozen=True):
 
 
 class EpochOutputsProduced(EpochScopedEvent, frozen=True):
-    """The producer has received the transaction's changelog records and once-per-commit results.
+    """The records that are written just before a commit have been passed to the Kafka producer.
 
-    ``watermarks`` holds the current watermarks, by partition. Partitions without a watermark are
-    left out.
+    These are the changelog records and the results that are emitted once per commit. ``watermarks``
+    holds the current watermark of each partition that has one.
     """
 
     rows: SinkRowPresence = SinkRowPresence.NONE
@@ -321,9 +325,11 @@ class PreparedSinkTxnMissing(Struct, frozen=True):
 class SendFailed(EpochScopedEvent, frozen=True):
     """A Kafka producer call failed, and the transaction was not committed.
 
-    The failed call was a produce, a flush, the sending of offsets, or a rejected commit. If
-    ``stop_message`` is set, a record was rejected, and the worker exits with that message after the
-    abort.
+    The call was producing a record, flushing, sending offsets, or making a commit that Kafka
+    rejected.
+
+    ``stop_message`` is set if the worker must stop because a record was rejected. The worker then
+    aborts the transaction, and exits with that message.
     """
 
     kind: SendFailureKind

@@ -1,9 +1,11 @@
 """Tracks the check of what Kafka has committed, after a producer had to be replaced.
 
-A producer is replaced if it is unusable, or if the outcome of its commit is unknown. The new
-producer fences the old producer. The worker then reads the offset metadata (commit markers). No
-transaction begins before that read (INV-EPOCH-7). `CommitOutcomeCheck` stores the reason for the
-read, and the partitions to read.
+A worker replaces its producer if the producer is unusable, or if the outcome of a commit is
+unknown. The new producer fences the old producer. The worker then reads its committed offsets.
+Their metadata (the commit markers) shows which transaction committed last. No transaction begins
+before that read (INV-EPOCH-7).
+
+`CommitOutcomeCheck` stores why the read is needed, and which partitions are read.
 """
 
 from __future__ import annotations
@@ -56,10 +58,12 @@ class CommitOutcomeCheck:
     def finish_commit_marker_read(
         self, markers: Mapping[Partition, CommittedOffset], lost: AbstractSet[Partition]
     ) -> dict[Partition, CommittedOffset]:
-        """End the read of committed offsets, and return ``markers`` without ``lost`` partitions.
+        """Finish reading the committed offsets, and return those of the partitions still owned.
 
-        ``markers`` must cover exactly the partitions that were passed to
-        `start_commit_marker_read`.
+        Args:
+            markers: The committed offsets that were read, with their metadata. They must cover
+                exactly the partitions that were passed to `start_commit_marker_read`.
+            lost: The partitions that this worker has lost. They are left out of the result.
         """
         invariant(
             self._requested == frozenset(markers),

@@ -107,17 +107,17 @@ the same second closes together.
 class WindowClosingTargetWatermark:
     """The next watermark to advance to, when an ``--until-end`` worker closes remaining windows.
 
-    The watermark advances in steps, because windows can feed each other. A closing window may send
-    its result to a topic that feeds a later window. That later window must stay open until the
-    result has been processed. So each step stops before the later window would close. Topics that
-    feed no window do not limit the step.
+    The watermark advances in steps, because one window can feed another. A closing window may send
+    its result to a topic that a downstream window reads. The downstream window must stay open until
+    that result has been processed. So each step stops before the downstream window would close.
+    Topics that feed no window do not limit the step.
 
     Attributes:
-        until_ms: the target watermark.
-        awaited: maps each topic to the closing schedules of the windows that it feeds.
-        limits_ms: maps a set of input topics to the highest watermark that their tables may reach.
-            The limit is needed because an upstream table can still emit results with later
-            timestamps.
+        until_ms: the watermark at which this step ends.
+        awaited: maps each topic to the times at which the windows that read it can close.
+        limits_ms: the highest watermark that each table may reach, keyed by the table's set of
+            input topics. A table has such a limit while an upstream table can still emit results
+            with later timestamps.
     """
 
     until_ms: int

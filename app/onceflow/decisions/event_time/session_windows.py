@@ -64,7 +64,10 @@ class SessionWindows:
         return NOTHING_CLOSED if watermark_ms is None else watermark_ms - self.close_delay_ms
 
     def is_touched(self, span: TimerOrSession, at_ms: int, closed_until_ms: int) -> bool:
-        """Return whether a session is open, and a record at ``at_ms`` extends it."""
+        """Return whether the session ``span`` is open, and a record at time ``at_ms`` extends it.
+
+        The session is open if its last record is later than ``closed_until_ms``.
+        """
         last_ms, gap_ms = span.last_ms, self.gap_ms
         return last_ms > closed_until_ms and span.first_ms - gap_ms <= at_ms <= last_ms + gap_ms
 
@@ -95,18 +98,20 @@ The timestamps of each session take up to 40 bytes.
 """
 
 BYTES_MAX: Final = 320_000
-"""The maximum total size of the session values that share one state store row.
+"""The maximum total size of the session window values that share one state store row.
 
-A session with a larger value soon gets a separate row. A whole row must stay below librdkafka's
-record limit of 1 MB. This limit is much lower, because `_is_row_full` does not count timestamps and
-small values.
+A session whose value alone exceeds this size soon gets a separate row.
+
+A whole row must fit in one Kafka record, which librdkafka limits to 1 MB. ``BYTES_MAX`` is far
+below 1 MB, because the size check (`_is_row_full`) does not account for timestamps and small
+values.
 """
 
 _SMALL_BYTES: Final = BYTES_MAX // ENTRIES_MAX
-"""The size up to which a session's value is added to a row without checking the row's size.
+"""The largest value that a session window can add to a stored row without a size check.
 
-The check is unnecessary for such small values. Their row reaches ``ENTRIES_MAX`` sessions before it
-reaches ``BYTES_MAX`` bytes.
+A state store row holds at most ``ENTRIES_MAX`` sessions and ``BYTES_MAX`` bytes. With values this
+small, a row reaches the session limit first, so its bytes need not be counted.
 """
 
 HEAD_PAGE: Final = 1 << 62
@@ -207,10 +212,13 @@ def replace_newest_sessions(
     removed: Sequence[tuple[int, TimerOrSession]],
     added: TimerOrSession,
 ) -> tuple[TimerOrSession, ...] | None:
-    """Return the sessions of a key without pages, after ``added`` replaces the newest ones.
+    """Return a key's session windows after ``added`` has replaced the ``removed`` sessions.
 
-    This is a fast path of `PagedSessionRows.plan_session_replacement` for records that arrive in
-    order. It returns None if a later session remains, or if the row has to be split.
+    ``spans`` holds the key's current sessions, which must all be stored in one state store row.
+
+    This function is a fast path of `PagedSessionRows.plan_session_replacement`, for records that
+    arrive in order. It returns None if the fast path does not apply: ``added`` would not be the
+    newest session, or the row would have to be split.
     """
     kept = len(spans) - len(removed)
     if kept <= 0:

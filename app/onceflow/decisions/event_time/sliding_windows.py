@@ -38,9 +38,10 @@ limit needs more rows.
 """
 
 SUB_BLOCKS_MAX: Final = 32
-"""The maximum number of shorter intervals into which a full time block is split.
+"""The maximum number of rows into which a full row of sliding-window values is split.
 
-A time block is a state store row with the sliding-window values of one time interval.
+Each state store row holds a key's values for one time interval (a block). A split divides that
+interval into shorter intervals (sub-blocks).
 """
 
 
@@ -212,9 +213,11 @@ class SlidingBlockUpdater:
         change: Callable[[Any], Any],
         written: dict[TimeBlock, TimeBlockContent],
     ) -> TimeBlockContent:
-        """Apply ``change`` to the value at ``at_ms``, in a time block that has no sub-blocks.
+        """Apply ``change`` to the sliding-window value at time ``at_ms``, in an unsplit block.
 
-        Return the block's new content, and also add it to ``written``.
+        A block is a time interval whose values are stored in one row. ``content`` holds the block's
+        current values, if any. Return the new content, and also add it to ``written``, which
+        collects the rows to store.
         """
         if content is None:
             times, values = [at_ms], [change(None)]
@@ -235,9 +238,11 @@ class SlidingBlockUpdater:
         values: list[Any],
         written: dict[TimeBlock, TimeBlockContent],
     ) -> TimeBlockContent:
-        """Build the content of a time block from these values, and add it to ``written``.
+        """Build and return the row that stores ``values`` for the time interval ``block``.
 
-        If there are too many values, the block is split into shorter sub-blocks.
+        ``times`` holds the timestamp of each value. If there are too many values for one row, the
+        interval is split into shorter intervals (sub-blocks). The new rows are added to
+        ``written``, which collects the rows to store.
         """
         if len(times) <= VALUES_MAX:
             after = TimeBlockContent(times, times, values)

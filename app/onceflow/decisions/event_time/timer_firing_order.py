@@ -38,9 +38,9 @@ class DueWindowOrTimerQueue(Generic[Key]):
     """The windows or timers of one table that are due at a watermark, earliest first.
 
     Fields:
-        complete_until_ms: the time up to which this queue is complete. The queue skips windows and
-            timers that are not due at the watermark yet. Every skipped due time is later than this
-            time.
+        complete_until_ms: the queue holds every window or timer that is due by this time. The queue
+            skips those that are due after the watermark, and this time is just before the earliest
+            skipped due time.
         earliest_ms: a lower bound on the due time of the next window or timer in the queue.
     """
 
@@ -154,8 +154,8 @@ class FiringQueue(Generic[Key]):
     def peek_next(self) -> FiringOrderKey | None:
         """Return the sort key of the next due window or timer, or None if nothing is due.
 
-        The result also tells a commit whether due windows or timers remain. That fact is stored in
-        the offset metadata.
+        The worker also uses the result when it commits: the offset metadata records whether any due
+        window or timer has not fired yet.
         """
         while self._tables:
             least_ms = [each.earliest_ms for each in self._tables]
@@ -189,11 +189,12 @@ class FiringQueue(Generic[Key]):
         return min([each.complete_until_ms for each in self._tables], default=_END_MS)
 
     def get_watermarks_during_callback_ms(self) -> list[int]:
-        """Return each table's watermark for the duration of the current window or timer callback.
+        """Return the watermark that each table has while a window or timer callback runs.
 
-        These watermarks decide whether the callback's writes are late. A table's watermark is the
-        callback's due time. It is 1 ms lower for tables that fire later, so their windows are still
-        open.
+        These watermarks decide whether the callback's writes are late. Tables fire in a fixed
+        order. The firing table and all tables before it get the callback's due time as their
+        watermark. The tables after it get 1 ms less, so their windows with the same due time are
+        still open.
         """
         due_ms, now = self.now
         return [due_ms if rank <= now else due_ms - 1 for rank in range(len(self._tables))]

@@ -54,16 +54,17 @@ def total_value_bytes(spans: Iterable[TimerOrSession]) -> int:
 
 
 def timer_due_ms(wanted_ms: int, watermark_ms: int | None, closing_ms: int | None) -> int:
-    """Return the watermark at which a timer set for ``wanted_ms`` fires.
+    """Return the watermark at which a timer that is set for ``wanted_ms`` fires.
 
-    A timer that is set in the past fires as soon as possible. It is still ordered after the windows
-    and timers that have already fired. Otherwise its callback would see closed windows as open.
+    A timer that is set in the past fires as soon as possible. But its due time is moved forward, so
+    that it is not before the windows and timers that have already fired. Otherwise its callback
+    would see closed windows as open.
 
     Args:
         wanted_ms: the timer's time plus its grace period.
         watermark_ms: the watermark that currently decides which writes are late; None if unknown.
-        closing_ms: None, unless a window or timer callback sets the timer. In that case, it is the
-            watermark up to which windows and timers are being fired.
+        closing_ms: if a window or timer callback is setting this timer, the watermark up to which
+            windows and timers are being fired. Otherwise None.
     """
     if watermark_ms is None or wanted_ms > watermark_ms:
         return wanted_ms

@@ -40,11 +40,11 @@ value soon gets a separate leaf.
 
 LEAF: Final = 0
 TOMBSTONE_LEVEL: Final = -1
-"""A special tree level that marks the cleanup row of a deleted key.
+"""The tree level of a special row that schedules the cleanup of a deleted key's history.
 
 A key's past values are stored in a tree, whose real nodes have the level ``LEAF`` or higher. When
-the key is deleted, a row with this level is written. When that row expires, the root of the tree is
-removed.
+the key is deleted, an empty row with ``TOMBSTONE_LEVEL`` is written. When that row expires, the
+root of the tree is removed.
 """
 
 
@@ -82,9 +82,12 @@ class HistoryRetention:
     def choose_new_leaf_end_ms(self, end_ms: int, watermark_ms: int | None) -> int:
         """Choose the end time of a new leaf in the tree that stores a key's past values.
 
-        The leaf's first value was replaced at ``end_ms``. The result is that time rounded up, so
-        that later values can share the leaf. The rounding extends the first value's remaining
-        retention time by at most an eighth.
+        A leaf holds the values that were replaced by its end time, and these values expire
+        together. ``end_ms`` is the time at which the leaf's first value was replaced. The result is
+        ``end_ms`` rounded up, so that later values can share the leaf.
+
+        The rounding delays the expiry of the first value. The delay is at most an eighth of the
+        retention time that the value has left at ``watermark_ms``.
         """
         stays_ms = self.grace_ms + max(
             0, end_ms - (end_ms if watermark_ms is None else watermark_ms)
@@ -174,9 +177,10 @@ class VersionTreeHead:
         return self.latest.row is None and self.get_latest_end_time_ms() <= retained_from_ms
 
     def get_latest_end_time_ms(self) -> int:
-        """Return the highest time in this tree of versions.
+        """Return the latest time that occurs in this tree of a key's current and past values.
 
-        The result is the maximum of the newest version's timestamp and the end times of all nodes.
+        That is either the timestamp of the current value or the latest end time of a tree node,
+        whichever is later.
         """
         return max([self.latest.since_ms, *[ends[-1] for ends in self.levels if ends]])
 

@@ -1,26 +1,27 @@
 """Computes watermarks for partitions that the application itself produces to.
 
-After a ``group_by``, a downstream partition mixes records from all source partitions. Its
-timestamps therefore do not show how far event time has advanced. The watermarks of the source
-partitions do show that. They are stored in the offset metadata, and are committed together with the
-forwarded records. The reader of a downstream partition repeats these steps:
+After a ``group_by``, a downstream partition mixes records from all upstream partitions, its
+*sources*. Its timestamps therefore do not show how far event time has advanced, but the watermarks
+of the sources do. These watermarks are stored in the offset metadata, and are committed together
+with the forwarded records. The reader of a downstream partition repeats these steps:
 
-1. Read the committed watermarks of all source partitions.
+1. Read the committed watermarks of all sources.
 2. Read the end offset (read_uncommitted) of the downstream partition. All records that the sources
    sent up to their watermarks lie before this offset.
 3. Adopt the sources' watermark after reading up to that offset. If Kafka has lost the end of the
    log, the new, lower end offset is used.
 
-The slowest source determines the combined watermark. The owner of an idle source commits its
-advancing watermark once a second. A source with a stalled watermark holds back the result until it
-has been fully read and idle for `HOLD_MS_MAX`. There are two exceptions:
+The slowest source determines the combined watermark. While a source is idle and its watermark
+advances, the worker that owns it commits the watermark once a second. If a source's watermark stops
+advancing, the combined watermark waits for it. The wait ends when the source has been fully read
+and idle for `HOLD_MS_MAX`. There are two exceptions:
 
 - A source that never had a record may be ignored sooner, if the other sources have live data.
 - A source that is itself downstream of a ``group_by`` is never ignored once it has a watermark. It
   may be idle only because its own sources are slow.
 
-Watermarks could instead be sent as control records. But each worker would have to send one record
-per partition and second, and every consumer would have to understand these records.
+An alternative design would send watermarks as control records. But each worker would have to send
+one record per partition every second, and every consumer would have to understand these records.
 """
 
 from __future__ import annotations
@@ -42,8 +43,8 @@ _PENDING_MAX = 64
 """The maximum number of upstream watermarks that are queued for one partition.
 
 A watermark stays queued until the partition's earlier records are processed. If the queue
-overflows, every other watermark is dropped. The partition's watermark then advances in larger
-steps.
+overflows, every second watermark in it is dropped. The partition's watermark then advances in
+larger steps.
 """
 
 
@@ -52,13 +53,14 @@ class SourcePartitionSnapshot(NamedTuple):
 
     Fields:
         offset: the committed offset; None before the first commit.
-        watermark_ms: the watermark that was committed with the offset, or None. Offsets from before
-            onceflow supported event time have no watermark.
-        is_read: whether the committed offset has reached the partition's end offset. The end offset
-            is fetched after the committed offset. The flag is always False if the partition is
-            itself fed by a ``group_by`` whose sources have a watermark.
-        has_due_left: whether windows or timers are due at this watermark, but have not sent their
-            results yet. The previous watermark then still applies.
+        watermark_ms: the watermark that was committed with the offset, or None. Offsets that were
+            committed before onceflow supported event time have no watermark.
+        is_read: whether the partition is fully read: the committed offset has reached the end
+            offset, which is fetched afterwards. The flag is always False if the partition is itself
+            the output of a ``group_by`` whose inputs have a watermark.
+        has_due_left: whether windows or timers are due at ``watermark_ms``, but have not sent their
+            results yet. If so, downstream partitions keep using this partition's previous
+            watermark.
     """
 
     offset: int | None
@@ -207,12 +209,12 @@ class PendingWatermarks:
         """
 
     def add(self, end: int, sources: SourceWatermarks) -> None:
-        """Queue the sources' watermark, to apply once the partition is read up to ``end``.
+        """Queue an upstream watermark, which applies once this partition is read up to ``end``.
 
         Args:
-            end: the partition's read_uncommitted end offset. It must be fetched after the sources'
-                watermarks.
-            sources: the combined watermark of the source partitions.
+            end: this partition's read_uncommitted end offset. It must have been fetched after the
+                upstream watermarks were read.
+            sources: the combined watermark of the upstream partitions that feed this partition.
         """
         watermark_ms, since_ms = sources.watermark_ms, sources.idle_since_ms
         last_end, last_ms = self._pending[-1] if self._pending else (0, -1)

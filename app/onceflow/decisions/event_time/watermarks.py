@@ -4,24 +4,24 @@
    it.
 2. A partition's watermark is the newest timestamp of its records. A table's watermark is the lowest
    watermark of its input partitions.
-3. An idle partition's watermark advances only after the pause exceeds the usual delay of the data.
-   So live data closes its last window without another record, while a pause in historical data
-   closes nothing.
+3. An idle partition's watermark advances without records, but only after a wait that depends on how
+   old its records usually are. So live data closes its last window without another record, while a
+   pause in historical data closes nothing.
 4. If the application itself produces to a topic, the topic takes the watermark of its sources
    (`decisions.event_time.watermark_propagation`).
 
-A partition is *idle* if it is read to its end and no records arrive. A partition that only waits
-while other partitions are read is not idle.
+A partition is *idle* if it is read to its end and no records arrive. A partition is not idle if its
+records merely wait while the worker reads other partitions.
 
 The *delay of the data* (`InputWatermark.delay_ms`) is how far event times lag behind the wall
 clock. It is the median over the last ten records that ended an idle period. An idle partition's
-watermark first stands still for twice the delay, and then advances at the speed of the wall clock.
-For historical data the delay is days, so the watermark does not move. While the watermark stands
-still, it holds back the partition's tables, for at most `HOLD_MS_MAX`.
+watermark first stays unchanged for twice that delay. It then advances at the speed of the wall
+clock. For historical data the delay is days, so the watermark does not move. The partition's tables
+wait for an unchanged watermark for at most `HOLD_MS_MAX`.
 
 The engine replaces its `WatermarkState` at each commit. So watermarks advance only between
-transactions: there is no cost per record, and an abort has nothing to undo. Only tasks with timers
-also advance watermarks per record (`engine.event_time.punctuation`).
+transactions: there is no cost per record, and an abort has nothing to undo. The exception is tasks
+with timers, which also advance watermarks per record (`engine.event_time.punctuation`).
 
 Partition watermarks are stored in the offset metadata. Table watermarks are derived from them after
 a restart. Each table also stores which windows it has closed (`WindowCloseTimeStore`).
@@ -119,7 +119,10 @@ class PartitionIdleTimeout(NamedTuple):
         return self.idle_after_ms if self.is_exact else max(self.idle_after_ms, 2 * delay_ms)
 
     def max_hold_back_ms(self, delay_ms: int) -> int:
-        """Return how long an idle partition may keep a table's watermark from advancing."""
+        """Return the longest time for which an idle partition holds back a table's watermark.
+
+        ``delay_ms`` is the usual lag of the partition's event times behind the wall clock.
+        """
         timeout_ms = self.idle_ms_before_advancing(delay_ms)
         return (
             timeout_ms if self.is_exact else min(timeout_ms, max(HOLD_MS_MAX, self.idle_after_ms))
@@ -129,19 +132,20 @@ class PartitionIdleTimeout(NamedTuple):
 class Progress(NamedTuple):
     """The event-time progress of one input partition during one transaction (epoch).
 
-    An age is the wall-clock time minus an event time.
+    The *age* of an event time is how far it lies behind the wall clock.
 
     Fields:
         latest_ms: the largest event time that was processed; None if no record was processed.
         is_caught_up: whether the partition is read up to its last stable offset, and none of its
             records is buffered, paused or held back.
         first_age_ms: the age of the first processed record; None if no record was processed.
-        latest_age_ms: the age of ``latest_ms``. If ``upstream`` is set, it is the age of the
-            upstream watermark.
+        latest_age_ms: the age of ``latest_ms``, or of the upstream watermark if the partition takes
+            its watermark from upstream partitions.
         limit_ms: an upper limit for the watermark, used if the application itself produces to this
             partition. It is 0 while the limit is unknown, and None if there is no limit.
-        upstream: the progress of the upstream partitions, if the application is this partition's
-            only producer. The timestamps in this partition are then ignored.
+        upstream: the watermark of the upstream partitions that feed this partition, as after a
+            ``group_by``. It is set only if the application is this partition's only producer. The
+            timestamps in this partition are then ignored.
     """
 
     latest_ms: int | None = None
@@ -199,7 +203,14 @@ class InputWatermark:
     def from_takeover(
         cls, watermark_ms: int | None, age_ms: int, delay_ms: int | None
     ) -> InputWatermark:
-        """Create the watermark of a partition that this worker takes over."""
+        """Create the watermark state of a partition that this worker takes over.
+
+        Args:
+            watermark_ms: the partition's stored watermark; None if it has none.
+            age_ms: how far that watermark is behind the wall clock now.
+            delay_ms: the usual lag of the partition's event times behind the wall clock. If it is
+                None (unknown), ``age_ms`` serves as an estimate.
+        """
         if delay_ms is None:
             return cls(watermark_ms, watermark_ms, estimated_delay_ms=age_ms)
         return cls(
@@ -414,8 +425,9 @@ class WatermarkState:
     def with_final_watermarks(self, watermarks_ms: Mapping[FeedingTopics, int]) -> WatermarkState:
         """Return a copy whose table watermarks are advanced because the input has ended.
 
-        Each table in ``watermarks_ms`` advances to at least the given value. All other tables have
-        no watermark in the copy.
+        ``watermarks_ms`` holds the target watermark of each table, keyed by the table's set of
+        input topics. A watermark that is already higher is kept. Tables that are not listed have no
+        watermark in the copy.
         """
         reached = {
             each: max(self.table_watermarks.get(each, at), at) for each, at in watermarks_ms.items()
@@ -435,7 +447,10 @@ class WatermarkState:
         return replace(after, table_watermarks=reached)
 
     def with_tables_advanced(self, reached: Mapping[FeedingTopics, int]) -> WatermarkState:
-        """Return a copy in which each table in ``reached`` has at least the given watermark."""
+        """Return a copy in which table watermarks are raised to the values in ``reached``.
+
+        ``reached`` identifies each table by its set of input topics. No watermark is lowered.
+        """
         raised = {
             each: max(self.table_watermarks.get(each, at_ms), at_ms)
             for each, at_ms in reached.items()
@@ -447,7 +462,11 @@ class WatermarkState:
     def find_blocking_partitions(
         self, feeds: FeedingTopics, now_ms: int, idle_timeout: Callable[[str], PartitionIdleTimeout]
     ) -> set[Partition]:
-        """Return the non-idle partitions that keep a table's watermark from advancing."""
+        """Return the input partitions that a table's watermark must wait for.
+
+        The table is identified by its input topics, ``feeds``. Partitions that have been idle for
+        long enough are left out.
+        """
         return {
             *_select_inputs_blocking_watermark(
                 _select_table_input_watermarks(self.inputs, feeds), now_ms, idle_timeout
@@ -457,8 +476,8 @@ class WatermarkState:
     def with_tables_capped(self, watermark_ms: int, read: WatermarkState) -> WatermarkState:
         """Return a copy in which table watermarks are lowered to at most ``watermark_ms``.
 
-        If a table has a higher watermark in the state ``read``, that watermark is the table's limit
-        instead.
+        The argument ``read`` holds the watermarks that the tables reached by reading input records.
+        No table is lowered below that value, even if it is higher than ``watermark_ms``.
         """
         bounds = {
             each: max(watermark_ms, read.table_watermarks.get(each, watermark_ms))
@@ -529,7 +548,7 @@ def max_ignoring_none(*times_ms: int | None) -> int | None:
 
 
 def min_watermark(watermarks_ms: Iterable[int | None]) -> int | None:
-    """Return the lowest watermark, or None if there are none or any is unknown."""
+    """Return the lowest watermark. Return None if the input is empty or contains None."""
     smallest_ms: int | None = None
     for each in watermarks_ms:
         if each is None:

@@ -161,9 +161,9 @@ def lateness_watermark_ms(
 ) -> int | None:
     """Return the watermark to use for deciding whether a record is late.
 
-    The result is normally the task's watermark. It is raised if necessary, so that closed windows
-    never reopen. That is needed if an earlier application version read other topics or had a
-    shorter grace period.
+    The result is normally ``watermark_ms``. But it is never lower than ``closed_ms + grace_ms``, so
+    that closed windows never reopen. This lower limit matters if an earlier application version
+    read other topics or had a shorter grace period.
 
     Args:
         closed_ms: the time up to which windows have already been closed, or None.

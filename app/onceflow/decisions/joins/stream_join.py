@@ -68,10 +68,10 @@ class JoinInterval:
         first_ms: The earliest time of a matching right record, relative to the left record.
         last_ms: The latest time of a matching right record, relative to the left record.
         grace_ms: How far a record may be behind its task's watermark without being late.
-        longest_ms: The length of the longest blocks that are already stored. This value matters
-            only if it exceeds ``block_ms``.
         block_ms: The length of new blocks. A block is at least as long as the interval, so all
             matches of a record are in at most two blocks.
+        longest_ms: The length of the longest blocks that are already stored. If it exceeds
+            ``block_ms``, blocks are kept longer.
 
     Raises:
         ConfigError: The interval is empty or too long, or the grace period is negative.

@@ -155,7 +155,7 @@ def plan_foreign_key_join_actions(
 
 
 STALE = JoinedPair(None, None)
-"""A placeholder that means: a join result was emitted earlier, but its value is unknown."""
+"""A stand-in for a foreign-key join result that was emitted, but whose value is now unknown."""
 
 
 def last_emitted_result(
@@ -184,10 +184,14 @@ def plan_subscriber_ranges_to_notify(
 ) -> tuple[KeyRange, ...]:
     """Return the key ranges of the left entries to notify after a right entry changed.
 
-    In a foreign-key join, many left entries may subscribe to the same right entry. ``pending``
-    holds the subscribers that have not yet been notified of the previous change. The new round
-    starts at the first pending key and wraps around. If each round started at the beginning,
-    frequent changes would keep the last subscribers from ever being notified.
+    In a foreign-key join, many left entries may subscribe to the same right entry. All of them are
+    notified of each change. The result starts at the first subscriber that still waits for the
+    previous change, and wraps around. If it always started at the lowest key, frequent changes
+    would keep the last subscribers from ever being notified.
+
+    Args:
+        pending: The subscribers that have not yet been notified of the previous change.
+        all_subscribers: The key range that covers all subscribers of the right entry.
     """
     if not pending:
         return (all_subscribers,)

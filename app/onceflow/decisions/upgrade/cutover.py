@@ -119,8 +119,10 @@ class WindowClosingProgress(NamedTuple):
     def watermark_limit_ms(self, number: int, partitions: int, windows: Windows) -> int | None:
         """Return how far the other version's watermark may advance in a blue/green upgrade.
 
-        The limit lets the other version close only windows that end within the time that this
-        version has closed. A window that ends later stays open, and is closed later as a whole.
+        The other version must not close windows ahead of this version. For example, if this version
+        has closed its windows up to 12:00, the other version may close only windows that end by
+        12:00. A window that ends later stays open, and is closed later as a whole.
+
         Return None if this version's watermark is not known yet.
 
         Args:
@@ -140,6 +142,10 @@ def window_overlap_ms(active: WindowClosingProgress, windows: Windows) -> int:
 
     An overlap can arise when a blue/green upgrade changes a table's window size. The result is 0 if
     the new version's windows begin exactly where the closed windows end.
+
+    Args:
+        active: How far the old version has closed the table's windows.
+        windows: The table's window settings in the new version.
     """
     if active.end_ms is None or not windows.step_ms:
         return 0

@@ -2,12 +2,14 @@
 
 Each table of the standby is either *carried* (copied from the active version) or *computed* from
 the input. `decisions.upgrade.table_manifest` explains both kinds. The `StandbyPlan` is derived from
-the manifests of both versions and from the standby's dataflow, in three steps:
+each version's list of tables (its manifest), and from the topics and tables that the standby's code
+uses. There are three steps:
 
 1. `match_tables_across_versions` pairs each table with its counterpart in the active version, and
    decides whether the table can be carried.
-2. Every agent, callback or join that a computed table depends on is selected to run. The state of a
-   selected callback or join must be computed too, because a carried table never fires or emits.
+2. Every agent, callback or join that a computed table depends on is selected to run. A carried
+   table never triggers callbacks or emits join results. So the tables that trigger a selected
+   callback or join must be computed too.
 3. The topics that the running agents need are selected for reading. All other input is skipped, or
    left until the standby becomes active.
 """
@@ -133,8 +135,9 @@ def match_tables_across_versions(pairing: UpgradeVersionPair) -> dict[str, Stand
 def _resolve_source_table_names(pairing: UpgradeVersionPair) -> dict[str, str]:
     """Map each table of the standby version to its name in the active version.
 
-    A table maps to "" if ``renamed=`` assigns the active version's table of the same name to a
-    different table.
+    A table maps to "" if ``renamed=`` gives its name's state to another table. For example, the
+    standby has renamed ``a`` to ``b``, and declares a new table ``a``. Then ``b`` maps to "a", and
+    ``a`` maps to "".
     """
     tables = pairing.standby.tables
     sources = {
@@ -180,7 +183,9 @@ def _build_rebuild_error(
 def plan_standby(pairing: UpgradeVersionPair, flow: StandbyDataflow, period: int) -> StandbyPlan:
     """Plan how the standby version of a blue/green upgrade builds its state.
 
-    The plan says which tables are copied or computed, which agents run, and which topics are read.
+    The plan says which tables are copied from the active version, which tables are computed from
+    the input, which agents run, and which topics are read. ``period`` is the number of the cutover
+    at which the standby last became inactive, or 0 if it was never active.
 
     Raises:
         ConfigError: A table of a new version must be computed from the input, but ``rebuild=`` does
@@ -246,17 +251,18 @@ def _mark_dormant_tables(
 def _mark_required_tables_computed(
     pairing: UpgradeVersionPair, flow: StandbyDataflow, tables: dict[str, StandbyTablePlan]
 ) -> tuple[dict[str, StandbyTablePlan], list[DataflowProcessor]]:
-    """Decide which processors the standby version runs, and which tables it must recompute.
+    """Decide which agents, callbacks and joins the standby runs, and which tables it recomputes.
 
-    A table that is copied from the active version triggers no callbacks or joins. So if a running
-    processor needs to be triggered by a table, that table must be computed from the input instead.
+    The standby is the inactive version of a blue/green upgrade. A table that it copies from the
+    active version triggers no callbacks or joins. So if such a callback or join has to run, its
+    table is computed from the input instead.
 
-    In a rollback, the standby may always switch a table to being computed, because it has its own
-    state as of the cutover. In an upgrade, the switch discards the old version's state, so the user
-    must request it with ``rebuild=``.
+    In a rollback, this change is always allowed, because the standby has its own state as of the
+    cutover. In an upgrade, the change discards the old version's state, so the user must request it
+    with ``rebuild=``.
 
     Returns:
-        The updated table plans, and the processors that run.
+        The updated table plans, and the agents, callbacks and joins that run.
     """
     replaced: dict[str, StandbyTablePlan] = {}
     while True:
@@ -291,7 +297,11 @@ def _find_running_processors(
 ) -> list[DataflowProcessor]:
     """Return the agents, callbacks and joins that must run to fill the ``computed`` tables.
 
-    The result holds the processors that use a computed table, and all processors upstream of them.
+    These are the tables that the standby version of a blue/green upgrade builds from the input. The
+    result holds everything that uses such a table, and everything upstream of that.
+
+    The ``dormant`` tables stay empty until the cutover. A callback or join that they trigger does
+    not count as using a computed table.
     """
     found = [
         each
@@ -308,10 +318,11 @@ def _add_upstream_processors(
     candidates: Sequence[DataflowProcessor],
     flow: StandbyDataflow,
 ) -> list[DataflowProcessor]:
-    """Return the processors in ``found``, plus all ``candidates`` that feed them records.
+    """Return the processors in ``found``, plus all ``candidates`` that are upstream of them.
 
-    A candidate counts even if it feeds them indirectly. The search stops at topics that both
-    application versions read.
+    A processor is an agent, a table callback or a join. A candidate is upstream if its output
+    reaches a processor in ``found``, directly or through other candidates. The search stops at
+    topics that both versions of a blue/green upgrade read.
     """
     while True:
         topics = _union_names(each.reads for each in found) - flow.shared
@@ -357,11 +368,13 @@ def _is_read_before_cutover(
 
     ``topic`` is a topic that the active version does not read. Until the cutover, the standby
     discards its output, and cannot write to the tables that it copies from the active version. So
-    the standby reads the topic only if both conditions hold:
+    the standby reads the topic only if the topic's readers (agents, callbacks or joins) meet all of
+    these conditions:
 
-    - The processors that read the topic use no copied table.
-    - These processors have no output, or they write to an event-time table. If the topic were not
-      read, the windows of that table could close without the topic's records.
+    - They are all in ``running``.
+    - They use at least one table, and none of their tables is copied.
+    - They have no output that would be lost, or they use an event-time table. An event-time table
+      needs the topic, because its windows could otherwise close without the topic's records.
     """
     readers = [each for each in flow.processors if topic in each.reads]
     used = _union_names(each.uses for each in readers)

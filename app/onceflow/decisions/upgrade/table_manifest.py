@@ -146,7 +146,8 @@ class StandbyPlan(Struct, frozen=True):
     """The plan by which the standby version of a blue/green upgrade builds its state.
 
     The standby copies some tables from the active version, and computes the other tables from the
-    input. Its output is discarded until it becomes active.
+    input. It runs only the agents that the computed tables need. Its output is discarded until it
+    becomes active.
 
     Attributes:
         period: The number of the cutover at which the standby last became inactive
@@ -159,11 +160,11 @@ class StandbyPlan(Struct, frozen=True):
             offsets for them.
         deferred: The topics that the standby starts to read only when it becomes active. The active
             version does not read them.
-        consumed: The topics that the standby reads now because an event-time table needs them,
+        consumed: The topics that the standby already reads because an event-time table needs them,
             although the resulting output is discarded. The active version does not read them.
-        unfed: The topics between two running agents that receive no records from the standby. The
-            code sends to them only indirectly, so they count as external input, and the standby
-            discards what it sends to them.
+        unfed: The topics that one running agent sends to and another reads, but that receive no
+            records from the standby. The code does not name them directly as outputs. So they count
+            as external topics, and the standby discards what it sends to them.
     """
 
     period: int = 0
@@ -212,11 +213,13 @@ class ChangelogCopyPosition(Struct, frozen=True):
     """How far a standby version has copied one partition of the active version's changelog.
 
     The standby's table contains at least the records before ``offset``. Copying a record twice is
-    harmless. So the position is saved only periodically, and at every commit during a cutover.
+    harmless. So the position is normally saved only periodically. During a cutover, it is saved at
+    every commit.
 
     Attributes:
-        period: The `StandbyPlan.period` at the time of copying. If the plan now has a different
-            period, this position is obsolete.
+        period: The number of the cutover at which the standby had last become inactive when it made
+            the copy (`StandbyPlan.period`). If that number has changed since, this position is
+            obsolete.
         topic_id: The topic id of the active version's changelog.
         offset: The next offset to copy.
         complete_ms: The Unix time at which the copy began or last caught up. If this time is too
@@ -235,8 +238,10 @@ class Deactivation(Struct, frozen=True):
     The upgrade command writes this description.
 
     Attributes:
-        period: The value of the role-change counter, `UpgradeRole.number`, at that cutover.
-        allows_calls: Whether a rollback was requested with ``--with-calls``.
+        period: The number that identifies the cutover. It is the value that the counter of role
+            changes, `UpgradeRole.number`, had at that time.
+        allows_calls: Whether a rollback was requested with ``--with-calls``, which lets the
+            version's agents call external services while it catches up.
     """
 
     period: int

@@ -204,8 +204,9 @@ class Agent(faust.Agent):
     def declare_hidden_state(self) -> None:
         """Declare the state table for the agent's ``deduplicate`` call, if it is still missing.
 
-        The table is normally declared together with the agent. However, the call cannot always be
-        found in the agent's code at that time.
+        onceflow finds the ``deduplicate`` call by inspecting the agent's code. It normally does so
+        when the agent is declared, but that early inspection can miss the call. This method is the
+        second try.
         """
         if self.deduplication is None:
             declare_state(self, self.referenced_objects.deduplication)
@@ -249,7 +250,11 @@ class Agent(faust.Agent):
 
     @property
     def join_tables(self) -> tuple[Any, ...]:
-        """The join's state table if this agent reads a join directly; otherwise empty."""
+        """The state table of the join that this agent reads with ``at_once()``, as a tuple.
+
+        With ``at_once()``, the agent runs the join itself, without an intermediate topic. For any
+        other input, the tuple is empty.
+        """
         return self.channel.join_tables if isinstance(self.channel, Topic) else ()
 
     async def _delegate_to_sinks(self, value: Any) -> None:
@@ -468,8 +473,8 @@ class Agent(faust.Agent):
     def replace_actor_for_record(self, record: object) -> Coroutine[Any, Any, None]:
         """Replace only the agent instance (actor) that last received ``record``.
 
-        The other instances keep running. The instance cannot be identified if several asyncio tasks
-        read its stream. In that case, all instances are replaced.
+        The other instances keep running. If several asyncio tasks read the same stream, it may be
+        unknown which instance received the record. All instances are then replaced.
         """
         live = self.get_live_actors()
         own = [aref for aref in live if aref.stream.get_active_stream().current_event is record]
@@ -773,10 +778,12 @@ class Agent(faust.Agent):
         )
 
     def _check_request_would_not_deadlock(self, sender: OutputRecordSender) -> None:
-        """Raise `OutsideRecord` if an ``ask`` request would never get a reply.
+        """Raise `OutsideRecord` if an ``ask`` request to this agent would never get a reply.
 
-        This happens if the open transaction has already written to the agent's topic. The request
-        could then not be read before the commit, and the commit waits for the reply.
+        This happens if the caller is processing a record, and the open transaction has already
+        written to this agent's topic. The request would land behind the uncommitted records, so the
+        agent could not read it before the commit. But the commit waits for the caller, and the
+        caller waits for the reply.
         """
         if current_record() is None or not sender.produced.get(self._get_strtopic(self.channel)):
             return

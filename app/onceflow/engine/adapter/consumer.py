@@ -132,7 +132,7 @@ class Consumer(FaustConsumer):
     async def wait_for_assignment(self) -> None:
         """Wait until the latest partition assignment is applied to all agents and topics.
 
-        Records that are delivered earlier would have no agent to read them.
+        Do not deliver records before then, because no agent would read them.
         """
         async with self._applying:
             return
@@ -253,7 +253,8 @@ class Consumer(FaustConsumer):
     async def _scan_branches(self) -> None:
         """Periodically commit or roll back orphaned prepared transactions in the sinks.
 
-        Do nothing if the app has no two-phase commit sinks.
+        "Branch" is the XA term for a sink's prepared transaction. Do nothing if the app has no
+        two-phase commit sinks.
         """
         if self.runtime.inbox.is_running and self.runtime.participants.handles:
             with _exit_on_fatal_error(self.runtime):
@@ -472,9 +473,11 @@ class Conductor(FaustConductor):
     def _add_late_reader(self, topic: Topic) -> None:
         """Register a subscription that starts after its partitions were already assigned.
 
-        The subscription receives only new records. Commits do not wait for the subscription until
-        it has received its first record. If a partition had no other subscription, its unread
-        records are fetched again.
+        The subscription receives only the records that are fetched from now on. Commits wait for it
+        only after it has received its first record.
+
+        If this is a partition's only subscription, nothing has read the records that were fetched
+        earlier. These records are fetched again.
         """
         unread: set[Partition] = set()
         for tp in cast("Any", self.app)._assignment or ():  # noqa: SLF001 - Faust's record of it

@@ -24,9 +24,10 @@ from onceflow.engine.api_types import (
 from onceflow.engine.execution.topic_subscription import SubscribedTopic
 
 EmptyValue: TypeAlias = list[Never] | dict[Never, Never] | set[Never] | tuple[Never, ...] | None
-"""The type of an empty container or None, as returned by a table's ``default=list``.
+"""The type of a table default that says nothing about the values: an empty container, or None.
 
-A type checker cannot infer the table's value type from such a default.
+For example, ``default=list`` returns ``[]``. A type checker cannot infer the table's value type
+from such a default.
 """
 
 

@@ -1,15 +1,17 @@
 """Implements ``Stream.deduplicate``: declares its state, and builds its stream processors.
 
-The user calls ``deduplicate`` inside an agent, but its table must exist before the worker starts.
-So `topology.agent_inspection` finds the call in the agent's source code, and `declare_state` then
+``deduplicate`` drops records whose id has occurred before. It keeps the ids in a table. The user
+calls it inside an agent, but the table must exist before the worker starts. So
+`topology.agent_inspection` finds the call in the agent's source code, and `declare_state` then
 declares the table.
 
-If duplicates always have the same record key, the check runs directly in the agent's stream. The id
-is stored in the same transaction as the agent's other writes. So if the agent fails on the record,
-the id is removed again.
+If duplicates always have the same record key, they are in the same partition. The check then runs
+directly in the agent's stream. The id is stored in the same transaction as the agent's other
+writes. So if the agent fails on the record, the id is removed again.
 
-Otherwise each record passes through two repartition topics. The first topic is partitioned by id,
-and the check runs there. The second topic returns the record to its original key and partition.
+If duplicates can have different keys, each record passes through two repartition topics. The first
+topic is partitioned by id, and the check runs there. The second topic returns the record to its
+original key and partition.
 """
 
 from __future__ import annotations
@@ -362,8 +364,9 @@ def _get_headers(event: RecordEvent) -> list[Any]:
 def _readdress_key_header(event: RecordEvent, target: str) -> list[Any]:
     """Return a record's headers, adjusted for forwarding the record to the topic ``target``.
 
-    One header may describe the type of the record's key. That header names the topic for which it
-    is valid, so the name is replaced with ``target``.
+    A record may have a header that describes the type of its key. That header includes the name of
+    the topic in which it is valid. This function changes that name to ``target``, and leaves all
+    other headers unchanged.
     """
     own = f"{event.batch.run.topic} ".encode()
     return [

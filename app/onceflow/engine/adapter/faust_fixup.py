@@ -24,7 +24,11 @@ from onceflow.errors import ConfigError
 from onceflow.ids import SCHEME
 
 FAUST_FIRST, FAUST_END = (0, 15, 3), (0, 16)
-"""The range of tested Faust versions. Faust's internals change between minor releases."""
+"""The bounds of the supported Faust versions: ``FAUST_FIRST <= version < FAUST_END``.
+
+``FAUST_FIRST`` is the oldest supported version, and ``FAUST_END`` is the first version that is too
+new. Only this range is tested, and Faust's internals change between minor releases.
+"""
 
 
 _apps: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()

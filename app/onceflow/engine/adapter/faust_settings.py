@@ -154,8 +154,11 @@ _OLD_NAMES = {
 def check_argument_spelling(names: Iterable[str], settings: type = faust.Settings) -> None:
     """Raise `ConfigError` for a misspelt argument of `App`. Faust would silently ignore it.
 
-    If the app has a custom ``settings`` class, that class may define additional arguments. Names
-    that merely resemble Faust's arguments are then accepted.
+    ``names`` holds the argument names that the user passed. A name counts as misspelt if it is
+    unknown, but resembles an onceflow setting or a Faust argument.
+
+    ``settings`` is the app's Faust settings class. A custom class may define additional arguments.
+    So with a custom class, only a resemblance to an onceflow setting counts.
     """
     of_faust = {*FaustAppOptions.__annotations__, "broker"}
     known = SETTING_NAMES if settings is not faust.Settings else (*SETTING_NAMES, *of_faust)
@@ -186,8 +189,9 @@ def is_setting_explicit(app: AppT, name: str, conf: Any = None) -> bool:
 def resolve_replication_factor(app: AppT, wanted: int | None = None) -> int:
     """Return the replication factor for a new topic. -1 means the brokers' default.
 
-    Faust's default factor of 1 is used only if the user set it explicitly. With that factor, the
-    loss of one broker would lose state.
+    ``wanted`` is the factor that is declared for the topic, if any. Faust's default factor is 1,
+    with which the loss of one broker would lose state. So the result is -1 instead of that default,
+    unless the user has set ``topic_replication_factor`` explicitly.
     """
     if is_setting_explicit(app, "topic_replication_factor"):
         return wanted or int(app.conf.topic_replication_factor)

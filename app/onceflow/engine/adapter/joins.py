@@ -84,11 +84,11 @@ class JoinInputTopics(Topic):
 def find_declared_topic(app: AppT, name: str) -> Topic:
     """Return the app's `Topic` object for the Kafka topic ``name``.
 
-    Prefer an object that the app reads from, then any other object that the app declared. If there
-    is no such object, declare a new topic.
+    The app may have several objects for one topic. Prefer an object that the app reads from, then
+    any other object that the app declared. If there is no such object, declare a new topic.
 
-    The input topics of agents are always found. The topic of a stream outside an agent counts as
-    being read only while that stream runs.
+    An agent's input topic always counts as read. A topic that a stream outside an agent reads
+    counts as read only while that stream runs.
     """
     agents = [each.channel for each in app.agents.values()]
     topics = [each for each in (*agents, *app.topics) if isinstance(each, Topic)]
@@ -277,10 +277,10 @@ class DirectJoinInput(JoinInputTopics):
         )
 
     def columns(self, event: RecordEvent, stop: int) -> tuple[int, RecordBatch]:
-        """Join the unread records from ``event`` up to index ``stop``, and return the pairs.
+        """Join a slice of one polled batch with the other input, and return the resulting pairs.
 
-        The result is (index after the last processed record, batch of pairs). The batch may be
-        empty.
+        The slice starts at the record ``event``, and ends before the index ``stop``. The result is
+        (index after the last processed record, batch of pairs). The batch of pairs may be empty.
         """
         run = event.batch.run
         if run.topic in self.pairs.topics:

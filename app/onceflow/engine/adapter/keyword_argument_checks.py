@@ -17,9 +17,10 @@ from onceflow.settings import PREFERRED_NAMES, SIMILAR
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 _KNOWN_PACKAGES = frozenset({"onceflow", "faust", "mode", "abc", "builtins", "typing"})
-"""The packages whose classes accept only the arguments that their signatures name.
+"""The packages whose classes are known to use no keyword arguments beyond their signatures.
 
-A class from any other package might take further arguments from its ``**kwargs``.
+For these classes, onceflow can safely reject an unknown argument. A class from any other package
+might read further arguments from its ``**kwargs``.
 """
 
 
@@ -31,9 +32,14 @@ class UnknownArgumentError(ConfigError, TypeError):
 
 
 def check_spelling(call: str, names: Iterable[str], known: Collection[str]) -> None:
-    """Raise `UnknownArgumentError` if any of ``names`` looks like a typo of a ``known`` name.
+    """Raise `UnknownArgumentError` if an argument name looks like a typo of a valid name.
 
-    Unknown names that resemble no known name are accepted.
+    Unknown names that resemble no valid name are accepted.
+
+    Args:
+        call: The name of the called function or class, for the error message.
+        names: The argument names that the user passed.
+        known: The valid argument names.
     """
     for name in names:
         if name not in known and difflib.get_close_matches(name, known, n=1, cutoff=SIMILAR):
@@ -51,9 +57,10 @@ def _build_error(call: str, name: str, known: Collection[str]) -> UnknownArgumen
 
 
 def has_custom_method(classes: Iterable[type], name: str) -> bool:
-    """Return whether any user-defined or third-party class in ``classes`` defines ``name``.
+    """Return whether a user-defined or third-party class in ``classes`` has the method ``name``.
 
-    Classes from onceflow, Faust and their base libraries do not count.
+    The class must define the method itself. Classes from onceflow, Faust and their base libraries
+    do not count.
     """
     return any(
         name in vars(each) and each.__module__.partition(".")[0] not in _KNOWN_PACKAGES
@@ -64,7 +71,7 @@ def has_custom_method(classes: Iterable[type], name: str) -> bool:
 def with_checked_arguments(
     named: Any = None, *, rare: Any = None, creates: str | None = None
 ) -> Callable[[Method], Method]:
-    """Return a decorator that makes a method reject unknown keyword arguments.
+    """Return a decorator that makes an `App` method reject unknown keyword arguments.
 
     The decorator adds no defaults: the method receives exactly the arguments that the caller
     passed.
@@ -72,9 +79,11 @@ def with_checked_arguments(
     Args:
         named: The ``TypedDict`` that describes the method's ``**options``. `help` and
             `inspect.signature` then show each of its keys as a parameter.
-        rare: A base class of ``named``. Its keys are accepted, but are not shown as parameters.
-        creates: The name of the Faust setting, such as ``"Table"``, that selects the class that
-            receives the options.
+        rare: A base class of ``named`` with rarely used options. Its keys are accepted, but are not
+            shown as parameters.
+        creates: The kind of object that the method creates, as the name of a Faust setting such as
+            ``"Table"``. That setting holds the object's class. Arguments that this class accepts
+            are not rejected.
     """
 
     def decorate(method: Method) -> Method:
@@ -99,10 +108,18 @@ def with_checked_arguments(
 def _check_unknown_options(
     app: Any, method: Callable[..., Any], names: list[str], known: set[str], creates: str | None
 ) -> None:
-    """Raise `UnknownArgumentError` for the unknown options ``names`` of an `App` method.
+    """Raise `UnknownArgumentError` for options that an `App` method does not know.
 
-    The method passes its options on to a class, such as a table class. No error is raised if that
-    class may accept them, for example because it is the user's own subclass.
+    The method may pass its options on to a class, such as a table class. No error is raised if that
+    class might accept them, for example because it is the user's own subclass.
+
+    Args:
+        app: The app on which the method was called.
+        method: The called method.
+        names: The options that the caller passed, but that are not in ``known``.
+        known: The options that the method declares.
+        creates: The name of the Faust setting that holds the class, or None if there is no such
+            class.
     """
     call = f"onceflow.{method.__qualname__}"
     if creates is None:
@@ -138,10 +155,11 @@ def _list_keyword_names(function: Callable[..., Any]) -> list[str]:
 def _add_named_options(
     signature: inspect.Signature, method: str, named: Any, rare: Any
 ) -> inspect.Signature:
-    """Return ``signature`` with a keyword parameter added for each key of ``named``.
+    """Return an `App` method's ``signature`` with its ``**options`` listed as parameters.
 
-    ``named`` and ``rare`` are ``TypedDict`` classes. The keys of ``rare`` are left out. Default
-    values come from Faust's method of the same name, or from `Table`.
+    The ``TypedDict`` class ``named`` describes the options. Each of its keys becomes a keyword
+    parameter, unless the ``TypedDict`` class ``rare`` has that key too. Default values come from
+    the `faust.App` method whose name is ``method``, or from `Table`.
     """
     *own, options = signature.parameters.values()
     inherited = {

@@ -52,7 +52,11 @@ If such a topic has no explicit serializer either, Faust accepts only str and by
 """
 
 _TEXT_KEY_TYPES = (None, str, bytes)
-"""The declared key types with which a string key needs neither checks nor a header."""
+"""The values of a repartition topic's ``key_type`` for which string keys are simply encoded.
+
+With other key types, ``group_by`` checks that a key decodes back to the same value. If it does not,
+a header that gives the key's type is added.
+"""
 
 _RECORDS_PER_TURN = 512
 """The number of records that ``group_by`` handles before it yields to the event loop.
@@ -165,16 +169,21 @@ class _RepartitionKeyEncoder:
             )
 
     def encode_without_header(self, key: Any) -> Any:
-        """Encode a new key for bulk forwarding, in which records cannot have headers.
+        """Encode a record's new key for forwarding in bulk, where headers cannot be attached.
 
-        Return `_NEEDS_HEADER` if the key can only be decoded with a header that gives its type.
+        Some keys can be decoded only with a header that gives their type. For such a key, return
+        the sentinel `_NEEDS_HEADER` instead of bytes.
         """
         raw, header = self.encode_key(key)
         return raw if header is None else _NEEDS_HEADER
 
     @property
     def string_encoder(self) -> Callable[[str], Any]:
-        """A function that equals `encode_without_header` for strings."""
+        """The function that encodes string keys for a repartition topic.
+
+        It returns the same results as `encode_without_header`, but skips the checks if the topic's
+        key type allows that.
+        """
         is_text = self._kind in _TEXT_KEY_TYPES
         return self._codecs.encode_key if is_text else self.encode_without_header
 
@@ -208,9 +217,11 @@ class Repartitioner:
 
     @cached_property
     def _needs_events(self) -> bool:
-        """Whether rekeying may run the program's own code, which may read the current event.
+        """Whether each record needs an event object while its new key is computed.
 
-        It does not if the key is a field of a plain record, and Faust's codecs do all the rest.
+        The event is needed if user code may run, because that code may call ``current_event()``. No
+        user code runs if the key is a field of a `faust.Record` without conversions, and only
+        built-in codecs are used.
         """
         source, field, new_keys = self._stream.channel, self._declared_key, self._key_encoder
         model, serializer = source.schema.value_type, source.schema.value_serializer
@@ -308,7 +319,10 @@ class Repartitioner:
         )
 
     def _create_key_encoders(self) -> tuple[Callable[[Any], Any], _EncodedKeyCache]:
-        """Return the encoder of new keys, and an empty cache that encodes string keys."""
+        """Return a function that encodes a record's new key, and an empty cache for string keys.
+
+        The cache is a dict that encodes each string key on its first lookup.
+        """
         new_keys = self._key_encoder
         if new_keys is None:
             encode = self.target.codecs.encode_key
@@ -316,9 +330,11 @@ class Repartitioner:
         return new_keys.encode_without_header, _EncodedKeyCache(new_keys.string_encoder)
 
     def _encode_key_fields(self, values: list[bytes | None]) -> list[bytes | None]:
-        """Return the new keys of the leading records, without creating events for them.
+        """Decode each of ``values``, and return the encoded field that becomes its new key.
 
-        Stops before a record that fails, or whose key needs a header.
+        This fast path creates no event objects. It stops at the first value that raises an error,
+        or whose key needs a header to describe its type. So the result may be shorter than
+        ``values``.
         """
         decode, get_field = self._stream.channel.read_only_decoder, self._key
         encode, known = self._create_key_encoders()
@@ -362,9 +378,10 @@ def build_key_function(key: Any, operation: str = "group_by") -> Callable[[Any],
     """Turn the user's ``key`` argument into a function from a record's value to its new key.
 
     ``key`` may be a model field, a field name such as ``"address.city"``, or a function.
+    ``operation`` is the name of the method that the user called, for the error message.
 
     Raises:
-        ConfigError: ``key`` is none of these.
+        ConfigError: ``key`` is not a model field, a field name or a function.
     """
     if _is_stock_field(key):
         # Faust's `getattr` would build this getter again for each value.
@@ -382,7 +399,11 @@ def build_key_function(key: Any, operation: str = "group_by") -> Callable[[Any],
 
 
 def _is_stock_field(key: Any) -> bool:
-    """Return whether a key is a field of a model, and its value is looked up in Faust's way."""
+    """Return whether ``key`` is a field of a Faust model, such as ``Order.customer``.
+
+    Return False if the field's class overrides Faust's ``getattr`` method, which reads the field's
+    value.
+    """
     return isinstance(key, FieldDescriptor) and type(key).getattr is FieldDescriptor.getattr
 
 

@@ -121,9 +121,10 @@ class SensorHooks:
             self._span = self._traces.begin_span(self._stream, events)
 
     def on_records_out(self, *, is_done: bool = True) -> None:
-        """Notify the sensors that the agent's current records have ended, and end their span.
+        """Notify the sensors that the agent is done with its current records.
 
-        ``is_done`` is True if the records were processed, and False if processing was aborted.
+        This also ends the records' tracing span. ``is_done`` is True if the records were processed,
+        and False if processing was aborted.
         """
         begun, self._begun = self._begun, []
         if begun and self._traces is not None and self._span is not None:

@@ -68,16 +68,16 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 TURN_S = 0.005
-"""How long an agent may process records before it yields to the event loop.
+"""The seconds for which an agent processes records before it yields to the event loop.
 
-So all agents get equal time, however slow their records are. Timers and commits wait at most this
-long.
+The limit gives all agents equal time, however slow their records are. It also limits how long an
+agent keeps timers and commits waiting.
 """
 
 _RECORDS_PER_TIME_CHECK = 8
-"""How many records an agent processes between two checks of whether it should yield.
+"""How many records an agent processes between two readings of the clock.
 
-Each check reads the clock. The value is a power of two.
+The agent reads the clock to decide whether to yield to the event loop. The value is a power of two.
 """
 
 _UNWRAP = cast("Any", faust.Agent)._maybe_unwrap_reply_request  # noqa: SLF001
@@ -197,11 +197,12 @@ class Stream(faust.Stream[V_co]):
         return iterator
 
     def _set_current_event(self, event: EventT | None = None) -> None:
-        """Set the current event. Faust calls this method for inputs that are not Kafka topics.
+        """Set the stream's current event. Faust calls this for inputs that are not Kafka topics.
 
-        If ``event`` is None, the Kafka record that is being processed stays the current record. So
-        when an agent iterates over a nested list or stream, its sends and table writes still belong
-        to that record.
+        Faust passes None if the input is a plain value, such as an item of a list. In that case,
+        the Kafka record that the agent is processing stays its current record. So if the agent
+        loops over another stream while it processes a record, its sends and table writes still
+        belong to that record.
         """
         self.current_event = event
         if event is not None:
@@ -397,13 +398,13 @@ class Stream(faust.Stream[V_co]):
     ) -> AsyncGenerator[T, None]:
         """Pass slices of unread records to ``process``, and yield the result of each call.
 
-        All records of a slice come from one polled batch of one partition.
+        A slice is a range of consecutive records from one polled batch of one partition.
 
         Args:
-            process: A function that receives the event of the slice's first record, and the slice's
-                end index. It returns the index after the last record that it processed, and the
-                result to yield. It must not wait for anything, because the records count as unread
-                until it returns.
+            process: A function that is called as ``process(event, stop)``. ``event`` is the slice's
+                first record, and ``stop`` is the batch index after its last record. The function
+                returns (index after the last record that it processed, result to yield). It must
+                not wait for anything, because the records count as unread until it returns.
         """
         channel = cast("Topic", self.channel)
         event: RecordEvent | None = None
@@ -859,11 +860,13 @@ class Stream(faust.Stream[V_co]):
     def chain_through_topic(self, target: Any, operation: str) -> tuple[Stream, Any]:
         """Derive a stream that reads the intermediate topic ``target``, as in ``group_by``.
 
-        Return the derived stream and a function. Call the function with the processor that forwards
-        this stream's records to ``target``. That call starts the forwarding.
-
         When the agent restarts, it reuses the subscription to ``target``, and so keeps its read
-        position.
+        position. ``operation`` is the name of the method that the user called, for error messages.
+
+        Returns:
+            The pair ``(derived stream, start_forwarding)``. Nothing is sent to ``target`` until the
+            caller calls ``start_forwarding(processor)``. ``processor`` is the function that
+            forwards one record of this stream.
         """
         if self.concurrency_index is not None:
             message = f"Agent with concurrency>1 cannot use stream.{operation}!"

@@ -34,9 +34,10 @@ class TakeBuffer:
     """Collects the records for one stream's ``take()``, in one list per partition.
 
     Fields:
-        held: Maps each partition to its collected records. The same lists are registered in
-            ``self.cursor.collected``. A list that is no longer registered there is stale: its
-            transaction was aborted, or its partition was lost.
+        held: Maps each partition to its list of collected records. Each list is also registered
+            with the subscription's read position, in ``self.cursor.collected``. A list that is no
+            longer registered there is stale: its transaction was aborted, or its partition was
+            lost.
     """
 
     stream: faust.Stream
@@ -56,7 +57,8 @@ class TakeBuffer:
     async def iterate_event_lists(self) -> AsyncGenerator[list[RecordEvent], None]:
         """Yield lists of events for ``take()``.
 
-        The caller must pass each list to `ack_events` or to `defer_acks`.
+        The caller must acknowledge each list with `ack_events`. If the agent acknowledges the
+        events itself, the caller must pass the list to `defer_acks` instead.
         """
         punctuator = get_punctuator(self.stream.app)
         while not self.stream.should_stop:

@@ -314,10 +314,10 @@ class Topic(SubscribedTopic[K, V]):
         return cast("FutureMessage", loop.relay_future(send)) if loop.is_other_thread else send()
 
     def columns(self, event: RecordEvent, stop: int) -> tuple[int, RecordBatch]:
-        """Return the records from ``event`` up to the index ``stop`` as a `RecordBatch`.
+        """Copy a slice of one polled batch into a columnar `RecordBatch`.
 
-        The result is ``(stop, batch)``, as `Stream.parts` expects. The batch is a copy of the
-        polled data.
+        The slice starts at the record ``event``, and ends before the index ``stop``. The result is
+        ``(stop, new batch)``, which is the form that `Stream.parts` expects.
         """
         run, start = event.batch.run, event.index
         columns = build_record_batch(
@@ -359,7 +359,11 @@ class Topic(SubscribedTopic[K, V]):
     def _encode_columns(
         self, topic: str, keys: list[Any], values: list[Any]
     ) -> tuple[list[bytes | None], list[bytes | None]]:
-        """Encode a list of keys and a list of values. Return them as is if both are encoded."""
+        """Encode a list of keys and a list of values, and return both lists.
+
+        If all keys and values are already encoded, the original lists are returned. ``topic`` is
+        the topic's name, for error messages.
+        """
         codecs = self._codecs or self.codecs
         if _is_already_encoded(keys, codecs.encode_key) and _is_already_encoded(
             values, codecs.encode_value
@@ -404,10 +408,10 @@ class Topic(SubscribedTopic[K, V]):
             raise TransactionAborted(str(error)) from error
 
     def _get_calling_app_sender(self, error: Exception) -> OutputRecordSender:
-        """Return the sender to use when an agent of another app sends to this topic.
+        """Return the sender of the calling app, when an agent of another app sends to this topic.
 
-        The send must join the transaction of that other app. If no record of another app is being
-        processed, raise ``error`` again.
+        The send must join the calling app's transaction, so it cannot use the sender of this
+        topic's own app. If the caller is not processing a record of another app, raise ``error``.
         """
         record = current_record()
         if record is None or record.app is self.app:

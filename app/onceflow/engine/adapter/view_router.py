@@ -36,10 +36,10 @@ _ROUTED_HEADER = "Onceflow-Routed"
 """The HTTP header that marks a request as forwarded, so that it is not forwarded again."""
 
 _KEYS_COMPARED = 16
-"""How many keys per partition the router samples to check how a table is partitioned.
+"""How many keys per partition the web request router samples to check a table's partitioning.
 
-The router can find a key's partition by hashing the key's JSON encoding. It does so only if that
-gives the right partition for every sampled key.
+The check tests whether each sampled key is stored in the partition that its JSON encoding hashes
+to. Only if all keys pass does the router use that hash to find a key's partition.
 """
 
 

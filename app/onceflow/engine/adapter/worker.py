@@ -49,9 +49,9 @@ _PERMANENT_ERRORS = (
     NameError,
     TypeError,
 )
-"""The exception types that indicate a bug if importing the user's module raises them.
+"""The exception types that count as bugs when they occur while the user's module is imported.
 
-Such an error recurs at every start until the module is fixed.
+Restarting the worker does not help, because such an error recurs until the module is fixed.
 """
 
 PRINTED_MAX = 10_000
@@ -249,8 +249,9 @@ def print_inputs(path: str) -> None:
 def _inspect_input_topics(path: str) -> str:
     """Find the app's input topics by importing the app in a subprocess.
 
-    With ``--into``, every topic name except those of input topics gets a suffix. So this process
-    must know the input topics before it imports the app itself.
+    The option ``--into`` adds a suffix to all topic names except those of input topics. The names
+    are chosen while the app is imported. So this process must know the input topics before it
+    imports the app itself.
     """
     code = f"from {__name__} import print_inputs; print_inputs({path!r})"
     environ = {name: value for name, value in os.environ.items() if name != SUFFIX_VARIABLE}
@@ -369,7 +370,13 @@ def resolve_repartition_topic_names(
     """Make the app use the names under which its repartition topics already exist in Kafka.
 
     The names depend on whether the application was first started with ``after=``, for a blue/green
-    upgrade. This worker may have been started without that setting, so the names are looked up.
+    upgrade. This worker may have been started without that setting, so the names are looked up in
+    Kafka. If they differ from the app's names, this process is restarted.
+
+    Args:
+        app: The app.
+        broker: The Kafka broker to ask. None uses the app's broker.
+        command: The command line for the restart. If it is empty, the current command line is used.
     """
     if app.conf.broker[0].scheme != SCHEME:
         return
@@ -403,9 +410,10 @@ def use_hosted_coordinator(app: AppT, address: str) -> None:
 def find_coordinator_directory(app: AppT) -> Path:
     """Return the data directory of the local coordinator that all workers of the app share.
 
-    Each application version has its own directory, so that two versions can run side by side. There
-    is one exception. onceflow release c43723ae used the directory of version 1 for all versions. A
-    version that has run under that release keeps using that directory.
+    Each application version (Faust's ``version`` setting) has its own directory, so that two
+    versions can run side by side. There is one exception. The onceflow release c43723ae used the
+    directory of application version 1 for all versions. An application version that has run under
+    that release keeps using that directory.
 
     Call this function before ``conf.datadir`` is changed to the directory of a single worker.
     """

@@ -35,7 +35,8 @@ class ClientFactories(NamedTuple):
 
     In tests, `TopologyDriver` replaces these functions with in-memory fakes.
 
-    ``next_timestamps`` creates a short-lived client for its request. ``describe_group`` uses an
+    The functions that make requests get their client in different ways. For example, the field
+    ``next_timestamps`` creates a short-lived client, while the field ``describe_group`` is given an
     existing admin client.
     """
 

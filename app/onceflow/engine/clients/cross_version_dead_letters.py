@@ -1,18 +1,22 @@
 """Tracks an application's earlier versions, and the records that they dead-lettered.
 
 A dead-letter record can be replayed after a blue/green upgrade has replaced the version that failed
-on it. Three rules ensure that each input record counts exactly once across all versions:
+on it. During an upgrade, the *active* version emits output. The *standby* version processes the
+same input in *shadow mode*, in which its output is discarded. Three rules ensure that each input
+record counts exactly once across all versions:
 
-- If the *active* version dead-lettered a record, the record had no effect. The standby version
-  skips the original too. The replayed copy is ordinary input for every version.
-- If only a standby in *shadow mode* dead-lettered a record, the active version has already emitted
-  its output. The replayed copy is then a *repair*: only that standby processes it, and only in
-  shadow mode.
-- If a reset has made the application read the original again, the dead-letter record is *obsolete*.
+- If the active version dead-lettered a record, the record had no effect. The standby skips the
+  original record too. The replayed copy is ordinary input for every version.
+- If only the standby dead-lettered a record, the active version has already emitted the record's
+  output. The replayed copy is then a *repair*: only that standby processes it, and only in shadow
+  mode.
+- If a reset has made the application read the original record again, the dead-letter record is
+  *obsolete*.
 
-These facts are stored as metadata records in the offset backup topic. A standby records the earlier
-versions before it becomes active, so an active worker reads only its own backup topic. When
-`upgrade finish` deletes a version, it moves that version's metadata records to the active version.
+These facts are stored as metadata records in each version's offset backup topic. Before a standby
+becomes active, it lists the earlier versions in its own backup topic. So an active worker needs to
+read only that topic. When `upgrade finish` deletes a version, it moves that version's metadata
+records to the active version.
 """
 
 from __future__ import annotations
@@ -77,10 +81,10 @@ class VersionLineage:
     """Tracks the other versions of this application that are active or have been active.
 
     Attributes:
-        former: Maps the application id of each such version to a dict of agent names. The dict maps
-            that version's agent names to the names in this version.
-        repair_id: The id to which dead-letter records are addressed when they are replayed for this
-            version in shadow mode.
+        former: The agent names of these versions, as ``{application id: {agent name in that
+            version: agent name in this version}}``.
+        repair_id: The id that marks a replayed dead-letter record as meant only for this version.
+            It is used while this version is the standby of a blue/green upgrade (shadow mode).
     """
 
     def __init__(self) -> None:
@@ -92,7 +96,8 @@ class VersionLineage:
     def set_identity(self, app_id: str, agents: Iterable[str], metadata: MetadataRecords) -> None:
         """Store this version's application id and agent names, and compute its ``repair_id``.
 
-        ``metadata`` holds the contents of this version's offset backup topic.
+        ``repair_id`` marks replayed dead-letter records that are meant only for this version. It is
+        derived from ``metadata``, the contents of this version's offset backup topic.
         """
         self._app_id, self._agents = app_id, frozenset(agents)
         self.repair_id = get_shadow_replay_id(app_id, metadata)
@@ -114,10 +119,10 @@ class VersionLineage:
 
         ``version`` is the application id of the earlier version, or None if it is unknown.
 
-        An agent in ``agents`` may have no counterpart, for example if it was renamed without
-        ``renamed=``. The result then also includes every agent that is new since the earlier
-        version. Agents that existed in both versions are not added, because they have already
-        processed the same records.
+        An earlier agent may have no known counterpart, for example if it was renamed without
+        ``renamed=``. Any agent that is new since the earlier version could be its successor, so the
+        result then includes all new agents. Other agents that exist in both versions are not added,
+        because they have already processed the same records.
         """
         if version is None:
             names = {old: new for each in self.former.values() for old, new in each.items()}
@@ -136,8 +141,8 @@ def build_former_version_record(version: str, agents: AgentNames) -> MetadataRec
 def find_former_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
     """Return the earlier application versions that are recorded in a version's metadata.
 
-    The result maps each application id to the translation of its agent names. onceflow release
-    c43723ae records no earlier versions.
+    The result is ``{application id: {agent name in that version: agent name in this version}}``. It
+    is empty for metadata from the onceflow release c43723ae, which did not record earlier versions.
     """
     return {
         key.topic.removeprefix(_FORMER): read_json_record(metadata, key, dict[str, str]) or {}
@@ -147,10 +152,11 @@ def find_former_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
 
 
 def get_shadow_replay_id(app_id: str, metadata: MetadataRecords) -> str:
-    """Return the id to which dead-letter replays for a standby version are addressed.
+    """Return the id that marks a replayed dead-letter record as meant only for one standby.
 
-    The id applies while the version is in shadow mode. It changes when the application is reset, so
-    that records from earlier replays are ignored.
+    The standby is the version ``app_id`` of a blue/green upgrade. The id applies while that version
+    is in shadow mode. It includes the version's count of resets, which is read from ``metadata``.
+    So after a reset, records from earlier replays are ignored.
     """
     return f"{app_id} in shadow mode {_get_reset_count(metadata)}"
 
@@ -158,7 +164,8 @@ def get_shadow_replay_id(app_id: str, metadata: MetadataRecords) -> str:
 def build_standby_reset_record(metadata: MetadataRecords) -> MetadataRecord:
     """Return the metadata record that increments a standby version's count of resets.
 
-    The new count changes the result of `get_shadow_replay_id`.
+    The count is part of the id that replayed dead-letter records carry (`get_shadow_replay_id`).
+    With the new count, the standby ignores records that were replayed before the reset.
     """
     return build_json_record(_RESETS, _get_reset_count(metadata) + 1)
 
@@ -209,7 +216,8 @@ def select_records_kept_after_retirement(
 ) -> dict[Partition, OffsetBackupRecord]:
     """Return the metadata records that must be kept when `upgrade finish` deletes a version.
 
-    These records describe previously deleted versions and dead-letter records.
+    These records list the versions that were deleted earlier, the input records that those versions
+    dead-lettered, and the dead-letter records that are obsolete.
     """
     prefixes = _RETIRED, _FAILURES, _OBSOLETE
     return {key: record for key, record in metadata.items() if key.topic.startswith(prefixes)}

@@ -35,16 +35,19 @@ T = TypeVar("T")
 log = EventLogger(__name__)
 
 _BUDGET: Final = HangingTxnRepairLimits(time_s=20.0, log_bytes=32 << 20)
-"""The time and log bytes that a worker may spend on repairing hanging transactions.
+"""The limits of a repair of hanging transactions: its duration, and the log bytes it reads.
 
-The limits are small, because the agents are paused during the repair. Small limits usually suffice,
-because a transaction's outcome is usually found near the end of the log.
+A transaction hangs if Kafka has decided its outcome, but has left it open in a partition. The
+repair searches Kafka's log for that outcome. The limits are small, because the agents are paused
+during the repair. Small limits usually suffice, because the outcome is usually near the end of the
+log.
 """
 
 _ATTEMPTS: Final = 5
-"""The maximum number of attempts to repair hanging transactions.
+"""The number of times that a worker tries to repair its hanging Kafka transactions.
 
-After that many failures, the worker starts to use its new producer anyway.
+After that many failures, the worker starts to use its new producer anyway. The exception is a
+transaction that is certain to be hanging. The worker then keeps waiting for a repair.
 """
 
 
@@ -136,9 +139,13 @@ class HangingTxnRepairer:
     ) -> T:
         """Await a read from Kafka, and repair hanging transactions if they keep blocking it.
 
-        ``reading`` reads either records or committed offsets. An open transaction can block such a
-        read. If repeated reads stay blocked, the transaction may be hanging, which means that it
-        will never time out.
+        An open transaction can block a read of records or of committed offsets. If repeated reads
+        stay blocked, the transaction may be hanging, which means that it will never time out.
+
+        Args:
+            reading: The read to await.
+            read: What is being read: one partition for records, or a set of partitions for
+                committed offsets. It identifies repeats of the same read.
 
         Raises:
             OffsetsPending: The read is blocked. The caller must repeat it.

@@ -43,10 +43,16 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
 
 _SAMPLED_OFFSETS: Final = 32
-"""The number of offsets sampled at the end of each partition, control records included."""
+"""How many offsets are read at the end of each partition to see if keys have JSON quotes.
+
+Kafka's transaction markers take offsets too, so the sample may have fewer records.
+"""
 
 _SAMPLING_S: Final = 2.0
-"""The timeout for reading the sampled records, which an open transaction can block."""
+"""The timeout for reading a topic's latest records to see if their keys have JSON quotes.
+
+The timeout is needed because an open transaction can block the read.
+"""
 
 _SETTING_ADVICE: Final = (
     'Set typed_keys="quoted" to continue as release c43723ae did, or typed_keys="plain" to '
@@ -74,7 +80,7 @@ class KeyQuotingResolver:
         self._has_metadata = False
         self._resolving: dict[tuple[str, asyncio.AbstractEventLoop], asyncio.Task[None]] = {}
         self._conflicting_worker: str | None = None
-        """The name of a worker that wrote keys with JSON quotes, against the application's format.
+        """The name of a worker that wrote quoted keys, although the app writes unquoted keys.
 
         The value is None if no such worker was found.
         """
@@ -134,9 +140,10 @@ class KeyQuotingResolver:
         )
 
     def _adopt_format(self, key_format: KeyFormatRecord) -> KeyFormatRecord:
-        """Set the application's key format, unless the ``typed_keys`` setting overrides it.
+        """Set whether the application writes typed keys with JSON quotes, and return that format.
 
-        The format is saved in Kafka the next time that the worker takes ownership of partitions.
+        ``key_format`` is used unless the ``typed_keys`` setting overrides it. The format is saved
+        in Kafka the next time that the worker takes ownership of partitions.
         """
         setting = self._context.settings.typed_keys
         self.app_format = (
@@ -160,7 +167,8 @@ class KeyQuotingResolver:
     def _fail_worker_and_raise(self, error: TopologyError) -> None:
         """Raise ``error``, and also stop the worker if this process runs a worker.
 
-        If the worker kept running, it would treat the error as a failure of the current record.
+        Raising alone is not enough, because the worker would treat the error as a failure of the
+        current record.
         """
         if self._offset_backup.topics:
             self._context.fail(error)

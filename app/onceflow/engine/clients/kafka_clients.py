@@ -101,7 +101,10 @@ def transactional_ids(app_id: str, incarnation: str) -> tuple[str, ...]:
 
 
 def log_pending_offsets(context: WorkerContext, pending: OffsetsPending) -> None:
-    """Record and log that the worker is waiting for an open transaction."""
+    """Log that an open transaction blocks a read of the committed offsets.
+
+    The error ``pending`` is also remembered as the worker's most recent Kafka error.
+    """
     context.transient_errors.record(pending)
     log.warning(
         LogEvent.OFFSETS_PENDING,
@@ -205,8 +208,11 @@ class KafkaClients(AdminClientProvider):
     ) -> ChangelogReader:
         """Open a reader for the given partitions, starting at the offsets in ``positions``.
 
-        Use the reader from only one thread. This call blocks, and passes on any error from opening
-        the reader.
+        ``watermarks`` holds the partitions' start and end offsets, if the caller has just fetched
+        them. Otherwise the reader fetches them.
+
+        Use the reader from only one thread. This call blocks, and raises if the reader cannot be
+        opened.
         """
         readers = self._readers or self.factories.readers(self.config, self.admin.client)
         return readers.open(positions, watermarks)
@@ -299,9 +305,9 @@ class KafkaClients(AdminClientProvider):
         self._replace_stuck_thread()
 
     def _replace_stuck_thread(self) -> None:
-        """Replace the thread for blocking transaction calls if it is stuck in a call.
+        """Replace the thread that runs the producer's blocking calls, if the thread is stuck.
 
-        Abandoning the old thread is safe, because its call can affect only a fenced producer.
+        Abandoning the old thread is safe, because the stuck call can affect only a fenced producer.
         """
         if not self.transaction_thread.is_stuck:
             return
@@ -330,10 +336,11 @@ class KafkaClients(AdminClientProvider):
         self.select_producer_for_role()
 
     def select_producer_for_role(self) -> None:
-        """Set ``self.transaction`` to the current producer, wrapped if in shadow mode.
+        """Set ``self.transaction`` to the producer that the next sends must use.
 
-        The standby version of a blue/green upgrade runs in shadow mode. The wrapper then drops the
-        version's external output.
+        This is normally the current transactional producer. The standby version of a blue/green
+        upgrade gets a wrapper around that producer instead. The wrapper drops the version's
+        external output (shadow mode).
         """
         if not self._txn_producers:
             return  # It is applied when the producers are ready.

@@ -165,11 +165,13 @@ space, so it cannot be confused with a topic name.
 """
 
 _REVISION = 1
-"""The format version of a worker's metadata record, stored in the record's offset field.
+"""The format version of the metadata record in which a worker publishes its addresses.
 
-Version 1 means that the worker follows the application's stored choice of quoted or unquoted keys.
-Older onceflow releases write 0. Release c43723ae is the only older release whose record lists the
-worker's tables, and is recognized by that.
+The version is stored in the record's offset field. Version 1 means that the worker obeys the
+application's stored choice of whether keys are written with JSON quotes.
+
+Older onceflow releases write version 0. If a record has version 0 and lists the worker's tables, it
+comes from release c43723ae, because no other older release lists them.
 """
 
 
@@ -208,7 +210,8 @@ def encode_worker_record(endpoint: WorkerEndpoint) -> BackupRecord:
 class LastPartitionOwner(NamedTuple):
     """The worker that most recently took ownership of partitions.
 
-    ``writes_quotes`` says whether its onceflow release writes typed keys with JSON quotes.
+    The field ``writes_quotes`` is true if that worker's onceflow release puts JSON quotes around
+    typed keys, such as UUIDs.
     """
 
     name: str
@@ -276,7 +279,11 @@ def encode_topic_record(name: str, topic: RecordedTopicIdentity) -> BackupRecord
 
 
 def encode_pause_record(agent: str, by: str) -> BackupRecord:
-    """Return the record that pauses an agent; a tombstone with its key resumes the agent."""
+    """Return the metadata record that marks an agent as paused.
+
+    ``by`` says who paused the agent. A tombstone with the same key as this record resumes the
+    agent.
+    """
     return encode_backup_record(
         Partition(_PAUSED + agent, 0), OffsetBackupRecord(by, 0, "", is_last=False)
     )
@@ -370,10 +377,10 @@ class OffsetBackup:
         The record is written to the backup topic in the current transaction.
         """
         self._committed_records = self._pending_records = frozenset[BackupRecord]()
-        """The metadata records that the current transaction writes to the backup topic.
+        """Two sets of the metadata records that this worker writes to the backup topic.
 
-        After the commit, they are added to ``_committed_records``, so that they are not written
-        again.
+        ``_pending_records`` holds the records of the current transaction. ``_committed_records``
+        holds the records of committed transactions, so that they are not written again.
         """
         self._idle_checked_s = self._renewed_s = env.monotonic()
 
@@ -484,7 +491,15 @@ class OffsetBackup:
         tables_of: Callable[[Partition], tuple[str, ...]],
         delay_of: Callable[[Partition], int | None],
     ) -> Iterator[BackupRecord]:
-        """Yield the backup records to write in the transaction that commits ``offsets``."""
+        """Yield the backup records to write in the transaction that commits ``offsets``.
+
+        Args:
+            offsets: The offsets to commit. Only the offsets that need a backup get a record.
+            tables_of: A function that returns the names of the materialized tables that have
+                received all of a partition's records so far.
+            delay_of: A function that returns how far a partition's event times lag behind the wall
+                clock.
+        """
         self._renewed_s = env.monotonic()
         if not self.is_enabled:
             return
@@ -507,9 +522,10 @@ class OffsetBackup:
     ) -> Iterator[BackupRecord]:
         """Yield the metadata records that the current transaction writes to the backup topic.
 
-        ``scattered`` names the tables that are not partitioned by their keys. If ``endpoint`` is
-        given, the worker's addresses are written, and any changes to the key format and the topic
-        ids.
+        Args:
+            scattered: The names of the tables that are not partitioned by their keys.
+            endpoint: The worker's addresses to publish, or None. If they are given, any changes to
+                the key format and the topic ids are published too.
         """
         if not self.is_enabled:
             return
@@ -635,10 +651,14 @@ class OffsetBackup:
         position: int,
         known: dict[Partition, OffsetBackupRecord],
     ) -> tuple[int, dict[Partition, OffsetBackupRecord], bool]:
-        """Read the backup topic from ``position`` to its current end. Run this in a thread.
+        """Read the offset backup topic to its current end. Run this in a thread.
 
-        An open transaction can block the read. If ``missing`` is None, the read then stops early.
-        Otherwise it raises `OffsetsPending` for the partitions in ``missing`` after a timeout.
+        The read starts at the offset ``position``. ``known`` holds the contents that were read
+        earlier.
+
+        An open transaction can block the read. After a timeout, the method then raises
+        `OffsetsPending` for ``missing``, the partitions whose backups the caller needs. If
+        ``missing`` is None, the method returns early instead.
 
         Returns:
             The new position, the topic's contents, and whether the end was reached.

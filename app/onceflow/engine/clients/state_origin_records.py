@@ -96,8 +96,9 @@ def iter_inherited_corrections(
 ) -> Iterator[MetadataRecord]:
     """Yield the metadata records of manual table edits that the standby version inherits.
 
-    The standby inherits the edits at the cutover, and only for tables that it copies from the
-    active version.
+    In a blue/green upgrade, the standby copies some tables from the active version. At the cutover,
+    it inherits the edits of those tables. ``plan`` lists the copied tables, and ``active`` holds
+    the active version's metadata records.
     """
     for name, table in plan.carried.items():
         for correction in find_corrections(active, table.source):

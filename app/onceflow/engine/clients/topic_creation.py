@@ -72,28 +72,30 @@ _AFTER_MAX = "message.timestamp.after.max.ms"
 _BEFORE_MAX = "message.timestamp.before.max.ms"
 _NO_LIMIT = 2**63 - 1
 _OPTIONAL_CONFIGS = frozenset({"message.timestamp.type", _BEFORE_MAX, _AFTER_MAX, "segment.ms"})
-"""The configs of internal topics that are dropped if a managed Kafka service rejects them.
+"""The configs to omit if a managed Kafka service refuses to create an internal topic.
 
-Dropping them has three effects. Changelog records keep the timestamps that the workers set.
-Repartition topics reject timestamps that are far from the wall clock. The offset backup topic is
-compacted late.
+A topic that is created without these configs behaves differently:
+
+- Changelog records keep the timestamps that the workers set.
+- Repartition topics reject timestamps that are far from the wall clock.
+- The offset backup topic is compacted late.
 """
 
 _CLOCK_SKEW_MS = 60_000
 
 _TIME_TO_READ_MS = 3_600_000
-"""The time that consumers are assumed to need to read a record after it was sent.
+"""How long a record must stay in its topic after it is sent, so that consumers can read it.
 
-A record counts as lost if the topic's retention would delete it sooner. If a tenth of the retention
-is shorter than this time, that tenth is used instead.
+A record counts as lost if the topic's retention would delete it sooner. For a topic with a short
+retention, the required time is capped at a tenth of the retention.
 """
 
 
 class TopicCreationPlan(NamedTuple):
     """The settings with which a topic is created if it is missing.
 
-    A field that is None uses the app's default. If ``like`` names another topic, this topic must
-    have the same partition count as that topic.
+    A field that is None uses the app's default. The field ``like`` can hold the name of another
+    topic. The two topics must then have the same partition count.
     """
 
     partitions: int | None
@@ -116,9 +118,13 @@ def get_topic_plans(app: AppT) -> dict[str, TopicCreationPlan]:
 
 
 def clear_declared_partition_counts(app: AppT, names: Iterable[Any], like: str = "") -> None:
-    """Forget the partition counts with which the topics ``names`` were declared.
+    """Forget the partition counts with which some topics were declared.
 
-    If ``like`` names a topic, these topics get that topic's partition count instead.
+    Args:
+        app: The app that declared the topics.
+        names: The names of the topics.
+        like: The name of another topic, whose partition count these topics get instead. May be
+            empty.
     """
     plans = get_topic_plans(app)
     for name in map(str, names):
@@ -231,9 +237,9 @@ class TopicCreator:
         the new version.
         """
         self._needed: dict[str, int] = {}
-        """Maps topics to the partition counts that they need to match the tables that they feed.
+        """Maps each topic that feeds tables to the partition count of those tables.
 
-        A count is used only if the topic does not declare its own.
+        The topic gets this count only if it does not declare a count of its own.
         """
 
     @property
@@ -376,8 +382,13 @@ class TopicCreator:
     ) -> None:
         """Check that each table has the same partition count as its input topics.
 
-        Call this method before the changelog topics are created. ``sources`` maps each table's name
-        to its input topics.
+        Call this method before the changelog topics are created.
+
+        Args:
+            tables: The tables to check.
+            sources: Maps each table's name to its input topics.
+            global_tables: The names of the global tables, which are exempt from the check.
+            joins: The names of the tables that belong to joins.
         """
         changelogs: dict[str, Any] = {}
         for each in tables:

@@ -275,7 +275,11 @@ class UpgradeState:
 
     @property
     def predecessor_app_ids(self) -> tuple[str, ...]:
-        """The ids of other versions whose dead-letter records this version accepts on replay."""
+        """The ids of the other versions whose replayed dead-letter records this version accepts.
+
+        These are the application's earlier versions. In shadow mode, the other version of the
+        blue/green upgrade is among them too.
+        """
         # Release c43723ae records no lineage, only the version that it began after.
         former = *self.lineage.former, self.version_info.after
         return (*former, self.role.other, self.lineage.repair_id) if self.is_shadow else former
@@ -317,7 +321,8 @@ class UpgradeState:
         """Return whether a blue/green upgrade needs this worker to commit.
 
         A commit is needed to adopt a new role, or to publish a progress report that differs from
-        the last report.
+        the last report. ``is_done`` says whether the worker has now completed the work that its
+        role requires.
         """
         return self.latest_role is not self.role or (
             bool(self.role.other) and self.reported != (self.role.number, is_done)
@@ -377,8 +382,9 @@ class UpgradeState:
     ) -> int | None:
         """Limit a watermark, so that a standby closes no windows ahead of the active version.
 
-        In a blue/green upgrade, the active version's watermark is returned unchanged. A result of
-        None means that no window may close.
+        The standby is the version of a blue/green upgrade that is not active. If this version is
+        active, ``watermark_ms`` is returned unchanged. A result of None means that no window may
+        close.
 
         Args:
             table: The table's name.

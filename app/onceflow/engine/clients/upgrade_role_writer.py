@@ -42,10 +42,12 @@ def acquire_role_writer(
 
     This call blocks. Read the current roles only after it has returned.
 
-    The transactional id is normally derived from the ``active`` version. onceflow release c43723ae
-    derives it from the version whose name sorts first, so that older id is always fenced too. If
-    ``manifest`` is None, the active version may still run that release, and the new writer uses the
-    older id.
+    ``active`` and ``standby`` are the application ids of the two versions. The writer's
+    transactional id is normally derived from ``active``.
+
+    The older onceflow release c43723ae used a different transactional id, derived from whichever
+    application id sorts first. That older id is always fenced too. If the active version has no
+    ``manifest``, it may still run that release. The new writer then uses the older id.
     """
     former = min(active, standby)
     holder = former if manifest is None else active
@@ -67,14 +69,14 @@ def write_roles(
     stages: Mapping[str, UpgradeStage],
     metadata: Mapping[str, Iterable[MetadataRecord]] | None = None,
 ) -> None:
-    """Change the stages of both versions of a blue/green upgrade in one transaction.
+    """Change the roles of both versions of a blue/green upgrade in one transaction.
 
     This call blocks, and raises the same errors as `CliTransactionWriter.write`.
 
     Args:
         writer: The writer from `acquire_role_writer`.
         roles: The current roles, by application id. The new roles get a higher sequence number.
-        stages: The new stages, by application id.
+        stages: The stage of each new role, such as active or inactive, by application id.
         metadata: Additional metadata records for each version. They are written before the
             version's role, so a reader that sees the role also sees these records.
     """

@@ -238,7 +238,10 @@ class WorkerContext:
         self._late = Counter[str]()
 
     def count_late_records(self, store: str, records: int) -> None:
-        """Add ``records`` to the count of late records of the table or aggregate ``store``."""
+        """Increase the count of late records of one table or aggregate.
+
+        ``store`` is the name of the table or aggregate, and ``records`` is the number to add.
+        """
         self.metrics.update(metric_definitions.LATE_RECORDS, records, store)
         self._late[store] += records
 
@@ -321,10 +324,11 @@ class WorkerContext:
 
     @property
     def accepted_app_ids(self) -> tuple[str, ...]:
-        """The application ids to which a record may be addressed for this version to process it.
+        """The application ids that this version accepts as the addressee of a record.
 
-        A header addresses a record, such as a replayed dead-letter record, to one application. This
-        version accepts its own id, the ids of earlier versions, and the empty id.
+        A record, such as a replayed dead-letter record, can have a header that addresses it to one
+        application. This version processes the record if the header has this version's id, the id
+        of an earlier version, or the empty id.
         """
         return (str(self.app.conf.id), *self.upgrade.predecessor_app_ids, "")
 
@@ -387,9 +391,10 @@ class WorkerContext:
         self.exit_with_error(error, exit_code)
 
     def crash_if_configured(self, point: CrashPoint) -> None:
-        """Kill this process if the ``crash_point`` setting names ``point``. This is for tests.
+        """Kill this process if a test has configured a crash at this place in the code.
 
-        The setting also specifies how many times the point must be reached before the kill.
+        ``point`` identifies the place. The ``crash_point`` setting selects one place, and specifies
+        how many times it must be reached before the kill.
         """
         env.reach(point)
         wanted = self.settings.crash_at

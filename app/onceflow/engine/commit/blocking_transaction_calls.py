@@ -182,10 +182,11 @@ class KafkaTransactionRunner:
     async def _commit_on_thread(
         self, calls: KafkaCommitCallState, effect: fx.CommitTransaction
     ) -> ev.EpochEvent:
-        """Send the offsets, flush and commit on the transaction thread. Return the outcome.
+        """Send the offsets, flush and commit, all on the transaction thread.
 
-        Raise `CallTimedOut` if `flush_and_commit` times out. A timeout while sending the offsets is
-        not raised directly.
+        Return the outcome as an event for the commit state machine. Raise `CallTimedOut` if the
+        step `flush_and_commit` times out. A timeout of the earlier step, `send_offsets`, does not
+        raise by itself: this method continues to wait for `flush_and_commit`.
         """
         thread = self.clients.transaction_thread
         # The thread gets both calls at once: on a busy machine it takes milliseconds to return to
@@ -205,9 +206,10 @@ class KafkaTransactionRunner:
             decided.cancel()  # withdraws the call if this job is cancelled
 
     def send_offsets(self, calls: KafkaCommitCallState, effect: fx.CommitTransaction) -> None:
-        """Send the offsets and their metadata to the transaction, on the transaction thread.
+        """Add the input offsets and their metadata to the Kafka transaction.
 
-        A failure is not raised but stored in ``calls``. `flush_and_commit` returns it later.
+        This method runs on the transaction thread. If it fails, it stores the failure in the
+        argument ``calls`` instead of raising. `flush_and_commit` returns that failure later.
         """
         calls.unsent = ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.FATAL)
         calls.unsent = self._try_send_offsets(calls, effect)

@@ -67,7 +67,8 @@ The worker must still commit regularly, because windows can close just because t
 _TOWARDS_COMMIT = (ev.RecordsDrained, ev.EpochOutputsProduced, ev.SinkTxnPrepared)
 """The state machine events that bring the current transaction closer to its commit.
 
-These events are dropped once the transaction has rejected a send.
+Once a send in the transaction has failed, the transaction must not commit. These events are then
+dropped.
 """
 
 _CANCEL_S = 0.5
@@ -117,7 +118,11 @@ class EpochDriver:
         """
         self._closed_at_s = 0.0
         self._lost_at_s = -math.inf
-        """The time when a record that had no retries left last caused a transaction abort."""
+        """The monotonic time of the last transaction abort that a failed record caused.
+
+        Only records that had no retries left count. `back_off_partition` uses this time to compute
+        how long to pause a partition.
+        """
         settings = self.context.settings
         longest_s = min(settings.commit_interval_max_ms / 1000, settings.record_bound_s)
         early_s = settings.commit_early_ms / 1000
@@ -375,7 +380,7 @@ class EpochDriver:
         timer.cancel()
 
     def on_send_rejected(self, error: BaseException) -> None:
-        """Abort the current transaction, because it rejected a send with ``error``.
+        """Abort the current transaction, because one of its sends failed with ``error``.
 
         Depending on the error, the producer is also reported as unusable.
         """
@@ -569,10 +574,10 @@ class EpochDriver:
         )
 
     def refetch_unread_records(self, partitions: Iterable[Partition]) -> None:
-        """Fetch records again that arrived while no agent was subscribed to these partitions.
+        """Fetch again the records that arrived while no agent was subscribed to ``partitions``.
 
-        Partitions that are not being fetched are skipped, because the consumer seeks anyway before
-        it starts to fetch them.
+        A partition is skipped if the consumer is not currently fetching it. The consumer will seek
+        to the right offset anyway before it starts to fetch that partition.
         """
         committed, left = self.machine.committed_offsets, self.gate.closed_cursor_offsets
         mine = frozenset(partitions) & committed.keys() & self.intake.progress.fetched_partitions

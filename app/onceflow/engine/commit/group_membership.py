@@ -45,19 +45,19 @@ log = EventLogger(__name__)
 
 _STATISTICS_MS = 1000
 _STATISTICS_OFTEN_MS = 100
-"""The interval of librdkafka's statistics if an agent waits for tables with ``after=``.
+"""The short interval between librdkafka's statistics reports.
 
-The interval is short, because the statistics show whether those tables have caught up with their
-topics.
+It applies if an agent uses ``after=`` to wait until tables have caught up with their topics. The
+reports show whether the tables have caught up, so they are needed often.
 """
 
 _PARTITIONS_MANY = 500
 _STATISTICS_SELDOM_MS = 2000
-"""The interval of librdkafka's statistics if the worker has many partitions.
+"""The long interval between librdkafka's statistics reports, used with many partitions.
 
-The interval is long, because a report on 1,000 partitions takes about 10 ms. However, it must stay
-below `RESPONSE_AGE_S_MAX`. Otherwise a report would expire before the next report arrives, and
-partitions would stop counting as fully read.
+The interval is long because a report on 1,000 partitions takes about 10 ms. However, it must stay
+below `RESPONSE_AGE_S_MAX`, the age at which a report expires. Without a valid report, partitions
+would stop counting as fully read.
 """
 
 _OUTAGE_S = 15.0
@@ -69,8 +69,8 @@ By default, Kafka replaces a failed broker within 9 s.
 _RELEASE_SHARE = 0.5
 """The extra time for releasing revoked partitions, as a fraction of the revocation timeout.
 
-The extra time starts when the revocation timeout has expired. It must end before the poll thread
-stops waiting, at twice the revocation timeout.
+The extra time starts when the revocation timeout has expired. The fraction must be below 1, because
+the poll thread waits only for twice the revocation timeout in total.
 """
 
 
@@ -351,7 +351,7 @@ class GroupMembership:
         return {topic: count for topic, count in counts.items() if topic in named}
 
     def on_gate_opened(self) -> None:
-        """When record processing resumes, report how long it took since the last assignment."""
+        """Report how long record processing took to resume after the last partition assignment."""
         if self._assigned_s:
             took_s, self._assigned_s = env.monotonic() - self._assigned_s, 0.0
             self.context.metrics.record_rebalance(RebalanceKind.ASSIGNED, took_s)
@@ -386,10 +386,10 @@ class GroupMembership:
             await revoked.wait()
 
     def unblock_handled_revocations(self, unhandled: Collection[object]) -> None:
-        """Wake the waiting `revoke` calls whose revocation the commit protocol has handled.
+        """Wake the `revoke` calls whose request the commit state machine has handled.
 
-        ``unhandled`` holds the events that are still queued. A call keeps waiting if its event is
-        among them.
+        Each `revoke` call queues an event for the state machine, and then waits. ``unhandled``
+        holds the events that are still queued. A call keeps waiting if its event is among them.
         """
         waiting = {id(event) for event in unhandled}
         for requested, revoked in self._revokes:

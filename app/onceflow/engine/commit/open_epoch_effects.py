@@ -175,7 +175,8 @@ class OpenEpoch:
     def apply(self, held: frozenset[Partition]) -> int:
         """Write the committed table changes to the state stores.
 
-        Return the number of table entries that agents changed in the transaction.
+        ``held`` lists the partitions that this worker still owns. Changes to other partitions are
+        skipped. Return the number of table entries that agents changed in the transaction.
         """
         sealed, self.sealed = self.sealed, None
         if sealed is not None:
@@ -224,9 +225,10 @@ class OpenEpoch:
     def rewind_cursors(
         self, offsets: Mapping[Partition, Offset], held: frozenset[Partition]
     ) -> dict[Partition, Offset]:
-        """Reset the read positions of all agents to these offsets.
+        """Reset the read positions of all agents to ``offsets``.
 
-        Return the offsets to fetch from. The paused partitions in ``held`` are left out.
+        Return the offsets from which to fetch again. ``held`` lists the paused partitions, which
+        are left out of the result.
         """
         for partition, offset in offsets.items():
             for cursor in self.intake.get_cursors(partition):

@@ -58,9 +58,10 @@ checkpoint may be missing from a replay.
 """
 
 _MOVES_MAX: Final = 20_000
-"""A replay checkpoint is written early once this many offset changes have accumulated.
+"""The number of offset and watermark changes above which a checkpoint is written early.
 
-This many changes take about 100 kB.
+A checkpoint for point-in-time replay lists the changes since the previous checkpoint. This many
+changes take about 100 kB.
 """
 
 _OLDEST_LOOKUP_S: Final = 600.0
@@ -175,9 +176,10 @@ class ReplayCheckpointer(EpochListener):
         self._last_checkpoint: tuple[int, Mapping[Partition, int]] = (0, {})
         """The time and offsets of the last checkpoint."""
         self._taken: int | None = None
-        """How many of the recorded commits (steps) are in the checkpoint that is being written.
+        """How many entries of ``_steps`` are included in the checkpoint that is being written.
 
-        The value is None if the open transaction writes no checkpoint.
+        ``_steps`` lists how the offsets and watermarks advanced since the last checkpoint. The
+        value is None if the open transaction writes no checkpoint.
         """
         self._oldest: tuple[float, Mapping[Partition, int]] = (float("-inf"), {})
 
@@ -230,8 +232,8 @@ class ReplayCheckpointer(EpochListener):
     def check_compaction_lags(self, configs: Mapping[str, Mapping[str, str]]) -> None:
         """Warn if a changelog's ``min.compaction.lag.ms`` was lowered below ``keep_past``.
 
-        The worker does not raise the value again. A tool that manages the topics would only lower
-        it once more.
+        The worker does not restore the higher value, because a tool that manages the topics would
+        just lower it again.
         """
         if not self._is_enabled or env.monotonic() < self._raised_s + TOPICS_CHECK_INTERVAL_S:
             return  # The settings may be those from before this worker raised them.
@@ -290,8 +292,9 @@ class ReplayCheckpointer(EpochListener):
         self._taken = None
 
     def _add_epoch_steps(self, at_ms: int, ended: EpochEnded) -> None:
-        """Append a committed transaction's offsets and watermarks to the replay steps.
+        """Record a committed transaction's offsets and watermarks for the next checkpoint.
 
+        They are appended to ``_steps`` as one step, which a point-in-time replay later repeats.
         Watermarks may also have advanced before this transaction, without a commit. That advance
         becomes a separate, earlier step.
         """
@@ -341,9 +344,10 @@ class ReplayCheckpointer(EpochListener):
         )
 
     async def delete_processed_records(self, read: Mapping[Partition, int]) -> None:
-        """Delete the records of repartition topics below the offsets in ``read``.
+        """Delete the already processed records of repartition topics.
 
-        Records that a replay from the oldest checkpoint would need are kept.
+        ``read`` maps each partition to the offset below which its records are processed. Records
+        are kept if a point-in-time replay from the oldest checkpoint would need them.
         """
         if self._is_enabled:
             now_s = env.monotonic()

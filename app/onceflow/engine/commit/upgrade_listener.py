@@ -105,10 +105,11 @@ class StandbyEpochListener(EpochListener):
     def adapt_fetching_to_role(
         self, committed: Mapping[Partition, Offset]
     ) -> dict[Partition, Offset]:
-        """Stop fetching the topics that this version's blue/green upgrade role does not read.
+        """Stop or resume fetching topics, to match this version's role in a blue/green upgrade.
 
-        Return the partitions that the role reads again, with the offsets from which the caller must
-        resume fetching.
+        This method stops fetching the topics that the version must not read in its current role. It
+        returns the stopped partitions that may now be read again, with their ``committed`` offsets.
+        The caller must resume fetching from those offsets.
         """
         upgrade, suspended = self._upgrade, self.intake.suspended
         if upgrade.role.stage is UpgradeStage.ACTIVE and not suspended:
@@ -213,10 +214,11 @@ class StandbyEpochListener(EpochListener):
         return self._upgrade.is_shadow and self.copier.has_backlog()
 
     def has_effects(self) -> bool:
-        """Return whether a blue/green standby version has anything of its own to commit.
+        """Return whether the standby version of a blue/green upgrade has upgrade work to commit.
 
-        This can be copied table entries, watermarks from the active version, or an unpublished
-        plan.
+        There are three kinds of such work: table entries copied from the active version, watermarks
+        adopted from that version, and the standby's plan for building its state, if that plan is
+        not yet published.
         """
         return (
             self._has_adopted_watermarks or self._is_plan_unpublished() or self.copier.has_effects()
@@ -279,8 +281,10 @@ class StandbyEpochListener(EpochListener):
     def before_table_changes_cleared(self) -> None:
         """Update the blue/green upgrade state after a commit, before table changes are cleared.
 
-        If this version is draining and the transaction had output, note that the output has yet to
-        be delivered. Also discard the agents' writes to tables that are read-only for this version.
+        Discard the agents' writes to tables that are read-only for this version.
+
+        A version is *draining* while it finishes its work before the cutover. If a draining version
+        has just committed output, also note that the sinks may not have received that output yet.
         """
         upgrade = self._upgrade
         if upgrade.role.stage is UpgradeStage.DRAINING and self._has_output():

@@ -80,7 +80,10 @@ class CoordinatorEpochReporter(EpochListener):
             )
 
     def report_begun(self, branch: BranchId, partitions: Iterable[Partition]) -> None:
-        """Report that the sinks are about to prepare an epoch's transaction."""
+        """Report to the coordinator that the sinks are about to prepare a transaction.
+
+        ``branch`` is the id of that transaction.
+        """
         if self.reporter is not None:
             self.reporter.report_begun(branch, partitions, self.sink_names)
 
@@ -115,11 +118,13 @@ class CoordinatorEpochReporter(EpochListener):
         """Report to the coordinator that all transactions of some worker instances have ended.
 
         ``owners`` maps each instance to the number (epoch) of its last committed transaction. The
-        report also covers transactions that an instance reports later. And it covers transactions
-        that were begun but never prepared, although no sink lists them.
+        report covers all of an instance's transactions, including these two kinds:
 
-        Call this only after the instances were fenced in the sinks. A partition takeover does that
-        fencing. The periodic scan for leftover transactions does not, so the scan calls
+        - Transactions that the instance reports only later.
+        - Transactions that were begun but never prepared, so that no sink lists them.
+
+        Call this method only after the instances were fenced in the sinks, as a partition takeover
+        does. The periodic scan for leftover transactions does not fence them there, so it calls
         `report_ended` instead.
         """
         if self.reporter is not None:
@@ -148,6 +153,6 @@ class CoordinatorEpochReporter(EpochListener):
             await self.reporter.flush(COORDINATOR_STOP_S)
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Report the offsets that the epoch committed."""
+        """Report to the coordinator which offsets the Kafka transaction has committed."""
         if self.reporter is not None:
             self.reporter.report_offsets(ended.commit_epoch, "", ended.offsets)

@@ -581,10 +581,11 @@ class OutboxSinkWriter(OutboxState):
             await self._write_skipping_rejected_rows(runs)
 
     async def _write_skipping_rejected_rows(self, runs: Iterable[OutboxRun]) -> None:
-        """Write all messages to the sink, except for the messages that it rejects.
+        """Write outbox messages to the sink, and set aside the messages that the sink rejects.
 
         A rejected batch is split and retried until the rejected message is alone. That message is
-        stored separately, unless the sink is configured to stop.
+        then stored in the table ``onceflow_refused``. If the sink is configured to stop on errors,
+        the error is raised instead.
         """
         left = deque(runs)
         while left:

@@ -115,10 +115,10 @@ class SinkPausedPartitions:
             self._inputs[each].is_held_by_sink = True
 
     def pause_until_available(self, partitions: frozenset[Partition]) -> None:
-        """Pause partitions until the sinks respond again. The pause begins at the next abort.
+        """Pause input partitions from the next transaction abort until the sinks respond again.
 
-        Call this only if the epoch is about to be aborted, because its records must be dropped
-        first.
+        Call this method only if the current transaction is about to be aborted. The abort drops the
+        partitions' records, which must happen before the pause can begin.
         """
         if not partitions:
             return
@@ -302,12 +302,13 @@ class TwoPhaseCommitter:
         """Find out which agent produced the rows that a sink rejected.
 
         This is needed if several agents yielded rows for the same record, and the sink did not
-        identify the bad row. The PREPARE is repeated with one agent fewer each time, until it
-        succeeds. That may leave a prepared transaction in the sink, which the abort rolls back.
+        identify the bad row. The PREPARE is repeated until it succeeds, each time without the rows
+        of one more agent. That may leave a prepared transaction in the sink. The abort that follows
+        rolls it back.
 
         Returns:
-            Rows of the responsible agent. None if the rows come from a single agent or from several
-            records.
+            Rows of the responsible agent. None if this search does not apply, because ``rows`` come
+            from a single agent or from several records.
         """
         by_agent = {each.agent: each for each in rows}
         if len(by_agent) < 2 or any(each.culprits != rows[0].culprits for each in rows):  # noqa: PLR2004
@@ -412,14 +413,17 @@ class TwoPhaseCommitter:
     def _attribute_rejections_to_records(
         self, name: str, rows: list[BufferedRows], error: RowsRefused
     ) -> None:
-        """Determine which input records caused the rows that a sink rejected.
+        """Blame input records for the rows that the sink ``name`` rejected.
 
         The partitions of these records are then paused for longer than the failed transaction took.
 
-        A bad record can write a value to a table that makes the rows of later, valid records fail
-        too. Only the abort undoes that write. So only the first rejected record of each task
-        (partition number) counts as failed. Some of the other rejected records are retried
-        individually. If the sink keeps rejecting every row, all the records count as failed.
+        Not every rejection counts as a failure of its record. A bad record can write a table value
+        that causes the rows of later, valid records to be rejected too. Only the abort undoes that
+        write. So for each partition number, only the first rejected record counts as failed. Some
+        of the other rejected records are retried individually.
+
+        All rejected records count as failed if no state was changed, or if the sink keeps rejecting
+        every row.
         """
         rejected = error.rejected if isinstance(error, _RejectedRowsError) else []
         if not (rejected and all(each.culprits.records == 1 for each, _ in rejected)):
@@ -443,8 +447,9 @@ class TwoPhaseCommitter:
     def _pause_epoch_partitions(self, commit_epoch: CommitEpoch, state: EpochState) -> None:
         """Pause the input partitions that produced sink rows in a failing transaction.
 
-        Do nothing if the transaction ``commit_epoch`` has already ended, or is no longer in
-        ``state``.
+        ``commit_epoch`` is the number of that transaction. ``state`` is the state in which the
+        commit state machine is expected to be. Do nothing if the machine has moved on to another
+        transaction or state.
         """
         machine = self.inbox.machine
         if machine.commit_epoch != commit_epoch or machine.state is not state:
@@ -569,7 +574,10 @@ class TwoPhaseCommitter:
             )
 
     def update_metrics(self) -> None:
-        """Update the gauges; call it about once a second."""
+        """Update the metrics for unfinished sink transactions and for paused partitions.
+
+        Call this method about once a second.
+        """
         if self.participants.handles:
             now_s = env.monotonic()
             oldest_s = min(self.in_doubt.values(), default=now_s)
@@ -580,7 +588,7 @@ class TwoPhaseCommitter:
 
 
 class _RejectedRowsError(RowsRefused):
-    """An error that lists the rows that a sink rejected, each with its reason.
+    """An error that lists a sink's rejected rows, each with the reason for its rejection.
 
     Raising this error aborts the transaction.
     """
@@ -595,7 +603,10 @@ class _RejectedRowsError(RowsRefused):
 def _find_rejected_rows(
     rows: list[BufferedRows], error: RowsRefused
 ) -> list[tuple[BufferedRows, RowsRefused]]:
-    """Return the rejected rows that the sink identified, each with its error."""
+    """Return the entries of ``rows`` that a sink's ``error`` identifies as rejected.
+
+    Each entry is paired with the error for that entry.
+    """
     every = (error, *error.further)
     return [(rows[each.culprit], each) for each in every if each.culprit is not None]
 

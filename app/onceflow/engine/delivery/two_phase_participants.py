@@ -77,7 +77,8 @@ S = TypeVar("S", "Participant", "OutboxSink")
 class BufferedRows(NamedTuple):
     """The encoded rows of one value that an agent yielded to a two-phase sink.
 
-    The other fields identify the agent and the input records that produced the rows.
+    The field ``encoded`` holds the rows. The other fields identify the agent and the input records
+    that produced the rows.
     """
 
     encoded: EncodedRows
@@ -185,9 +186,10 @@ def encode_for_sink(sink: Participant | OutboxSink, value: object) -> EncodedRow
 def require_in_flight_record(
     reader: StreamReader, sink: str, gate: RecordDeliveryGate
 ) -> DeliveredRecords:
-    """Return the records that an agent is processing when it yields rows to a sink.
+    """Return the input records that an agent is processing when it yields rows to a sink.
 
-    Also register the yield as a side effect of these records.
+    Also check that the rows may join the current transaction (see `admit_send_or_write`). Raise
+    `OutsideRecord` if the agent is not processing any record.
     """
     in_flight = reader.get_in_flight()
     if in_flight is None:

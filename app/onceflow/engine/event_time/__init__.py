@@ -1,1 +1,1 @@
-"""Tracks watermarks in a running worker, and closes windows and fires timers by them."""
+"""Tracks a worker's watermarks, and closes windows and fires timers as they advance."""

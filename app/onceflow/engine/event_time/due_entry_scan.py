@@ -95,13 +95,17 @@ class DueEntryCollector:
 
     @abstractmethod
     def requeue_written_rows(self, watermark_ms: int) -> None:
-        """Add entries that a callback has just written to the queue of due entries.
+        """Queue the table entries that a window or timer callback has just written.
 
-        An entry is added only if its turn to fire has not already passed.
+        Due entries fire in time order. An entry is queued only if the firing has not yet passed the
+        entry's place in that order.
         """
 
     def set_overdue_timer_firing_time(self, watermark_ms: int) -> None:
-        """Set the event time at which a timer fires if a callback sets it to a past time."""
+        """Set the event time at which overdue timers fire.
+
+        A timer is overdue if a callback schedules it for a time that has already passed.
+        """
 
     @abstractmethod
     def finish(self, *, is_left: bool) -> None:
@@ -122,9 +126,10 @@ class ClosedWindowCollector(DueEntryCollector):
         self._due_ms_by_start: dict[bytes, int] = {}
         self._seen = len(part.dirty)
         self._removed_keys: list[bytes] = []
-        """The keys of closed windows that were deleted in bulk instead of as individual changes.
+        """The store keys of the closed windows that are deleted together, in bulk.
 
-        All stored entries that sort before the last of these keys are deleted too.
+        These deletions are not tracked as individual table changes. The bulk deletion also removes
+        all stored entries that sort before the last of these keys.
         """
         super().__init__(table, part, watermark_ms)
 
@@ -142,7 +147,7 @@ class ClosedWindowCollector(DueEntryCollector):
         return {*self.stored, *self.iter_written_keys()}
 
     def iter_written_keys(self) -> Iterator[bytes]:
-        """Iterate over the closed windows' keys that the current transaction wrote or deleted."""
+        """Iterate over the store keys that this transaction wrote or deleted in closed windows."""
         return (cell.store_key for cell in self.part.dirty if cell.store_key < self.horizon)
 
     def get_due_ms(self, row_key: bytes) -> int | None:
@@ -219,8 +224,9 @@ def build_window_close_arguments(
 ) -> WindowOrTimerCallbackArgs:
     """Return the arguments for a closed window's ``on_window_close`` callback.
 
-    ``row`` is the window's stored value. It is needed only for the hint that gives the key's type,
-    so it may consist of that hint alone.
+    ``value`` is the window's decoded value, and ``row`` is its stored form. The stored form can
+    include a hint about the Python type of the key. Only that hint is read from ``row``, so a
+    caller may pass just the hint.
     """
     codec = part.codec
     key, text = codec.decode_key(store_key, row), codec.changelog_key(store_key)

@@ -137,12 +137,12 @@ class GraceWindowSet(WindowSet):
 class MergedWindowSet(WindowSet):
     """The result of ``table[key]`` for a table with session or sliding windows.
 
-    The key's value is merged from several stored values. This class delegates to two methods of the
-    table's wrapper:
+    In such a table, a key's value is merged from several stored values. The table's `WindowWrapper`
+    does the work, and must provide two methods:
 
     - ``at`` returns the value at a given time, or ABSENT.
-    - ``change`` updates the value for a record. It takes a function that computes the new value.
-      That function receives a getter for the current value.
+    - ``change`` updates the value for a record. It takes a function that receives a getter for the
+      current value, and returns the new value.
     """
 
     def apply(self, op: Callable[[Any, Any], Any], value: Any, event: Any = None) -> Any:
@@ -163,7 +163,11 @@ class GraceWindowWrapper(WindowWrapper):
     ValueType = GraceWindowSet
 
     def select_open_cells(self, part: Any, key: Any, event: Any) -> Iterable[TableCacheEntry]:
-        """Return a key's cached entries in the windows that `select_open_windows` selects."""
+        """Return the cache entries of ``key`` in the open windows that contain a record.
+
+        ``event`` is the record, and ``part`` is the table partition. `select_open_windows` chooses
+        the windows.
+        """
         if (
             self.is_tumbling
             and key.__class__ is str
@@ -266,10 +270,11 @@ def is_part_of_batch(event: RecordEvent) -> bool:
 
 
 def check_write_has_single_record(table: StoredTable, event: RecordEvent) -> None:
-    """Raise `ConfigError` if an agent writes to this table while processing a list or batch.
+    """Raise `ConfigError` if an agent writes to ``table`` while processing several records.
 
-    A write to a table with a grace period needs the timestamp of its record. In a list or batch,
-    all records would get the same timestamp.
+    An agent processes several records together if it reads lists or batches. But a write to a table
+    with a grace period needs the timestamp of one specific record. In a list or batch, the writes
+    for all records would get the same timestamp.
     """
     if is_part_of_batch(event):
         raise ConfigError(

@@ -76,11 +76,11 @@ The value is a fraction of the processing timeout, ``record_bound_s``.
 """
 
 _CONCURRENT_EVERY: Final = 16
-"""The number of records between watermark updates if an agent has several in progress.
+"""The number of records between two watermark updates for a concurrent agent.
 
-Normally the watermarks are updated before every record. Fewer updates save time, because each
-update inspects every instance of the agent. They do no harm, because concurrent records have no
-defined order anyway.
+Normally the watermarks are updated before every record. While an agent processes several records
+concurrently, each update has to inspect every instance of the agent. So fewer updates save time.
+Skipping updates does no harm, because concurrent records have no defined order anyway.
 """
 
 
@@ -130,10 +130,11 @@ class _TaskCallbackSchedule:
         return first
 
     def waits_for_other_reader(self, cursor: SubscriptionCursor, partition: Partition) -> bool:
-        """Return whether a callback would be due, were it not for slower agents on ``partition``.
+        """Return whether a timer or window callback is waiting only for slower agents.
 
-        Several agents may read the same partition, and the slowest agent holds back the watermark.
-        ``cursor`` is the calling agent's subscription.
+        Several agents may read ``partition``, and the slowest agent holds back the watermark.
+        ``cursor`` is the calling agent's subscription. The result is True if a callback would be
+        due once the slower agents caught up.
         """
         for each in self.tables:
             rest = [
@@ -182,7 +183,7 @@ class DueCallbackPunctuator:
         self._delaying_since_s: float | None = None
         """The time since which due callbacks have been delaying a requested commit, or None."""
         self._due: _TaskCallbackSchedule | None = None
-        """The schedule whose due callbacks currently keep all streams paused, or None."""
+        """The timers and windows for whose due callbacks all streams are now paused, or None."""
         self._paused: tuple[Partition, float] | None = None
         """The partition whose stream paused first for due callbacks, and the time of that pause."""
         self._priority: tuple[Sequence[SubscriptionCursor], float] | None = None
@@ -377,9 +378,11 @@ class DueCallbackPunctuator:
     ) -> None:
         """Delete the earliest due timer or window of ``schedule``, and run its callback.
 
+        ``due_ms`` is its due time, and ``rank`` is the index of its table in ``schedule``.
+
         There is one exception. An agent may have overwritten entries whose TTL had already expired.
-        Their ``on_expire`` callbacks then run instead, because they come first. The same order
-        applies just before a commit.
+        The ``on_expire`` callbacks of those entries come first, so this call runs them instead. The
+        callbacks that run just before a commit follow the same order.
         """
         replaced = [
             (arguments.timestamp_ms, each_rank)
@@ -411,11 +414,15 @@ class DueCallbackPunctuator:
         )
 
     def _end_epoch_if_callback_skipped(self) -> bool:
-        """End the transaction if ``on_error="skip"`` applied to a callback. Return True if so.
+        """End the transaction if a timer or window callback failed under ``on_error="skip"``.
 
-        If the callback has just failed, request an abort, because only an abort undoes the
-        callback's effects. The retry then skips that callback. In that case, request a commit
-        immediately. A longer transaction could hit a new failure on every retry, and never commit.
+        Return whether an abort or a commit has been requested. There are two cases:
+
+        - The callback has just failed. Request an abort, because only an abort undoes the
+          callback's effects.
+        - This is the retry after that abort, and it has skipped the callback. Request a commit
+          immediately. A longer transaction could hit a new failure on every retry, and never
+          commit.
         """
         if self.skipped.has_new_failure:
             self._awaits_end = True
@@ -522,9 +529,9 @@ class DueCallbackPunctuator:
 
     @cached_property
     def _shared_table_names(self) -> frozenset[str]:
-        """The names of windowed tables with a callback that several agents may share.
+        """The names of the windowed tables that have a callback and may be shared by agents.
 
-        A table counts only if these agents read the same topic.
+        A table counts as shared if two agents that read the same topic may both use it.
         """
         agents = self.context.app.agents
         return frozenset(
@@ -547,9 +554,9 @@ def _has_event_time_callback(table: StoredTable) -> bool:
 
 
 def _is_timer_table(table: StoredTable) -> bool:
-    """Return whether a table holds timers, or entries with a TTL.
+    """Return whether a table holds timers or has a TTL.
 
-    In both cases, a record can cancel or postpone a callback.
+    These two kinds of table are alike in that an input record can cancel or postpone a callback.
     """
     return table.callback == "on_due" or table.kind.ttl_ms is not None
 

@@ -98,7 +98,10 @@ class SessionWindowType(WindowType):
         return self.windows.gap_ms
 
     def manifest_traits(self) -> dict[str, str]:
-        """Return the session gap, which must match for an upgrade to reuse the table."""
+        """Return the session gap, for the table's description in a blue/green upgrade.
+
+        The new version can reuse the old version's table only if both have the same gap.
+        """
         return {"gap": f"{self.gap_ms} ms"}
 
     def late_before_ms(self, policy: LatenessPolicy, watermark_ms: int) -> float:
@@ -223,7 +226,13 @@ class SessionTablePartition(TimerOrSessionPartition):
     def replace_sessions(
         self, cell: TableCacheEntry, removed: TouchedSessions, added: TimerOrSession | None
     ) -> None:
-        """Replace the ``removed`` sessions with ``added``, or just delete them if it is None."""
+        """Delete some session windows of a key, and optionally store a new session.
+
+        Args:
+            cell: The cache entry of the key.
+            removed: The sessions to delete.
+            added: The session to store in their place, or None.
+        """
         timed = cell.value if cell.fresh else self.decode_cell(cell)
         if added is not None and timed is ABSENT:
             self.store_timers_or_sessions(cell, (added,))
@@ -242,7 +251,12 @@ class SessionTablePartition(TimerOrSessionPartition):
     def _replace_sessions_in_pages(
         self, cell: TableCacheEntry, removed: TouchedSessions, added: TimerOrSession | None
     ) -> None:
-        """Replace any sessions of a key, and split or drop its pages as needed."""
+        """Delete the sessions ``removed`` of a key, and store the session ``added``, if given.
+
+        This is the general case of `replace_sessions`. A key's sessions may be spread over several
+        store entries, called pages. Pages are split or dropped as needed. ``cell`` is the cache
+        entry of the key's main page.
+        """
         timed = self._read_page(cell, HEAD_PAGE)
         pages = self._build_session_pages(timed, partial(self._read_page, cell))
         ends_ms, rows = pages.plan_session_replacement(removed, added, self.closed_until_ms)
@@ -291,7 +305,11 @@ class SessionTablePartition(TimerOrSessionPartition):
         return None if row is None else unpack_timer_or_session_row(row)
 
     def session_window(self, first_ms: int, last_ms: int) -> WindowRange:
-        """Return a session's (start, end) in seconds, as used in window keys."""
+        """Return a session's (start, end) in seconds, as used in window keys.
+
+        ``first_ms`` and ``last_ms`` are the times of the session's first and last record. The
+        session ends one inactivity gap after its last record.
+        """
         return first_ms / 1000, (last_ms + self.windows.gap_ms) / 1000
 
     def merge_sessions(self, touched: TouchedSessions) -> Any:

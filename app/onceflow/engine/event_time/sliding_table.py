@@ -116,7 +116,10 @@ class SlidingWindowType(WindowType):
         return self.windows.size_ms
 
     def manifest_traits(self) -> dict[str, str]:
-        """Return the window size, which must match for an upgrade to reuse the table."""
+        """Return the window size, for the table's description in a blue/green upgrade.
+
+        The new version can reuse the old version's table only if both have the same size.
+        """
         return {self.lookback_trait: f"{self.lookback_ms} ms"}
 
     def query_results(self, rows: Sequence[FoundRow], at_ms: int | None) -> Iterator[FoundRow]:
@@ -193,10 +196,12 @@ class SlidingWindowCodec(WindowedCodec):
         self._read = decode_typed_value if declared is None else declared.decode_value
         values = SequenceCodec(list, ANY if declared is None else declared.form)
         self._forms = {times: SequenceCodec(list, values, (ANY,) * times) for times in (1, 2)}
-        """The type descriptions for encoding a table entry, by its number of timestamp lists.
+        """The type descriptions with which the two forms of a table entry are encoded.
 
-        An entry is ``[[times],[values]]`` (1 list) or ``[[first times],[last times],[merged
-        values]]`` (2 lists).
+        They are looked up by the number of timestamp lists in the entry:
+
+        - 1 list: ``[[times],[values]]``
+        - 2 lists: ``[[first times],[last times],[merged values]]``
         """
 
     def freeze_value(self, value: Any) -> Any:
@@ -265,7 +270,11 @@ class SlidingTablePartition(GraceWindowPartition):
         return found
 
     def clear_epoch_state(self) -> None:
-        """Reset per-transaction state. If the entry cache is empty, drop the per-key accessors."""
+        """Reset the state that is kept for one transaction.
+
+        If the partition has no cached table entries, also discard the `SlidingKeyBlockAccessor` of
+        each key.
+        """
         super().clear_epoch_state()
         if not self.by_store_key:
             self.keys.clear()
@@ -298,7 +307,11 @@ class SlidingKeyBlockAccessor:
         return None if content is ABSENT else content
 
     def update_value(self, at_ms: int, change: Callable[[Any], Any]) -> None:
-        """Replace the value at ``at_ms`` with ``change(value)``; see `SlidingBlockUpdater`."""
+        """Update the value that this key has at the timestamp ``at_ms``.
+
+        The function ``change`` receives the old value, and returns the new value. See
+        `SlidingBlockUpdater`.
+        """
         for block, content in self._blocks.compute_changed_blocks(at_ms, change).items():
             self._part.set_value_without_encoding(
                 self._cells.get(block) or self._load_cell(block), content
@@ -385,7 +398,11 @@ class SlidingWindowWrapper(GraceWindowWrapper):
 
 
 def _create_committed_block_reader(table: Any, key: Any) -> BlockReader:
-    """Return a function that reads a key's committed sliding-window values in a time block."""
+    """Return a function that reads the committed values of ``key`` in a sliding-window table.
+
+    The table groups a key's values into blocks, each covering a range of time. The function takes a
+    block, and returns its contents or None.
+    """
 
     def read(block: TimeBlock) -> TimeBlockContent | None:
         content = table.committed((key, block_range_s(block)))

@@ -11,7 +11,10 @@ if TYPE_CHECKING:
 
 
 class EventTimeStateView(Protocol):
-    """Lists tables and aggregates; implemented by `StatefulOperatorRegistry`."""
+    """An interface for listing an application's tables and windowed aggregates.
+
+    `StatefulOperatorRegistry` implements it.
+    """
 
     @property
     def aggregates(self) -> Sequence[EventTimeTable]:

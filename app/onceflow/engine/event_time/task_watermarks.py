@@ -137,16 +137,17 @@ class TaskWatermarks(EpochListener):
         The value is tracked here because replay checkpoints hold only the watermarks of tables.
         """
         self._counted: list[tuple[InputPartition, int]] = []
-        """The previously withheld event times that this transaction applied to the watermarks.
+        """The event times that were held back earlier, and that this transaction has applied.
 
-        Event times are withheld while an agent that may repartition records has not started yet. If
-        the transaction aborts, these times are withheld again.
+        While an agent that may repartition records has not started, a partition's event time is
+        held back: it does not advance the watermark. If the transaction aborts, the times in this
+        list are held back again.
         """
         self._searched: list[tuple[ExpiringPartition, int | None]] = []
-        """The table partitions in which no window or timer was due, as (partition, watermark).
+        """The table partitions that were searched for due windows or timers, and had none.
 
-        The list avoids repeating the search. A result stays valid unless the transaction writes to
-        the partition.
+        Each item is a (partition, watermark of the search) pair. The list avoids repeating the
+        search. A result stays valid unless the transaction writes to the partition.
         """
 
     # -- task lookup --
@@ -218,9 +219,10 @@ class TaskWatermarks(EpochListener):
         return upgrade.cap_watermark_ms(table.name, place, get_window_timing(table), reached_ms)
 
     def find_blocking_partitions(self, task: Task, feeds: FeedingTopics) -> set[Partition]:
-        """Return the task's partitions of the topics ``feeds`` that can hold back a watermark.
+        """Return the input partitions of a task that can hold back a table's watermark.
 
-        These are the partitions that were not idle when the transaction began.
+        ``feeds`` holds the table's input topics. A partition of these topics is included unless it
+        was idle when the transaction began.
         """
         return task.watermarks.find_blocking_partitions(
             feeds, self.process_ms(), self._get_idle_timeout
@@ -312,7 +314,8 @@ class TaskWatermarks(EpochListener):
     ) -> None:
         """Restore the watermarks of newly assigned partitions from their committed offsets.
 
-        Each watermark is stored in the metadata of the partition's committed offset.
+        ``starts`` has each partition's watermark, taken from the metadata of its committed offset.
+        ``delays_ms`` says how far each partition's event times usually lag behind the wall clock.
         """
         if not self._context.has_event_time:
             return
@@ -400,10 +403,11 @@ class TaskWatermarks(EpochListener):
         )
 
     def adopt_watermarks(self, watermarks: Mapping[Partition, tuple[int, int | None]]) -> bool:
-        """Advance this worker's watermarks to those of the active version in an upgrade.
+        """Advance this worker's watermarks to those of the active version of a blue/green upgrade.
 
-        ``watermarks`` maps each partition to the active version's (watermark, measured delay).
-        Return whether any watermark advanced.
+        ``watermarks`` maps each partition to a pair from the active version: the watermark, and how
+        far the partition's event times lag behind the wall clock. Return whether any watermark
+        advanced.
         """
         has_moved = False
         for task in self.tasks_with_pending_watermarks():
@@ -424,8 +428,8 @@ class TaskWatermarks(EpochListener):
     def max_read_watermark_ms(self) -> int:
         """The highest watermark that any table has reached just by reading input records.
 
-        After its last record, a bounded run advances the watermarks further in order to close the
-        remaining windows. This value does not include that final advance.
+        A bounded run (``--until-end``) advances the watermarks further after its last record, to
+        close the remaining windows. This value does not include that final advance.
         """
         read = [task.read for task in self.tasks_with_pending_watermarks()]
         return max([at_ms for each in read for at_ms in each.table_watermarks.values()] or [0])
@@ -457,12 +461,14 @@ class TaskWatermarks(EpochListener):
         return False
 
     def cap_watermarks(self, watermark_ms: int) -> None:
-        """Lower the watermarks to commit to ``watermark_ms``, up to which windows were closed.
+        """Limit the watermarks that this transaction commits to at most ``watermark_ms``.
 
-        At the end of a bounded run, the watermarks jump ahead, but one transaction closes only a
-        limited number of windows. Example: the watermark has jumped to 13:00, but windows were
-        closed only up to 12:10. If 13:00 were committed, the results of those windows would be late
-        for a downstream window that ends at 12:15.
+        ``watermark_ms`` is the time up to which windows have actually been closed.
+
+        At the end of a bounded run (``--until-end``), the watermarks jump ahead, but one
+        transaction closes only a limited number of windows. Example: the watermark has jumped to
+        13:00, but windows were closed only up to 12:10. If 13:00 were committed, the windows'
+        results would be late for a downstream window that ends at 12:15.
 
         A watermark is never lowered below the value that it reached by reading input records.
         """
@@ -534,7 +540,11 @@ class TaskWatermarks(EpochListener):
         return False
 
     def _track_source_watermark_advance(self) -> None:
-        """Set ``_has_moved`` if the watermark of a topic that feeds an internal topic advanced."""
+        """Note whether the watermark of a topic that feeds an internal topic has advanced.
+
+        If so, set the flag ``_has_moved``. Internal topics, such as repartition topics, derive
+        their watermarks from the topics that feed them.
+        """
         causes = [each.topics for each in self._graph.find_internal_topic_sources().values()]
         source_topics = set[str]().union(*self._graph.origins.values(), *causes)
         if source_topics and not self._has_moved:

@@ -39,10 +39,11 @@ that a worker without a backlog does not scan all cancelled timers.
 class DueTimeQueue(ABC):
     """A priority queue of one table partition's timers, sessions or windows.
 
-    The entries are ordered by the time at which they fire or close, and then by key.
+    These table entries are ordered by the time at which they fire or close, and then by key.
 
-    The heap may hold outdated items. Each entry has at least one item at or before its due time,
-    and an item is checked against the table when it reaches the top.
+    The queue is a heap of (time, key) items. An item is not updated when its table entry changes,
+    so it may be outdated. It is checked against the table when it reaches the top. Every table
+    entry has at least one item whose time is not later than the entry's due time.
     """
 
     def __init__(self, part: TablePartition) -> None:
@@ -148,7 +149,10 @@ class WindowQueue(DueTimeQueue):
     def __init__(self, part: TablePartition) -> None:
         super().__init__(part)
         self._seen = 0
-        """The number of changed windows (``part.dirty``) that are already on the heap."""
+        """How many of this transaction's changed windows have been pushed onto the heap.
+
+        The value is an index into ``part.dirty``, the table partition's list of changed entries.
+        """
 
     def _to_heap_item(self, store_key: bytes) -> tuple[int, bytes]:
         return self.part.grace.due_ms(decode_sortable_seconds(store_key[:8])), store_key

@@ -47,7 +47,13 @@ def timed_table_kind(
     grace: WindowClosingPolicy | None = None,
     time_source: ExpiryTimeSource = ExpiryTimeSource.TASK,
 ) -> TableKindBehavior:
-    """Return the `TableKindBehavior` of a timer or session table."""
+    """Return the `TableKindBehavior` that makes a table store timers or session windows.
+
+    Args:
+        part: A function that creates one partition of the table.
+        grace: The policy that decides when entries close, or None.
+        time_source: The clock that decides when entries are due.
+    """
     return TableKindBehavior(
         part,
         TimerOrSessionCodec,
@@ -91,11 +97,11 @@ class TimerOrSessionCodec:
         return self.of_windows.key_type_hint((key,))
 
     def changelog_key(self, store_key: bytes) -> bytes:
-        """Return the changelog key, in the same format as window keys."""
+        """Convert a store key to its changelog key, in the format that windowed tables use."""
         return to_changelog_key(store_key)
 
     def changelog_keys(self, store_keys: list[bytes]) -> list[bytes]:
-        """Return the changelog keys of a column of store keys."""
+        """Convert each store key in a list to its changelog key."""
         return to_changelog_keys(store_keys)
 
     def decode_key(self, store_key: bytes, row: bytes = b"") -> Any:
@@ -124,9 +130,13 @@ class TimerOrSessionPartition(TablePartition):
     write_hint: ClassVar[str]
     """Error message text that tells the user how to write to this kind of table."""
     close_delay_ms = 0
-    """The time in ms from a session's last record, or a timer's timestamp, until it is due."""
+    """The delay in ms after which a timer or session is due.
+
+    For a timer, the delay counts from the timer's timestamp. For a session, it counts from the
+    session's last record.
+    """
     reach_ms = 0
-    """How long after a record's timestamp the timer or session that it creates is due, in ms."""
+    """The time in ms from a record's timestamp until that record's timer or session is due."""
 
     def __init__(self, codec: TimerOrSessionCodec, number: int, store: Any) -> None:
         super().__init__(cast("TableCodec", codec), number, store)
@@ -154,7 +164,10 @@ class TimerOrSessionPartition(TablePartition):
         raise NotImplementedError(message)
 
     get_timer_or_session_cell = TablePartition.cell_to_write
-    """Return the cache entry of a key's main row, for a write."""
+    """Return the cache entry through which a key's timer or sessions are written.
+
+    If the key's sessions are spread over several stored rows, this is the entry of the main row.
+    """
 
     def find_cache_entry_by_store_key(self, store_key: bytes) -> TableCacheEntry:
         return (
@@ -297,8 +310,8 @@ class TimerOrSessionPartition(TablePartition):
     def get_due_ms(self, row_key: bytes) -> int | None:
         """Return when a row's timer or earliest session is due; None if there is no such row.
 
-        If the grace period was shortened, the change takes effect only with the row's next index
-        entry.
+        The result is never earlier than the time under which the timer index lists the row. So a
+        shortened grace period takes effect only once the row gets a new index entry.
         """
         cell = self.find_cache_entry_by_store_key(row_key)
         timed = cell.value if cell.fresh else self.decode_cell(cell)
@@ -308,7 +321,11 @@ class TimerOrSessionPartition(TablePartition):
         return due_ms if due_ms > timed.index_time_ms else timed.index_time_ms  # noqa: FURB136 - `max` is slower
 
     def postpone_index_entry(self, row_key: bytes) -> None:
-        """Move a row's index entry forward to the row's actual due time."""
+        """Update a row's time in the timer index, if the row is actually due later.
+
+        The timer index lists the rows by due time. It can list a row too early, for example after
+        the row's session was extended.
+        """
         cell = self.find_cache_entry_by_store_key(row_key)
         timed = cell.value if cell.fresh else self.decode_cell(cell)
         if timed is not ABSENT:
@@ -324,9 +341,11 @@ class TimerOrSessionPartition(TablePartition):
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
         """Return the first and last due time of the stored timers or sessions, or None.
 
-        A timer or session counts only if it is due by ``timestamp_ms + reach_ms``. Later due times
-        belong to records after ``timestamp_ms``. The timer index lists only the first session of
-        each row, so this method also reads the other sessions of the last row.
+        Timers and sessions that stem from records later than ``timestamp_ms`` are ignored. These
+        are the entries due after ``timestamp_ms + self.reach_ms``.
+
+        The timer index lists each stored row only under its first session. To find the last due
+        time, this method therefore also reads the other sessions of the last row.
         """
         timestamp_ms += self.reach_ms
         first_ms = self.first_index_time_ms()
@@ -422,7 +441,7 @@ class DueTimersOrSessions(DueEntryCollector):
         return part.build_callback_arguments(part.codec.decode_key(row_key, cell.mark), span)
 
     def requeue_written_rows(self, watermark_ms: int) -> None:
-        """Put the keys that a callback changed back into the queue."""
+        """Queue the timers or sessions that a callback has just changed, at their new due times."""
         del watermark_ms
         for row_key in self.part.take_changed_row_keys():
             self.entries.requeue(row_key)

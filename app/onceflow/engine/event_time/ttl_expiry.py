@@ -32,17 +32,19 @@ from onceflow.state.ttl_codec import (
 )
 
 _SCANNED_PER_WRITE = 2
-"""How many extra TTL index entries a transaction may scan for each table entry it changed.
+"""How much each table write raises a transaction's limit for scanning expired entries.
 
-This allowance is added to a fixed limit per transaction, so that expiry keeps up with any write
-rate.
+A transaction scans only a limited number of entries of the TTL index. The limit grows by this
+number for each table entry that the transaction changed. So expiry keeps up with any write rate.
 """
 
 
 def _scan_due_entries(part: TtlPartition, watermark_ms: int) -> tuple[list[bytes], list[bytes]]:
     """Scan the TTL index for the table entries that may have expired at a watermark.
 
-    `ExpiryScanner.scan_ttl_index` describes the two returned lists.
+    One stored entry of the index may pack several index keys. Return two lists: the store keys of
+    the scanned index entries, and the index keys unpacked from them. See
+    `ExpiryScanner.scan_ttl_index`.
     """
     extra = _SCANNED_PER_WRITE * len(part.dirty)
     return part.expiry.scan_ttl_index(part.horizon_key(watermark_ms), extra)
@@ -93,6 +95,13 @@ def _finish_index_range(
 
     A row has no write time if it was written before the table had a TTL. The TTL of such a row
     starts at ``watermark_ms``.
+
+    Args:
+        part: The table partition.
+        index_keys: The keys of the scanned index entries, in order.
+        rows: The table rows that these entries point to, by store key. A missing row is None.
+        deleted_keys: The store keys of the rows that were deleted because they expired.
+        watermark_ms: The table's watermark.
     """
     if not index_keys:
         return
@@ -125,7 +134,10 @@ class DueTtlEntries(DueEntryCollector):
 
     def __init__(self, table: StoredTable, part: TtlCallbackPartition, watermark_ms: int) -> None:
         self._seen = len(part.unindexed)
-        """The number of newly created entries that are already in the queue."""
+        """How many of the table entries created in this transaction were already handled.
+
+        The value is an index into ``part.unindexed``. `requeue_written_rows` continues from there.
+        """
         self._last_visited: tuple[int, bytes] | None = None
         self._overdue: set[bytes] = set()
         """The keys of entries that were already expired when a callback created them.
@@ -135,9 +147,9 @@ class DueTtlEntries(DueEntryCollector):
         super().__init__(table, part, watermark_ms)
 
     def read_due_rows(self) -> dict[bytes, bytes]:
-        """Return the due keys of the stored TTL index, up to the limit per transaction.
+        """Read the keys of the stored TTL index that are due, up to the limit per transaction.
 
-        Each key maps to empty bytes.
+        The keys are returned as a dict whose values are all ``b""``.
         """
         return dict.fromkeys(_scan_due_entries(self.part, self.watermark_ms)[0], b"")
 
@@ -208,7 +220,7 @@ class TtlQueue(DueTimeQueue):
     def __init__(self, part: TtlCallbackPartition) -> None:
         super().__init__(part)
         self._seen = 0
-        """The number of newly created entries that were already pushed onto the heap."""
+        """How many of the table entries created in this transaction are already on the heap."""
 
     def first_due_ms(self, watermark_ms: int) -> int | None:
         """Return the expiry time of the next expired entry, or None if no entry has expired.

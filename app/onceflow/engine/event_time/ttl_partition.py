@@ -60,15 +60,20 @@ The bound applies to the integer's absolute value.
 
 
 class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
-    """A table partition whose rows end with their write time, and expire ``ttl_ms`` later.
+    """One partition of a table whose entries expire ``ttl_ms`` after their last write.
+
+    The write time is appended to each stored row. A separate TTL index lists the rows by time, so
+    that expired rows are found quickly.
 
     Fields:
         ttl_ms: the lifetime of an entry after its last write.
         watermark_ms: the table's watermark; None if it is unknown.
-        unindexed: the entries that this epoch created, which need an index entry.
-        purged_keys: the store keys of expired rows that this epoch deletes without caching them.
-        handled_range: the index keys ``[start, stop)`` that this epoch has handled, if any.
-        postponed: the index keys that replace handled entries whose rows still exist.
+        unindexed: the entries that this transaction created, which still need an index entry.
+        purged_keys: the store keys of expired rows that this transaction deletes without loading
+            them into the cache.
+        handled_range: the range ``[start, stop)`` of index keys that this transaction has scanned
+            and will remove, if any.
+        postponed: the new index keys of rows that were scanned but still exist.
     """
 
     __slots__ = (
@@ -111,9 +116,10 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         self._batch_times_ms: list[int] = []
         self._channel: object = None
         self._read_alive: WeakKeyDictionary[RecordEvent, set[bytes]] = WeakKeyDictionary()
-        """Maps each input record to the store keys that were unexpired when it last read them.
+        """Maps each input record to the keys that its agent has read and found not expired.
 
-        The mapping is used only with ``ttl_clock="wall"``.
+        The mapping is used only with ``ttl_clock="wall"``. If the agent then writes such a key for
+        the same record, the entry still counts as not expired.
         """
 
     # -- time --
@@ -155,7 +161,8 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
     def _is_expired_for_read(self, store_key: bytes, row: bytes) -> bool:
         """Return whether a row has expired, so that a read must treat the row as missing.
 
-        With ``ttl_clock="wall"``, also remember the answer for a later write by the same record.
+        With ``ttl_clock="wall"``, also remember if the row has not expired. If the agent then
+        writes the row for the same input record, `_is_expired_for_write` gives the same answer.
         """
         is_expired = self._is_expired(row)
         if self._is_wall_clock and (record := current_record()) is not None:
@@ -289,7 +296,8 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
     def start_ttl(self, cell: TableCacheEntry, time_ms: int) -> None:
         """Give a write time to an entry that was written before the table had a TTL.
 
-        Call this only at the end of an epoch, when there is no savepoint.
+        Call this method only at the end of a transaction. At that point, no savepoint exists that
+        could roll back a record's writes.
         """
         cell.row = (cell.row or b"") + encode_write_time(time_ms)
         self.unindexed.append(cell)
@@ -426,9 +434,9 @@ class TtlCallbackPartition(TtlPartition, is_plain=True):
 
 
 def _get_event_time_ms(record: RecordEvent) -> int:
-    """Return a record's event time, or `_NO_TIMESTAMP`.
+    """Return a record's event time, or `_NO_TIMESTAMP` if it has none.
 
-    If a topic's event time comes from its values, a tombstone has none.
+    A tombstone has no event time if its topic takes event times from the record values.
     """
     run, index = record.batch.run, record.index
     if run.values[index] is None and run.event_times is not run.kafka_timestamps:

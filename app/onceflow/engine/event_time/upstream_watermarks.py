@@ -226,7 +226,8 @@ class UpstreamWatermarks:
     ) -> WatermarkBlockingPartition | None:
         """Return the upstream partition that keeps the watermark of ``topic`` from advancing.
 
-        If no upstream partitions are tracked for the topic, return ``known``.
+        ``known`` is the blocking partition that the caller has found so far. It is returned if no
+        upstream partitions are tracked for the topic.
         """
         sources = self._sources.get(topic)
         return known if sources is None else sources.find_blocking_source()

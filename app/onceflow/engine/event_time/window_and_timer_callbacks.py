@@ -199,7 +199,11 @@ class WindowAndTimerCallbackRunner:
     def _choose_partition_for_callback(
         self, table: StoredTable, part: TablePartition
     ) -> tuple[Partition, Any]:
-        """Return the input partition and topic for the synthetic record of a callback."""
+        """Choose the input partition to which a window or timer callback is attributed.
+
+        A callback runs as if it were processing an input record. Return the partition and the topic
+        object for that synthetic record.
+        """
         source = self._sources.get(part)
         if source is None:
             inputs = self.tasks[TaskId(table.partition_count, part.number)].partitions
@@ -212,7 +216,10 @@ class WindowAndTimerCallbackRunner:
 
     @property
     def is_out_of_time(self) -> bool:
-        """Whether the time budget is used up, so that callbacks wait for the next transaction."""
+        """Whether this transaction's time budget for window and timer callbacks is used up.
+
+        The remaining callbacks then wait for the next transaction.
+        """
         if self.call_count == 0:
             return False
         until_s = self._until_s if self.call_count < self._changed else self._enough_s
@@ -326,10 +333,10 @@ class WindowAndTimerCallbackRunner:
 
 
 async def _await_with_timeout(timeout_s: float, running: Coroutine[Any, Any, None]) -> None:
-    """Await a callback with a timeout.
+    """Await the coroutine of a window or timer callback, with a timeout.
 
-    The timer starts only if the callback suspends. Most callbacks never suspend, and a timer would
-    cost as much as the callback itself.
+    The timeout is started only if the callback suspends. Most callbacks never suspend, and starting
+    a timeout would cost as much as the callback itself.
     """
     try:
         waited_for = running.send(None)

@@ -1,23 +1,25 @@
-"""Deletes due windows, timers and other entries at the end of an epoch, and runs callbacks.
+"""Deletes due windows, timers and similar entries before a commit, and runs their callbacks.
 
-Windows, sessions, timers, histories and joins all close this way, by the time source that
-`TableKindBehavior.time_source` names:
+This applies to windows, sessions, timers, versioned tables and joins. A table's
+`TableKindBehavior.time_source` selects the clock that makes its entries due:
 
-- The task's watermark closes windows permanently, even without another record. All tables of a task
-  close in event-time order: a callback's writes carry the last timestamp of its window, and may go
-  into any window that fires later (`decisions.event_time.timer_firing_order`).
-- Windows with ``expires=`` use the newest record of their partition, so that reprocessing closes
-  the same ones. If a late record recreates such a window, it is closed again.
-- Wall-clock timers fire before the watermark closes anything, like records of the epoch.
+- The watermark of the table's *task* (one partition number across co-partitioned topics). It closes
+  windows permanently, even if no further record arrives. All tables of a task close in event-time
+  order. A callback's writes get the last timestamp of the callback's window, and can go into any
+  window that closes later. See `decisions.event_time.timer_firing_order`.
+- The newest record of the partition, for windows with ``expires=``. Reprocessing thus closes the
+  same windows. If a late record recreates such a window, the window is closed again.
+- The wall clock, for wall-clock timers. Like the transaction's records, these timers are handled
+  before the watermark closes anything.
 
-Each entry is deleted and passed to its callback in the same epoch, so an abort undoes both. An
-epoch closes a limited number of entries and runs callbacks for a limited time. The remaining
-entries stay in the store and come first in the next epochs.
+Each entry is deleted and passed to its callback in the same transaction, so an abort undoes both. A
+transaction closes a limited number of entries, and runs callbacks for a limited time. The remaining
+entries stay in the store, and come first in the next transactions.
 
-Each task closes by its own watermark. The exception is the end of a bounded run, when no records
-remain to hold the watermarks back. Event time then advances in all tasks together, and waits
-wherever results must be processed first
-(`decisions.event_time.end_of_input.WindowClosingTargetWatermark`).
+Each task normally uses its own watermark. The exception is the end of a bounded run
+(``--until-end``), when no records remain to hold the watermarks back. Event time then advances in
+all tasks together, and pauses whenever results must be processed first. See
+`decisions.event_time.end_of_input.WindowClosingTargetWatermark`.
 """
 
 from __future__ import annotations
@@ -187,9 +189,10 @@ async def _close_expired_windows(
 
 
 def _collect_due_rows(watermarks: TaskWatermarks, task: Task) -> list[DueEntryCollector]:
-    """Return a collector of the due windows and timers for each table of a stream task.
+    """Return a `DueEntryCollector` for each table of a stream task.
 
-    Columnar aggregates are left out, because they close their windows themselves.
+    A collector finds the table's due windows and timers. Windowed aggregates are left out, because
+    they close their windows themselves.
     """
     return [
         table.kind.due(table, part, watermark_ms)
@@ -258,10 +261,12 @@ class _DueWindowAndTimerCloser:
     async def close_all(self, callbacks: WindowAndTimerCallbackRunner, called_before: int) -> None:
         """Close due windows and timers until none are left or a limit is reached.
 
-        Each transaction has a count limit and a time limit. The time limit applies only once
-        ``callbacks.call_count`` exceeds ``called_before``, so at least one callback runs. Callers
-        pass the same ``called_before`` for all stream tasks, so this minimum is shared between the
-        tasks.
+        Each transaction has a count limit and a time limit. The time limit applies only after at
+        least one callback has run.
+
+        ``called_before`` is the value that ``callbacks.call_count`` had when closing began. Callers
+        pass the same value for all stream tasks. So one callback is guaranteed in total, not one
+        for each task.
         """
         for _ in range(env.limit("due_rows", EXPIRED_ROWS_PER_EPOCH)):
             if callbacks.call_count > called_before and callbacks.is_out_of_time:
@@ -270,8 +275,10 @@ class _DueWindowAndTimerCloser:
                 break
 
     def set_overdue_timer_firing_time(self, watermark_ms: int) -> None:
-        """Set the firing time for timers that a callback schedules in the past. By default, such
-        timers fire at the epoch's watermark.
+        """Set the event time at which overdue timers fire.
+
+        A timer is overdue if a callback schedules it for a time that has already passed. By
+        default, such timers fire at the transaction's watermark.
         """
         for each in self._parts:
             each.set_overdue_timer_firing_time(watermark_ms)
@@ -281,9 +288,12 @@ class _DueWindowAndTimerCloser:
         callbacks: WindowAndTimerCallbackRunner,
         committed: Callable[[StoredTable], int | None] | None = None,
     ) -> bool:
-        """Record how far closing got, and return whether due windows or timers remain.
+        """Record how far windows and timers were closed, and return whether any are still due.
 
         The next transaction closes the remaining windows and timers.
+
+        The optional function ``committed`` returns the watermark that this transaction commits for
+        a table. Pass it if that watermark can differ from the watermark that was used for closing.
         """
         position = self.queue.peek_next()
         is_left = self._has_more_stored or position is not None
@@ -315,7 +325,8 @@ async def _close_due_entries_of_task(
 ) -> bool:
     """Close a stream task's due windows and timers, up to the limits of one transaction.
 
-    Return whether any due windows or timers remain.
+    Return whether any due windows or timers remain. ``called_before`` is the number of callbacks
+    that had run when closing began. The time limit applies only after one more callback has run.
     """
     await due.close_all(callbacks, called_before)
     return due.finish(callbacks)
@@ -348,7 +359,11 @@ async def _close_entries_in_time_order(
     closing: WindowClosingTargetWatermark,
     callbacks: WindowAndTimerCallbackRunner,
 ) -> int:
-    """Close the due entries of several tasks in time order. Return the watermark reached."""
+    """Close the due windows and timers of several stream tasks, earliest first.
+
+    ``closing`` sets the event time up to which they may be closed. Return the event time that was
+    actually reached. That time is earlier if the transaction hit its count limit or time limit.
+    """
     sender, called_before = callbacks.sender, callbacks.call_count
     queue = [(each.next_position, n) for n, each in enumerate(tasks) if each.next_position]
     heapify(queue)

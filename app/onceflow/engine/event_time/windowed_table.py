@@ -117,11 +117,11 @@ class WindowedCodec:
         return b"" if key[0].__class__ in (str, bytes) else self._plain.key_type_hint(key[0])
 
     def changelog_key(self, store_key: bytes) -> bytes:
-        """Return Faust's key: ``[key,[start,end]]`` as JSON."""
+        """Convert a store key to Faust's changelog key, the JSON ``[key,[start,end]]``."""
         return to_changelog_key(store_key)
 
     def changelog_keys(self, store_keys: list[bytes]) -> list[bytes]:
-        """Return the changelog keys of a column of store keys."""
+        """Convert each store key in a list to its changelog key."""
         return to_changelog_keys(store_keys)
 
     def decode_key(self, store_key: bytes, row: bytes = b"") -> Any:
@@ -136,8 +136,9 @@ WINDOWED_KIND: Final = TableKindBehavior(codec=WindowedCodec, layout=StoreKeyLay
 CLOSING_WINDOWED_KIND: Final = WINDOWED_KIND._replace(
     time_source=ExpiryTimeSource.TASK, due=ClosedWindowCollector
 )
-"""The `TableKindBehavior` of a windowed table whose windows close permanently after a grace period
-(`TableKindBehavior.grace`).
+"""The `TableKindBehavior` of a windowed table with a grace period.
+
+Such a table's windows close permanently. `TableKindBehavior.grace` decides when.
 """
 
 
@@ -173,7 +174,10 @@ class DueExpiredWindows(ClosedWindowCollector):
     table: StoredTable
 
     def callback_time_ms(self, arguments: WindowOrTimerCallbackArgs) -> int:
-        """Return the time of the partition's newest record."""
+        """Return the event time at which an expired window's callback runs.
+
+        This is the time of the newest record in the table partition.
+        """
         del arguments
         return self.watermark_ms
 
@@ -191,8 +195,11 @@ class DueExpiredWindows(ClosedWindowCollector):
         return iter(())
 
     def finish(self, *, is_left: bool) -> None:
-        """Schedule the deletion of the expired windows, and update the key index. A key whose last
-        window was deleted is removed from the index.
+        """Schedule the expired windows for deletion, and update the table's key index.
+
+        The key index (``key_index=True``) lists the keys that have windows. A key is removed from
+        it when the key's last window is deleted. ``is_left`` is true if expired windows remain for
+        the next transaction.
         """
         super().finish(is_left=is_left)
         index, part = self.table.key_index_table, self.part
@@ -549,7 +556,10 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         return self._iter_items_at_time(self.get_timestamp(event) - want_seconds(d))
 
     def _iter_items_at_time(self, timestamp: float) -> Iterator[tuple[Any, Any]]:
-        """Iterate over all keys of the index, with their values in one window."""
+        """Yield each key with its value in the newest window that contains ``timestamp``.
+
+        The keys come from the table's key index (``key_index=True``).
+        """
         table: Any = self.table
         window = self.find_latest_window(timestamp)
         for key in self._keys():

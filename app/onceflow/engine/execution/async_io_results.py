@@ -27,8 +27,9 @@ _IMMUTABLE_TYPES: Final = frozenset(
 
 _SAMPLE_SIZE: Final = 1_000
 _DEPTH: Final = 20
-"""The number of nesting levels that `estimate_memory_bytes` follows. It samples about
-`_SAMPLE_SIZE` objects per level, which takes 0.2 ms.
+"""The maximum depth to which `estimate_memory_bytes` follows nested objects.
+
+That function samples about `_SAMPLE_SIZE` objects per level, which takes 0.2 ms.
 """
 
 [_LISTED] = [getrefcount(each) for each in [object()]]
@@ -36,10 +37,10 @@ _DEPTH: Final = 20
 
 
 class AsyncCallResult:
-    """The result of one record's async call.
+    """The result of the async I/O call (``ahead=``) for one input record.
 
     Fields:
-        size_bytes: its approximate size in memory.
+        size_bytes: the approximate size of the result in memory.
     """
 
     __slots__ = ("_pickled", "_value", "size_bytes")
@@ -47,11 +48,17 @@ class AsyncCallResult:
     def __init__(self, value: Any, size_bytes: int) -> None:
         self._value = value
         self._pickled: bytes | None = None
-        """The pickled value as of its first delivery, or empty bytes if it cannot be pickled."""
+        """A pickled copy of the call's result, made when the agent first receives the result.
+
+        It is None until then, and empty bytes if the result cannot be pickled.
+        """
         self.size_bytes = size_bytes
 
     def get_unmodified_value(self) -> Any:
-        """Return the value, undoing any changes that an earlier attempt made to it."""
+        """Return the async call's result in its original state.
+
+        The agent may have mutated the result before a transaction abort. Such changes are undone.
+        """
         value = self._value
         if value.__class__ in _IMMUTABLE_TYPES:
             return value
@@ -73,7 +80,10 @@ class AsyncCallResult:
 
 @dataclass(slots=True)
 class PendingAsyncCall:
-    """A record whose async call has not completed. ``tried`` counts its failed calls."""
+    """An input record whose async I/O call (``ahead=``) has not completed.
+
+    The field ``tried`` is the number of times that the call has failed.
+    """
 
     run: RecordRun
     index: int

@@ -49,11 +49,14 @@ class CommitEventInbox:
 
     Fields:
         events: the unhandled events, in the order in which they were posted.
-        awake: wakes the epoch driver for events, or for pending sends.
-        settled: set while an epoch is open and nothing was posted since it was opened.
-        on_send_rejected: called with the error of a transaction that rejected a send.
-        stopped: set when everything is released; nothing is committed any more.
-        ending: the task that stops an application embedded in another program.
+        awake: an asyncio event that wakes the `EpochDriver` when events or sends are waiting.
+        settled: an asyncio event that is set while a transaction is open and no event has been
+            posted since it opened.
+        on_send_rejected: a function that is called with the error if a send in the transaction
+            fails.
+        stopped: an asyncio event that is set once the worker has released all partitions. Nothing
+            is committed after that.
+        ending: the task that stops an application that is embedded in another program.
         commits: the number of committed transactions that had records or sends.
     """
 
@@ -101,14 +104,17 @@ class CommitEventInbox:
             self._fail(task.exception())
 
     def halt(self) -> None:
-        """Stop handling events, and cancel all jobs."""
+        """Stop handling events, and cancel all background tasks that `spawn` has started."""
         self.stopped.set()
         self.events.clear()
         for job in self._jobs:
             job.cancel()
 
     async def cancel_jobs(self) -> None:
-        """Cancel all jobs. Called after the worker stops and before its Kafka clients close."""
+        """Cancel all background tasks that `spawn` has started, and wait until they have ended.
+
+        This method is called after the worker stops, and before its Kafka clients close.
+        """
         # Events that were posted before may begin another job, such as a takeover.
         while jobs := set(self._jobs):
             for job in jobs:

@@ -108,8 +108,9 @@ class ReadProgress:
     ) -> None:
         """Update each partition's consumer lag and lag metrics from librdkafka's statistics.
 
-        The call comes after the worker has received all records that were polled before the
-        statistics.
+        ``statistics`` holds the time of the report, the partitions that were paused, and each
+        partition's lag statistics. When this method runs, the worker has already received all
+        records that were polled before the report.
         """
         (measured_s, held_back, behind), mine = statistics, self._inbox.machine.committed_offsets
         at_ms, update = wall_ms(), self._context.metrics.update

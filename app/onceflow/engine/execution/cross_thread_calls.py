@@ -35,7 +35,11 @@ _EXHAUSTED: Final = object()
 
 
 class WrongThreadError(OutsideRecord):
-    """Another thread tried to access engine state. Repeat the call with `loop.call`."""
+    """Raised if engine state is accessed from a thread other than that of the worker's loop.
+
+    Code that catches the error can repeat the operation on the right thread, with
+    ``error.loop.call``.
+    """
 
     def __init__(self, operation: str, loop: WorkerEventLoop) -> None:
         super().__init__(
@@ -253,7 +257,10 @@ class _CallerLoopFuture(asyncio.Future[Any]):
         return True
 
     def fail_unless_started(self) -> None:
-        """Fail the call if the worker's loop has not started it."""
+        """Fail this future if the worker's event loop has not yet started the requested call.
+
+        This method runs `START_S_MAX` seconds after another thread has requested the call.
+        """
         if not self.done() and self._outcome.cancel():
             self.set_exception(_loop_blocked_error())
 

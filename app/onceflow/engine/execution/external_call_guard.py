@@ -1,14 +1,18 @@
-"""Blocks the external calls of record-processing code in shadow mode, a replay or an audit.
+"""Blocks external calls, such as HTTP requests, in shadow mode, a replay or an audit.
 
-These records have been processed before, so their calls would be duplicates. The guard wraps the
-functions through which a call leaves the process. It identifies the caller by the context variables
-of the current record. Tasks inherit that context, and the guard passes it on to threads. A blocked
-call stops the worker before the caller sees the error, so no handler and no error policy can turn
-it into a wrong result.
+In these modes, the application processes records that have been processed before. Any calls for
+these records would be duplicates.
 
-The sandbox of `onceflow simulate` uses an audit hook instead. That would not do here: a hook does
-not see data that is sent over an open connection, and it cannot be removed when the version becomes
-active. Both protect against accidents; neither is a security boundary.
+The guard wraps the I/O functions through which a call leaves the process. It uses context variables
+to find the record for which a call is made. Tasks inherit these variables, and the guard passes
+them on to threads. A blocked call stops the worker before the caller sees the error. So no
+exception handler or error policy can turn the error into a wrong result.
+
+The sandbox of `onceflow simulate` uses a Python audit hook instead. A hook is unsuitable here for
+two reasons. It does not see data that is sent over an open connection. And it cannot be removed
+when the version leaves shadow mode.
+
+The guard and the sandbox both protect against accidents. Neither is a security boundary.
 """
 
 from __future__ import annotations
@@ -122,7 +126,11 @@ class ExternalCallGuard:
         return upgrade.is_shadow and agent in upgrade.plan.idle_agents
 
     def check_call_allowed(self, agent: str, operation: str) -> None:
-        """Stop the application and raise `ConfigError` if calls are blocked. Thread-safe."""
+        """Stop the application and raise `ConfigError` if external calls are currently blocked.
+
+        The error message includes ``agent`` and ``operation``, a description such as "connect to
+        db:5432". This method is thread-safe.
+        """
         if not self._should_block_calls or self._context.upgrade.allows_calls:
             return
         who = f"Agent {agent}" if agent else "The application"
@@ -173,10 +181,10 @@ class _GuardExemption(Enum):
 
 
 _guards: dict[object, ExternalCallGuard] = {}
-"""The installed guards, by app."""
+"""Maps each app to its installed `ExternalCallGuard`."""
 
 _scope: ContextVar[_GuardedCaller | _GuardExemption | None] = ContextVar("call_scope", default=None)
-"""The agent for which the current thread or task makes its calls.
+"""A context variable that says for which agent the current code makes external calls.
 
 The value is `_GuardExemption.EXEMPT` in code whose calls are always allowed.
 """
@@ -192,7 +200,10 @@ def _attribute_calls_to(scope: _GuardedCaller | _GuardExemption) -> Generator[No
 
 
 unguarded: Final = partial(_attribute_calls_to, _GuardExemption.EXEMPT)
-"""A context manager that allows external calls in its block and in tasks started there."""
+"""A context manager that exempts external calls from `ExternalCallGuard`.
+
+The exemption covers the ``with`` block, and any tasks that are started in the block.
+"""
 
 
 def _find_guarded_caller() -> _GuardedCaller | None:

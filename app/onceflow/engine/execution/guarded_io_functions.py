@@ -110,7 +110,8 @@ TARGETS: Final[dict[str, CallDescriber]] = {
         "paho.mqtt.client:Client.publish",
     ),
 }
-"""Maps each I/O function to patch to a `CallDescriber`, which describes a blocked call.
+"""The I/O functions that are patched in order to block external calls.
 
-The keys have the form ``"module:Class.method"`` that `FunctionPatcher` expects.
+Each key identifies a function, in the form ``"module:Class.method"`` that `FunctionPatcher`
+expects. Each value is a `CallDescriber`, which describes a blocked call for the error message.
 """

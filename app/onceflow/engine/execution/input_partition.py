@@ -30,8 +30,9 @@ if TYPE_CHECKING:
 
 
 class DeliveryWaitReason(Enum):
-    """The reason why the first queued records of a partition are not delivered yet. The reasons are
-    checked in this order.
+    """The reason why a partition's queued records are not yet delivered to the agents.
+
+    The reasons are checked in the order in which they are defined.
     """
 
     TABLES = "the tables of after= are not as far as the records"
@@ -44,10 +45,10 @@ class DeliveryWaitReason(Enum):
 
 
 class ArrivalTime(NamedTuple):
-    """The time at which polled records reached the worker, measured on two clocks.
+    """The time at which polled records reached the worker.
 
-    ``process_ms`` is a reading of `TableWaitTracker.process_ms`. ``monotonic_s`` is a reading of
-    the monotonic clock.
+    ``process_ms`` is in milliseconds, on the clock that times the wait for tables
+    (`TableWaitTracker.process_ms`). ``monotonic_s`` is in seconds, on the monotonic clock.
     """
 
     process_ms: int
@@ -60,10 +61,11 @@ class QueuedRecordRun:
 
     Fields:
         run: the records.
-        arrival: the time at which the run arrived.
-        lacking: the schemas that these records need and that are not fetched yet. It also has an
-            entry for each agent that was paused when the records arrived.
-        held_by: the reason why the records wait. It stays TABLES until they are first in the queue.
+        arrival: the time at which the records reached the worker.
+        lacking: what the records still wait for. It has one entry for each schema that is not
+            fetched yet, and one for each agent that was paused when the records arrived.
+        held_by: the reason why the records wait. The value is `DeliveryWaitReason.TABLES` until the
+            records reach the front of the queue.
     """
 
     run: RecordRun
@@ -76,35 +78,43 @@ class QueuedRecordRun:
 class InputPartition:
     """The state of one input partition of this worker.
 
+    If several agents read the partition, they get its records in small *slices*, so that no agent
+    gets far ahead. See `reader_lockstep`.
+
     Fields:
-        queue: the runs that wait for delivery, in order.
+        queue: the polled records that wait for delivery to the agents, in order.
         paused_at: the offset at which fetching resumes after backpressure; None while fetching.
-        piece: the slice that all readers are reading, and when they got it (s); see
-            `reader_lockstep`.
-        piece_records: the size of the next slice.
-        slow: the size of the last slow slice, and how long it took (s).
-        retry: the back-off timer of a failed record; None while no record waits for a retry.
-        failed: failure counts of records without effects, by offset and agent.
-        fails_since_ms: when the next record first failed, in Unix time, or None.
-        calls: the async calls, by agent.
+        piece: the slice that the agents are reading, and the time in seconds at which they got it.
+        piece_records: the number of records in the next slice.
+        slow: the size of the last slice that was slow to process, and its duration in seconds.
+        retry: the backoff timer of a failed record; None while no record waits for a retry.
+        failed: maps (offset, agent) to the number of failures, for records that failed before they
+            sent or wrote anything.
+        fails_since_ms: the Unix time at which the next record to process first failed, or None.
+        calls: maps each agent to its async I/O calls (``ahead=``).
         is_held_by_sink: whether the partition is paused because a sink rejects its rows.
-        unfinished: the records that arrived and are not committed.
+        unfinished: the records that have arrived and are not yet committed.
         reached: the offset after the last record that arrived.
         lag: the number of records that the Kafka client has not delivered, and the age of the
             oldest in seconds; None before the client's first statistics.
         reported_lag: the lag including uncommitted records, as last reported to the metrics.
         end_offset: the end offset from the client's last statistics.
-        at_end_s: when the client last had nothing to fetch, on the monotonic clock.
+        at_end_s: the monotonic time at which the client last had nothing to fetch.
         timestamp_ms: the Kafka timestamp of the last delivered record, or None.
         event_ms: the event time of that record.
-        event_times: the event times of the open epoch's records, if the app uses event time.
-        withheld_ms: the largest event time, withheld until it is known whether the partition has
-            upstream topics.
-        marks: the progress of upstream topics, if the application writes the partition itself.
-        materialized_ms: the largest event time that materialized tables have read, for ``after=``.
-        first_end: the end offset when tables began to materialize the partition.
-        missed: earlier records to backfill into new tables, until they are committed.
-        moved: the progress of whatever the partition waits for, at the last stall check.
+        event_times: the event times of the current transaction's records, if the app uses event
+            time.
+        withheld_ms: the highest event time that has not been applied to the watermark yet. It is
+            held back until the worker knows whether the application itself writes to this topic.
+        marks: the watermarks of the upstream topics, if the application itself writes to this
+            topic.
+        materialized_ms: the highest event time that tables materialized from this partition have
+            read. Agents with ``after=`` wait for this time.
+        first_end: the partition's end offset when the tables began to be materialized from it.
+        missed: earlier records with which newly declared tables are backfilled. They are kept until
+            the backfill is committed.
+        moved: a measure of the progress of the work that this partition waits for. The stall check
+            compares it with the next measurement.
     """
 
     partition: Partition

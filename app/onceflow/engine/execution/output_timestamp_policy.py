@@ -1,12 +1,13 @@
-"""Decides whether the event time of a record that is sent can be its Kafka timestamp.
+"""Decides whether an output record's event time can be used as its Kafka timestamp.
 
-Kafka counts retention from a record's timestamp, not from its arrival, and rejects timestamps far
-from its clock. If an event time is too old or too far in the future, it is sent in a header, and
-the record's timestamp is the current time. An explicit ``timestamp=`` is replaced only if the
-application would otherwise lose a record that it reads itself.
+Kafka counts retention from a record's timestamp, not from its arrival. Kafka also rejects
+timestamps that are far from its clock. So an event time that is too old, or too far in the future,
+is sent in a header. The record's timestamp is then the current time. An explicit ``timestamp=`` is
+replaced in this way only if the application reads the record itself and would otherwise lose it.
 
-A record that an application sends to its own windows inherits the event time of its input record.
-Otherwise a window's result of last week would advance the downstream windows to today.
+An application may send a record to a topic that feeds its own windows. Such a record inherits the
+event time of its input record. Otherwise the result of a window from last week would get today's
+time, and would advance the downstream windows to today.
 """
 
 from __future__ import annotations
@@ -36,8 +37,9 @@ programs may forward headers.
 """
 
 _OVERRIDE: Final = "override"
-"""A flag in the event time header. If it is set, the header takes precedence over the topic's
-``time=`` extractor.
+"""The flag that gives a record's event time header precedence over the record's value.
+
+Without the flag, a topic with ``time=`` takes the event time from the value.
 """
 
 
@@ -80,8 +82,12 @@ class OutputTimestampPolicy:
     def needs_event_time_header(
         self, topic: str, age_ms: float, origin: OutputTimestampOrigin
     ) -> bool:
-        """Return whether a time must be sent in a header instead of as the Kafka timestamp.
-        ``age_ms`` is negative for a time in the future.
+        """Return whether a record's time must be sent in a header, not as its Kafka timestamp.
+
+        Args:
+            topic: The topic to which the record is sent.
+            age_ms: How far the time is in the past. It is negative for a time in the future.
+            origin: Where the time comes from, such as an explicit ``timestamp=``.
         """
         creator, is_given = self._topic_creator, origin is OutputTimestampOrigin.PROGRAM
         safe_ms = creator.safe_age_ms.get(topic)
@@ -199,7 +205,10 @@ def parse_time_headers(run: RecordRun) -> list[EventTimeHeader | None] | None:
 def get_header_or_kafka_times(
     run: RecordRun, in_headers: list[EventTimeHeader | None] | None
 ) -> list[int]:
-    """Return each record's time from its event time header, or else its Kafka timestamp."""
+    """Return each record's time from its event time header, or else its Kafka timestamp.
+
+    ``in_headers`` holds the records' parsed headers, as returned by `parse_time_headers`.
+    """
     if in_headers is None:
         return run.kafka_timestamps
     columns = zip(in_headers, run.kafka_timestamps, strict=True)

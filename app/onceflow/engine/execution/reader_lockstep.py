@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from onceflow.ids import Partition
 
 _PRIORITY_S: Final = 60.0
-"""For how many seconds after a failure an agent reads records before other agents do.
+"""For how many seconds an agent that has failed gets each record before other agents do.
 
 The time is limited, because the other agents that read the same partitions have to wait.
 """
@@ -70,18 +70,23 @@ def let_other_readers_catch_up(
 
 
 def start_lockstep_slice(at: InputPartition, piece: RecordRun) -> None:
-    """Store the slice of records that a partition's readers get next, with its start time."""
+    """Record that the agents of the partition ``at`` now start on the records in ``piece``.
+
+    All agents must finish these records before any of them gets more. The start time is stored too.
+    """
     at.piece = piece, env.monotonic()
 
 
 def finish_lockstep_slice(at: InputPartition, run: RecordRun, last_s: float) -> bool:
-    """Mark a partition's current slice of records as read, and size the next slice.
+    """Mark a partition's current slice as read, and choose the size of the next slice.
 
-    Return False and do nothing if ``run`` is not the current slice. Otherwise return True.
+    A slice is a group of records that all agents must finish before any of them gets more. Return
+    True if ``run`` is the current slice of the partition ``at``. Otherwise do nothing and return
+    False.
 
-    The size of the next slice depends on how long this slice took. ``last_s`` is the time at which
-    the readers finished their previous slice in any partition. Time before ``last_s`` was spent
-    waiting and is not counted.
+    The next size depends on how long this slice took. ``last_s`` is the time at which the agents
+    finished their previous slice, in any partition. The time before ``last_s`` is not counted,
+    because this slice was only waiting then.
     """
     if at.piece is None or at.piece[0] is not run:
         return False
@@ -91,7 +96,11 @@ def finish_lockstep_slice(at: InputPartition, run: RecordRun, last_s: float) -> 
 
 
 def _adapt_slice_size_to_duration(at: InputPartition, records: int, seconds: float) -> None:
-    """Choose how many records the readers get next, from the duration of the last slice."""
+    """Choose how many records the agents of the partition ``at`` get in their next slice.
+
+    A slice is a group of records that all agents must finish before any of them gets more.
+    ``records`` is the size of the last slice, and ``seconds`` is how long that slice took.
+    """
     if seconds > PIECE_S_LONG:
         before = at.slow
         if before is not None and before[0] == records > 1 and seconds < 2 * before[1]:
@@ -122,11 +131,12 @@ def shrink_lockstep_slices(inputs: Iterable[InputPartition]) -> None:
 def _estimate_time_exponent(before: tuple[int, float], now: tuple[int, float]) -> float:
     """Estimate how processing time grows with the number of records.
 
-    The input is two (records, seconds) samples. A result of 1 means that the time is proportional
-    to the number of records. A result of 0 means that the time is constant, as for a bulk insert or
-    on a busy machine. Smaller slices would then only be slower.
+    ``before`` and ``now`` are two (records, seconds) samples. A result of 1 means that the time is
+    proportional to the number of records. A result of 0 means that the time is constant, as for a
+    bulk insert or on a busy machine. Delivering fewer records at a time would then only be slower.
 
-    If both samples have a single record, the result is 0, so that larger slices are tried again.
+    If both samples have a single record, the result is 0, so that the caller tries more records at
+    a time again.
     """
     size, taken = now[0] / before[0], now[1] / before[1]
     if size == 1:

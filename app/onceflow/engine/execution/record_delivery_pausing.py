@@ -1,23 +1,25 @@
-"""Pauses stream readers between two records, so that an epoch can be committed.
+"""Pauses stream readers between two records, so that a transaction can be committed.
 
-Each subscription reads through one `SubscriptionCursor`. When the gate closes, every cursor stops
-before its next record. A reader that lags behind another reader of the same partition first catches
-up. This is needed because the epoch must contain *all* effects of the records before the committed
-offset, and no effects of later records (INV-EPOCH-2, INV-EPOCH-3).
+Each subscription has a `SubscriptionCursor`, which holds its read position. Before a commit, the
+`RecordDeliveryGate` *closes*: every cursor stops before its next record. If a reader lags behind
+another reader of the same partition, it first catches up. The transaction thus contains *all*
+effects of the records before the committed offset, and no effects of later records (INV-EPOCH-2,
+INV-EPOCH-3).
 
-Example: a reader has reached its limit in a long batch of partition 0. Next in its queue is a batch
-of partition 1, in which another reader is further ahead. If it did not requeue the first batch
-(`SubscriptionCursor.requeue_if_at_commit_limit`), the gate would wait for ever.
+Example: a reader must stop in the middle of a batch of partition 0. Its next batch is from
+partition 1, where it lags behind another reader. The reader must put the first batch back in its
+queue (`SubscriptionCursor.requeue_if_at_commit_limit`). Otherwise the commit would wait forever.
 
-Commits use cursor positions instead of Faust's per-message acknowledgement, which costs time per
-record and has committed past records that were still in progress (faust-streaming #606).
+The offsets to commit come from the cursors, not from Faust's acknowledgement of each message. That
+mechanism costs time per record, and has committed offsets beyond records that were still in
+progress (faust-streaming #606).
 
-An epoch always waits for the records in flight, however long an agent awaits. So no record is being
-processed while callbacks run or a transaction commits (INV-EPOCH-9), and no record spans two
+A commit always waits for the records in progress, however long an agent awaits. So no record is
+being processed while callbacks run or a transaction commits (INV-EPOCH-9), and no record spans two
 transactions.
 
-The hot path costs one attribute read per record (``gate.closed``). Runs on the event loop only. It
-must not know Kafka, tables or transactions.
+The hot path costs one attribute read per record (``gate.closed``). This module runs only on the
+event loop. It must not depend on Kafka, tables or transactions.
 """
 
 from __future__ import annotations
@@ -218,9 +220,13 @@ class SubscriptionCursor:
     def _skip_if_excluded(self, batch: InFlightBatch) -> bool:
         """Return whether this subscription must skip a batch instead of delivering it.
 
-        A batch is skipped if it is meant only for other agents. It is also skipped if its record is
-        in the wrong partition, has exhausted its retries or has no event time. In these three
-        cases, the matching handler of `RecordDeliveryGate` is called.
+        A batch is skipped if it is meant only for other agents. A batch is also skipped if it holds
+        a record that cannot be processed. The matching handler of `RecordDeliveryGate` is then
+        called:
+
+        - ``on_misrouted`` if the record is in the wrong partition.
+        - ``on_exhausted`` if the record has no retries left.
+        - ``on_missing_time`` if the record has no event time.
         """
         if batch.attempt_id is not self.gate.attempt_id:
             return False
@@ -267,8 +273,9 @@ class SubscriptionCursor:
     def requeue_if_blocked(self, only: frozenset[Partition] | None) -> None:
         """Put the current batch back in the queue if its partition may not be read now.
 
-        A partition may not be read if it is paused, or if ``only`` is given and does not contain
-        it. All waiting readers are woken in any case.
+        A partition may not be read if it is paused, or if it is missing from the set ``only``. If
+        that set is None, only the pause counts. All waiting readers are woken, whether or not the
+        batch is put back.
         """
         partition = None if self.batch is None else self.batch.partition
         if self.batch is not None and (
@@ -285,9 +292,10 @@ class SubscriptionCursor:
                 each.waiters.wake_all()
 
     def requeue_if_at_commit_limit(self, batch: InFlightBatch) -> bool:
-        """Put the current batch back if the commit needs records of another batch instead.
+        """Put the current batch back in the queue if the next commit waits for another batch.
 
-        Return whether the batch was put back.
+        This happens if no more records of ``batch`` may be read before the commit, while a queued
+        batch has records that must be read before it. Return whether ``batch`` was put back.
         """
         limit = self.gate.limits.get(batch.partition)
         if limit is not None and batch.run.offsets[self.index] < limit:
@@ -317,7 +325,7 @@ class SubscriptionCursor:
         self._release_batch(batch)
 
     def drop_batch(self, batch: InFlightBatch) -> None:
-        """Drop a batch that belongs to an aborted attempt or a lost partition."""
+        """Stop reading a batch, because its transaction was aborted or its partition was lost."""
         if self.batch is batch:
             self.batch = None
             self._release_batch(batch)
@@ -328,7 +336,10 @@ class SubscriptionCursor:
             self.on_batch_finished(batch)
 
     def get_position(self, partition: Partition) -> int | None:
-        """Return the next offset to deliver, or None if the partition is not read here."""
+        """Return the offset of the next record that this subscription delivers from a partition.
+
+        Return None if the subscription does not read the partition.
+        """
         begun = self._find_first_unread(partition)
         return self.done.get(partition) if begun is None else begun
 
@@ -372,7 +383,7 @@ class SubscriptionCursor:
             self.gate.signal_progress()
 
     def reset(self) -> None:
-        """Forget all batches and positions, because the attempt was aborted."""
+        """Forget all batches and read positions, because the transaction was aborted."""
         begun = {b.partition for b in self.list_unfinished_batches()} | {
             h.partition for h in self.collected
         }
@@ -500,12 +511,13 @@ class RecordDeliveryGate:
     def close(
         self, partitions: Collection[Partition], read: Iterable[Partition] | None = None
     ) -> None:
-        """Stop all readers before their next record. A reader that lags behind another reader of
-        its partition may first catch up.
+        """Pause record delivery for a commit: stop all readers before their next record.
+
+        A reader that lags behind another reader of the same partition first catches up.
 
         Args:
             partitions: all partitions of this worker.
-            read: the partitions from which the epoch has read; None for all.
+            read: the partitions from which the current transaction has read; None for all.
         """
         self.closed = True
         self.opened.clear()
@@ -550,9 +562,9 @@ class RecordDeliveryGate:
             self.signal_progress()
 
     def restrict_reading(self, only: frozenset[Partition] | None) -> None:
-        """Allow only these partitions to be read; None allows all partitions.
+        """Allow records to be read only from the given partitions; None allows all partitions.
 
-        Call this only while `is_drained` is true.
+        Call this method only while no record is in progress, that is, while `is_drained` is true.
         """
         if only is None and self.only is None:
             return
@@ -610,7 +622,10 @@ class RecordDeliveryGate:
         return found
 
     def find_unacknowledged_record(self) -> SuspectedFailureRecords | None:
-        """Return the oldest record of this attempt that a ``noack()`` reader left unfinished."""
+        """Return the oldest record that a ``noack()`` stream has not acknowledged, or None.
+
+        Only the records of the current transaction attempt are considered.
+        """
         for cursor in self.cursors:
             for place, batch in cursor.unacknowledged.items():
                 if batch.attempt_id is self.attempt_id:
@@ -626,7 +641,10 @@ class RecordDeliveryGate:
         return bisect_left(offsets, limit) if limit is not None else len(offsets)
 
     async def wait_drained(self) -> None:
-        """Wait until `is_drained`; the caller applies the timeout."""
+        """Wait until no record is in progress, and all readers are at the offsets to commit.
+
+        `is_drained` is then true. This method has no timeout, so the caller must apply one.
+        """
         while not self.is_drained():
             self.progress.clear()
             await self.progress.wait()
@@ -653,9 +671,10 @@ class RecordDeliveryGate:
         return False
 
     def get_commit_offsets(self) -> dict[Partition, int]:
-        """Return the offsets to commit. Call it only when drained.
+        """Return the offset to commit for each partition.
 
-        All readers of a partition are then at the same position (INV-EPOCH-2, INV-EPOCH-3).
+        Call this method only while `is_drained` is true. No record is then in progress, and all
+        readers of a partition are at the same position (INV-EPOCH-2, INV-EPOCH-3).
         """
         invariant(self.is_drained(), "INV-EPOCH-2: offsets are taken only when drained")
         return dict(self.limits)
@@ -690,9 +709,10 @@ def has_handled_later_record(cursor: SubscriptionCursor, partition: Partition, o
 
 
 def set_attempt_id(gate: RecordDeliveryGate, attempt_id: AttemptId) -> None:
-    """Set a new transaction attempt id on the delivery gate and on all unfinished batches.
+    """Change the id of the current transaction attempt, without dropping unfinished batches.
 
-    The batches thus stay valid, because only batches with an outdated id are dropped.
+    A batch is dropped if its attempt id differs from the id of ``gate``. So this function sets the
+    new id on both ``gate`` and all unfinished batches.
     """
     if attempt_id == gate.attempt_id:
         return

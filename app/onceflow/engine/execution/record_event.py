@@ -40,9 +40,9 @@ get_current_ref: Callable[[None], ref[Event] | None] = current_event_ref.get
 """The bound getter of `current_event_ref`, which saves a lookup on the hot path."""
 
 DELIVERY_HEADER = "onceflow-delivery"
-"""The header of a request that was sent outside a transaction.
+"""The name of the header that marks a request to an agent as sent outside a transaction.
 
-The reply to such a request is sent outside a transaction too.
+The agent's reply to such a request is sent outside a transaction too.
 """
 
 _NOT_INHERITED = (
@@ -189,7 +189,11 @@ class RecordEvent(Event, Generic[V_co]):
         *arguments: Any,
         **options: Any,
     ) -> Awaitable[RecordMetadata]:
-        """Send the key and value with the destination's codecs, keeping repeated headers."""
+        """Send this record to ``channel``, encoded with the codecs of that channel.
+
+        By default, the record's own key, value and headers are sent. If several headers have the
+        same name, all of them are kept.
+        """
         if headers is USE_EXISTING_HEADERS:
             headers = self.message.headers
         return await super().send(
@@ -210,7 +214,10 @@ class RecordEvent(Event, Generic[V_co]):
         callback: Any = None,
         force: bool = False,  # noqa: FBT001, FBT002
     ) -> Awaitable[RecordMetadata]:
-        """Send with the record's event time as the default timestamp, for downstream windows."""
+        """Send a record to ``channel``, by default with this record's event time as its timestamp.
+
+        Downstream windows then place the new record at the same time as this record.
+        """
         del force
         target = self.app.topic(channel) if isinstance(channel, str) else channel
         return await target.send(
@@ -263,7 +270,10 @@ class AheadEvent(RecordEvent):
     __slots__ = ("offsets",)
 
     given_as = "ahead="
-    """The argument that declares the function, for error messages."""
+    """The name of the argument through which the user passed the running function.
+
+    Error messages show this name, such as ``ahead=``.
+    """
 
     def __init__(
         self, channel: SubscribedTopic, batch: InFlightBatch, index: int, offsets: list[int]
@@ -273,13 +283,17 @@ class AheadEvent(RecordEvent):
         self.offsets = offsets
 
     def idempotency_key(self) -> str:
-        """Return a key as `RecordEvent.idempotency_key` does, with the suffix `-ahead`."""
+        """Return a key with which an external service can recognize a repeated call.
+
+        The key is that of `RecordEvent.idempotency_key`, with the suffix `-ahead`.
+        """
         return f"{super().idempotency_key()}-ahead"
 
     def idempotency_keys(self) -> list[str]:
-        """Return one idempotency key per value of a call with `batch=`.
+        """Return an idempotency key for each record that the `ahead=` function has received.
 
-        The key of a record does not depend on which other records are in the list.
+        With `batch=`, the function receives the values of several records in one list. The key of a
+        record does not depend on which other records are in the list.
         """
         return [f"{self.batch.format_record_id(offset)}-0-ahead" for offset in self.offsets]
 
@@ -376,8 +390,8 @@ def identify_failure_suspects(
     """Return the agent and the offset range to blame for a failure at ``record``.
 
     The range covers all records that the agent received together with ``record``, as in a
-    ``take()`` list. The search covers ``readers`` and the current readers of the record's
-    subscription.
+    ``take()`` list. To find those records, this function asks the stream readers in ``readers``,
+    and the current readers of the record's subscription.
     """
     cursor = record.channel.cursor
     culprits = find_delivered_range([*readers, *cursor.readers], record.batch, record.offset)

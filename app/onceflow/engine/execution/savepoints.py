@@ -19,11 +19,13 @@ _Changed = TypeVar("_Changed")
 
 
 class Savepoint(NamedTuple):
-    """A state to which a table partition or a producer can be rolled back.
+    """A saved state to which a table partition or a producer can be rolled back.
 
     Fields:
-        roll_back: restores the state; returns False if that is no longer possible.
-        release: stops tracking changes. `roll_back` still undoes the changes made before.
+        roll_back: a function that restores the state. It returns False if that is no longer
+            possible.
+        release: a function that stops the tracking of further changes. `roll_back` can still undo
+            the changes that were made until then.
     """
 
     roll_back: Callable[[], bool]
@@ -48,10 +50,13 @@ class RecordUndoLog:
     def take_savepoint_before_write(
         self, record: Any, changed: _Changed, savepoint_of: Callable[[_Changed], Savepoint | None]
     ) -> RecordUndoLog | bool:
-        """Take a savepoint before a record writes or sends.
+        """Take a savepoint before an agent writes to a table or sends for ``record``.
 
-        Return the new value for the record's ``has_effects``. ``savepoint_of`` returns None if the
-        write or send cannot be undone.
+        ``changed`` is the table partition or producer that is about to change. The function
+        ``savepoint_of`` returns its savepoint, or None if the change cannot be undone.
+
+        Return the new value for ``record.has_effects``. The value is this undo log if all of the
+        record's writes and sends can be undone, and True otherwise.
         """
         if record is not self._record:
             self.make_final()
@@ -65,7 +70,10 @@ class RecordUndoLog:
         return record.has_effects
 
     def release(self) -> None:
-        """Stop tracking changes, because the actor has suspended or ended."""
+        """Stop tracking further changes, because the agent instance has suspended or ended.
+
+        The changes that were made so far can still be rolled back.
+        """
         for savepoint in self._savepoints.values():
             if savepoint.release is not None:
                 savepoint.release()
@@ -78,7 +86,11 @@ class RecordUndoLog:
             self._savepoints.clear()
 
     def roll_back(self) -> None:
-        """Roll back the record's effects. If any remain, the caller must abort the epoch."""
+        """Undo the record's table writes and sends.
+
+        If some of them cannot be undone, the record's ``has_effects`` stays true. The caller must
+        then abort the transaction.
+        """
         env.reach("savepoint_rollback")
         record, savepoints = self._record, [*self._savepoints.values()]
         self.make_final()

@@ -29,9 +29,10 @@ AGGREGATE_UPDATE: Final = "An update of aggregate"
 SINK_ROWS: Final = "A yield to sink"
 LATE_RECORD: Final = "A late record of table"
 CHANNEL_PUT: Final = "A value for an in-memory channel of"
-"""The start of an error message about a rejected put on an in-memory channel.
+"""The opening words of the error message when a put on an in-memory channel is rejected.
 
-The constants above serve the same purpose for the other kinds of send or write.
+`SEND`, `TABLE_WRITE` and the other constants of this module hold the opening words for other kinds
+of send or write.
 """
 
 
@@ -43,20 +44,23 @@ def admit_send_or_write(
     target: Any = None,
     savepoint_of: Callable[[Any], Savepoint | None] | None = None,
 ) -> None:
-    """Check that a send or write may join the open epoch, and mark its record as having effects.
+    """Check that a send or table write may join the current transaction.
 
-    By default only an abort can take the effect back. There are two exceptions: an effect with a
-    savepoint (see `savepoints`), and rows for two-phase sinks, which stay in memory until the
-    commit and are dropped if their record is in `RecordDeliveryGate.excluded_records`.
+    Also mark the input record as having such an *effect*. Normally, only a transaction abort can
+    undo an effect. There are two exceptions:
+
+    - An effect with a savepoint can be rolled back (see `savepoints`).
+    - Rows for two-phase sinks stay in memory until the commit. They are dropped if their record is
+      in `RecordDeliveryGate.excluded_records`.
 
     Args:
-        gate: the gate of the application that owns the topic, table or sink.
-        record: the record being processed. None for an effect that the engine causes on behalf of a
-            record that no agent is processing, such as its dead letter.
-        kind: one of the constants above.
+        gate: the `RecordDeliveryGate` of the application that owns the topic, table or sink.
+        record: the record being processed. None if the engine itself causes the effect for a record
+            that no agent is processing, as when it sends a dead letter.
+        kind: the kind of effect, for error messages, such as `SEND` or `TABLE_WRITE`.
         name: the name of the topic, table or sink.
         target: the producer or table partition that is about to change.
-        savepoint_of: returns a savepoint of ``target``, or None if it has none.
+        savepoint_of: a function that returns a savepoint of ``target``, or None if it has none.
 
     Raises:
         OutsideRecord: the record is finished, or belongs to another application.

@@ -19,15 +19,17 @@ class InFlightBatch:
     """Consecutive records of one partition that are being delivered to agents.
 
     Attributes:
-        number: the partition's number, for quick table writes.
-        attempt_id: the assignment and attempt that it belongs to; it is stale in any other.
-        readers_left: subscriptions that have not finished it; 0 frees its share of the
-            backpressure limit.
-        only: the agents that get it; the others skip it. If empty, all agents get it.
-        exhausted_by: the agents that exhausted the retries of its only record. The failure action
-            is applied when they reach it.
-        belongs_to: the correct partition of its only record, if a rescale has made that record
-            misrouted. No agent receives it from this partition.
+        number: the partition number, stored here to speed up table writes.
+        attempt_id: identifies the partition assignment and transaction attempt of the batch. The
+            batch is outdated once the worker's current id differs.
+        readers_left: the number of subscriptions that have not finished the batch. At 0, the batch
+            no longer counts towards the backpressure limit.
+        only: the agents that receive the batch. If the set is empty, all agents receive it.
+        exhausted_by: for a batch with a single record, the agents that have no retries left for
+            that record. When such an agent reaches the record, its ``on_error`` action is applied.
+        belongs_to: for a batch with a single record, the record's correct partition if a rescale
+            has left it in the wrong partition. No agent receives the record from the wrong
+            partition.
     """
 
     __slots__ = (
@@ -64,7 +66,10 @@ class InFlightBatch:
         return self.run.offsets[-1] + 1
 
     def format_record_id(self, offset: int) -> str:
-        """Return a name for a record that is unique, and the same in every attempt."""
+        """Return the id ``<topic>-<partition>-<offset>`` of a record in this batch.
+
+        The id is unique, and does not change when the record is reprocessed.
+        """
         return f"{self.partition.topic}-{self.number}-{offset}"
 
 
@@ -144,7 +149,11 @@ class StreamReader:
 def find_delivered_range(
     readers: Iterable[StreamReader], batch: InFlightBatch, offset: int
 ) -> FailureOffsetRange:
-    """Return the offset range of the delivered batch or list that contains ``offset``."""
+    """Return the offsets of the records that an agent received together with one record.
+
+    That record is at ``offset`` in ``batch``. If none of ``readers`` is processing it, the range
+    covers only that record.
+    """
     for reader in readers:
         held = reader.get_in_flight()
         if held is not None and held.batch is batch and held.culprits.contains(offset):

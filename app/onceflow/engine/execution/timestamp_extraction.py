@@ -94,7 +94,7 @@ def assign_event_times(run: RecordRun, times: Mapping[str, TimestampExtractor]) 
 
     Args:
         run: the records as they were polled.
-        times: `TopicRegistry.time_extractors`.
+        times: maps each topic with ``time=`` to its extractor (`TopicRegistry.time_extractors`).
     """
     if run.topic in times:
         times[run.topic].assign_times(run)
@@ -196,7 +196,10 @@ class TimestampExtractor:
     def _extract_times(
         self, run: RecordRun, sent_ms: list[int]
     ) -> tuple[list[int], Mapping[int, Exception]]:
-        """Return the records' event times, and an error for each record that has no event time."""
+        """Return the records' event times, and an error for each record that has no event time.
+
+        ``sent_ms`` holds the time with which each record was sent.
+        """
         try:
             return parse_event_times(
                 self._extract_raw_times(run), self.source.unit, self._zone, sent_ms
@@ -205,7 +208,7 @@ class TimestampExtractor:
             return self._extract_times_one_by_one(run, sent_ms)
 
     def _extract_raw_times(self, run: RecordRun) -> list[Any]:
-        """Return the unparsed time of each record."""
+        """Return each record's time as it appears in the value, before conversion to ms."""
         if self._partial_decoder is not None:
             return [
                 *map(self._partial_decoder.get_time, map(self._partial_decoder.decode, run.values))
@@ -217,7 +220,10 @@ class TimestampExtractor:
         return [*map(decode, values_of(run))]
 
     def _read_raw_times(self, run: RecordRun, values: list[Any]) -> list[Any]:
-        """Return the unparsed time of each decoded value."""
+        """Return the time from each decoded value as it appears there, before conversion to ms.
+
+        ``values`` holds the decoded values of the records in ``run``.
+        """
         locator = self.source.locator
         if not callable(locator):
             return [*map(self._get_nested_field, values)]
@@ -258,7 +264,10 @@ class TimestampExtractor:
         return times_ms, untimed
 
     def _extract_single_time(self, record: RecordRun, sent_ms: int) -> int:
-        """Return the event time of a single record."""
+        """Extract the event time of a single record from its value.
+
+        ``sent_ms`` is the time with which the record was sent.
+        """
         if self._partial_decoder is not None:
             # If this fails, a full decode may still succeed, or give a better error.
             with suppress(*DECODE_ERRORS):

@@ -43,11 +43,11 @@ class RecordTraceSpan:
     """The OpenTelemetry span of one record, or of several records processed together.
 
     Fields:
-        span: OpenTelemetry's span; None once it has ended.
-        state: the state that the sensor returned with the span.
-        outer: OpenTelemetry's context before the span became the current one.
-        offsets: from the first to the last of the records.
-        finished_ns: when the work on the records finished or failed.
+        span: OpenTelemetry's span object; None once the span has ended.
+        state: the state that Faust's OpenTelemetry sensor returned when it started the span.
+        outer: the OpenTelemetry context that was current before this span became current.
+        offsets: the offset range from the first to the last record.
+        finished_ns: the time at which processing of the records finished or failed.
     """
 
     span: Any
@@ -95,7 +95,10 @@ class RecordTracer(EpochListener):
         self._gate = gate
         self._guarded = SensorErrorGuard(sensor).call
         self._spans: defaultdict[tuple[str, Partition], list[RecordTraceSpan]] = defaultdict(list)
-        """The spans of the open epoch by agent and partition, in the order of their start."""
+        """The tracing spans of the current transaction, by agent and partition.
+
+        The spans are in the order in which they started.
+        """
 
     @classmethod
     def from_app(cls, app: AppT, gate: RecordDeliveryGate) -> RecordTracer | None:
@@ -152,9 +155,10 @@ class RecordTracer(EpochListener):
     def end_span(
         self, stream: Any, event: RecordEvent, begun: RecordTraceSpan, *, is_done: bool
     ) -> None:
-        """Deactivate an OpenTelemetry span, so that it is no longer the current span.
+        """Deactivate the OpenTelemetry span ``begun``, so that it is no longer the current span.
 
-        The span is exported when the epoch ends, or immediately if its records were not finished.
+        ``is_done`` says whether the span's records were finished. If so, the span is exported when
+        the transaction ends. Otherwise it is exported immediately.
         """
         self._leave_span(stream, event, begun)
         if not is_done and isinstance(error := sys.exception(), Exception):
@@ -193,7 +197,7 @@ class RecordTracer(EpochListener):
             self._guarded(each.end)
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """End the epoch's spans with an error status."""
+        """End the tracing spans of the aborted transaction, with an error status."""
         del ended
         for each in self._take_finished_spans():
             self._guarded(each.abort)

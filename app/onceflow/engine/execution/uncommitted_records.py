@@ -55,7 +55,11 @@ class UncommittedRecords:
         return runs
 
     def count_records_before(self, offset: int) -> tuple[int, int | None]:
-        """Return the number of records before an offset, and the first record's timestamp in ms."""
+        """Count the uncommitted records before ``offset``.
+
+        Return the count and the Kafka timestamp of the first such record, in ms. The timestamp is
+        None if the count is 0.
+        """
         records = self._records
         for run in reversed(self._runs):
             if run.offsets[-1] < offset:
@@ -77,10 +81,10 @@ class UncommittedRecords:
 
 
 class BackfillChunk(NamedTuple):
-    """Consecutive records with which a newly declared table is backfilled.
+    """Consecutive earlier records that are read again to fill a newly declared table.
 
-    ``only`` names the agents that the records are for; an empty set means all agents. ``untimed``
-    counts the records that were left out because they have no event time.
+    The field ``only`` lists the agents that receive the records; an empty set means all agents. The
+    field ``untimed`` is the number of records that were left out because they have no event time.
     """
 
     only: frozenset[str]
@@ -115,11 +119,14 @@ class UncommittedEventTimes:
         self.runs.append((run.offsets, get_watermark_times(run)))
 
     def pop_event_time_summary(self, position: int, limit_ms: int) -> EventTimeSummary:
-        """Remove the times below an offset, and return their summary for the watermark.
+        """Remove the event times of the records before an offset, and return a summary of them.
+
+        The summary is used to advance the watermark.
 
         Args:
-            position: where the epoch ends; later records belong to the next epoch.
-            limit_ms: a record with a later time does not advance the watermark.
+            position: the offset at which the transaction ends. The records from there on belong to
+                the next transaction.
+            limit_ms: the highest event time that may advance the watermark.
         """
         latest_ms, ahead, first_ms = None, 0, None
         runs, self.runs = self.runs, []
@@ -148,7 +155,10 @@ class MaxEventTimeScanner:
     __slots__ = ("_index", "_limit_ms", "_run", "_runs")
 
     def __init__(self, times: UncommittedEventTimes, limit_ms: int) -> None:
-        """Begin at the first record of the epoch; times beyond ``limit_ms`` do not count."""
+        """Start the scan at the first record of the current transaction.
+
+        Event times later than ``limit_ms`` are ignored.
+        """
         self._runs, self._limit_ms = times.runs, limit_ms
         self._run = self._index = 0
 

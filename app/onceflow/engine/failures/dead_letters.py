@@ -206,10 +206,12 @@ def is_for_other_app(app_ids: Collection[str], run: RecordRun, index: int = 0) -
 def find_records_with_recipients(app_ids: Collection[str], run: RecordRun) -> list[int]:
     """Return the indexes of the records that some or all agents of this app must skip.
 
-    The `READERS` header of such a record names specific agents or another application.
+    Such a record has a `READERS` header that addresses it to specific agents, or to an application
+    that is not in ``app_ids``.
 
-    A `READERS` header may also name only this application. The application then merely forwarded
-    the record to itself, and all agents receive the record. This function removes such headers.
+    This function also modifies ``run``: it removes each `READERS` header that addresses this
+    application as a whole. Such a header only shows that the application forwarded the record to
+    itself. All agents receive that record.
     """
     found: list[int] = []
     for index, headers in enumerate(run.headers or ()):

@@ -364,6 +364,10 @@ class FailureHandler(EpochListener):
     ) -> None:
         """Undo a failed record's writes and sends, if that avoids aborting the transaction.
 
+        ``held`` identifies the agent and the records that it was processing. ``is_restarted_alone``
+        says whether the agent instance can be restarted without an abort. The undo is possible only
+        in that case, and only for a single record.
+
         Nothing is undone for a suspected poison pill, because `PoisonPillIsolator` has already
         counted that attempt.
         """
@@ -777,7 +781,7 @@ class FailureHandler(EpochListener):
         self.watched = seen
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Count the abort."""
+        """Increment ``aborts``, the count of aborted transactions."""
         del ended
         self.aborts += 1
 

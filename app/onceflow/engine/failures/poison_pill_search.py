@@ -58,10 +58,10 @@ With this factor, aborted transactions take at most a tenth of the worker's time
 """
 
 _LOST_S_MAX: Final = 0.5
-"""How many seconds the retries of suspected poison pills may block other partitions.
+"""The time, in seconds, that retrying suspected poison pills may cost other partitions.
 
-After this time, further retries are postponed. The limit is long enough for all retries of one
-record.
+Once the other partitions have been blocked for longer, further retries are postponed. The limit is
+long enough for all retries of one record.
 """
 
 
@@ -201,9 +201,10 @@ class PoisonPillIsolator:
                 return plan
 
     def count_deliverable(self, at: InputPartition, run: RecordRun) -> int:
-        """Return how many records at the start of a batch may be delivered to agents now.
+        """Return how many records at the start of ``run`` may be delivered to agents now.
 
-        Records may have to wait while a suspected poison pill is being retried alone.
+        ``run`` is a batch of queued records from the partition ``at``. Records may have to wait
+        while a suspected poison pill is being retried alone.
         """
         if not self.is_needed:
             return len(run) if at.retry is None else 0
@@ -233,7 +234,8 @@ class PoisonPillIsolator:
     def _count_before_suspect(self, run: RecordRun, offset: int) -> int:
         """Return how many records of a batch precede the suspected poison pill at ``offset``.
 
-        If there are no such records, request a commit.
+        If no record precedes it, request a commit, so that a later transaction can retry the
+        suspected record alone.
         """
         records = bisect_left(run.offsets, offset)
         if not records and not self.performed:
@@ -266,8 +268,8 @@ class PoisonPillIsolator:
     def _count_records_to_isolate(self, run: RecordRun, records: int) -> int:
         """Return how many records at the start of a batch to retry in their own transaction.
 
-        The result is at most ``records``. It is 0 if the transaction has already received its
-        records.
+        ``run`` is the batch, and ``records`` is the upper limit for the result. The result is 0 if
+        the current transaction has already received the records that it retries.
         """
         if self.performed:
             return 0
@@ -279,12 +281,16 @@ class PoisonPillIsolator:
     def on_records_delivered(
         self, run: RecordRun, excluded: frozenset[str]
     ) -> list[SubscriptionCursor]:
-        """Request a commit if the delivered records are suspected poison pills, retried alone.
+        """Request a commit if ``run`` holds suspected poison pills that are being retried alone.
 
-        Some agents may have no retries left for the delivered record. Those agents skip the record,
-        and their read positions (cursors) are returned.
+        Args:
+            run: the records that are being delivered to the agents.
+            excluded: the agents that do not receive these records. Their failed attempts are
+                ignored.
 
-        The agents in ``excluded`` do not receive the record, so their failed attempts are ignored.
+        Returns:
+            The read positions (cursors) of the agents that must skip the record because they have
+            no retries left for it. The list is empty unless ``run`` is a single record.
         """
         match self.plan:
             case ProcessRecordsInOwnEpoch(partition, _) if (
@@ -307,8 +313,10 @@ class PoisonPillIsolator:
     ) -> list[SubscriptionCursor]:
         """Dead-letter or skip a record for each agent that has no retries left for it.
 
-        An agent's error policy may stop the worker instead. Return the read positions (cursors) of
-        the agents without retries. The agents in ``excluded`` are ignored.
+        ``run`` holds that one record. An agent's error policy may stop the worker instead. The
+        agents in ``excluded`` are ignored.
+
+        Return the read positions (cursors) of the agents that have no retries left.
         """
         actions: dict[SubscriptionCursor, OnRetriesExhausted] = {}
         for cursor in self.cursors(run.partition):

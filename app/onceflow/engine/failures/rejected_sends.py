@@ -33,9 +33,10 @@ if TYPE_CHECKING:
 
 
 class RejectedSend(NamedTuple):
-    """A send that a broker rejected, with the error and the input records behind the send.
+    """A send that a broker rejected.
 
-    ``suspected`` is None if the send did not result from an input record.
+    ``error`` is the reason for the rejection. ``suspected`` identifies the input records that
+    caused the send. It is None if no input record caused the send.
     """
 
     error: OnceflowError
@@ -69,7 +70,10 @@ class RejectedSendTracker:
         return _DeliveryReportingProducer(transaction, self) if self.epochs_left else transaction
 
     def on_commit(self) -> None:
-        """Count a commit. Rejected sends are tracked for only `WATCHED_EPOCHS` commits."""
+        """Reduce the number of commits that remain until the tracking of sends stops.
+
+        After a broker has rejected a send, all sends are tracked for `WATCHED_EPOCHS` commits.
+        """
         self.epochs_left = max(0, self.epochs_left - 1)
         if not self.epochs_left:
             self.dead_letter_rejections.clear()
@@ -93,11 +97,13 @@ class RejectedSendTracker:
         return on_delivery
 
     def can_send_full_dead_letter(self, topic: str, culprit: SuspectedFailureRecords) -> bool:
-        """Return whether a dead letter may contain the failed record's key and value.
+        """Return whether a dead-letter record may contain the failed record's key and value.
 
-        Return False if a broker has already rejected the dead letter. The next dead letter then
-        only identifies the record by topic, partition and offset. Raise `ConfigError` after a
-        second rejection.
+        ``culprit`` identifies the failed input record, and ``topic`` is the dead-letter topic.
+
+        Return False if a broker has already rejected the full dead-letter record. The next
+        dead-letter record then holds only the failed record's topic, partition and offset. Raise
+        `ConfigError` if the broker has rejected that one too.
         """
         rejections = self.dead_letter_rejections[culprit.culprits]
         if rejections > 1:
@@ -147,7 +153,10 @@ class _DeliveryReportingProducer:
         headers: Any = None,
         on_delivery: Callable[[Any, Any], None] | None = None,
     ) -> None:
-        """Produce one record with a delivery callback. Raises the wrapped producer's errors."""
+        """Produce one record, and request a delivery report for it.
+
+        Any error from the wrapped producer is passed on to the caller.
+        """
         if on_delivery is None:
             record = current_record()
             suspected = (

@@ -39,10 +39,11 @@ if TYPE_CHECKING:
     from onceflow.engine.failures.dead_letters import DeadLetterWriter
 
 _SKIPPED_PER_TURN = 4
-"""The number of records that an agent skips or dead-letters before other agents run.
+"""The number of failed records that an agent skips before it lets other agents run.
 
-Skipping this many records takes about a millisecond. Each other agent then runs for several
-milliseconds. So a failing agent uses less than a tenth of the time while other agents are busy.
+Dead-lettered records count as skipped. Skipping this many records takes about a millisecond, and
+each other agent then runs for several milliseconds. So while other agents are busy, an agent whose
+records all fail takes less than a tenth of the worker's time.
 """
 
 _DATA_ERRORS = (
@@ -67,7 +68,8 @@ _UNREADABLE = (DecodeError, DeserializationError)
 class AgentRecordFailure(NamedTuple):
     """An agent's exception, together with the records that may have caused it.
 
-    ``record`` is the `RecordEvent` of one of the suspected records, if it is known.
+    ``suspected`` identifies those records. ``record`` is the `RecordEvent` of one of them, or None
+    if no such event is known.
     """
 
     suspected: SuspectedFailureRecords
@@ -189,10 +191,11 @@ class FailedRecordSkipper:
     def requeue_batch_skipping_failed_record(
         self, fault: AgentRecordFailure, held: FailureOffsetRange
     ) -> None:
-        """Put an agent's current batch back into its queue, and mark the record that failed.
+        """Put an agent's current batch back into its queue, and flag the record that failed.
 
-        The marked record is dead-lettered or skipped when the agent reaches it. That may happen in
-        a later transaction.
+        ``held`` is the range of records that the agent was processing when it raised. The flagged
+        record is dead-lettered or skipped when the agent reaches it again. That may happen in a
+        later transaction.
         """
         suspected, record, error = fault
         failure = build_record_failure(suspected, error)

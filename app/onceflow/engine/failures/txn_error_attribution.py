@@ -74,7 +74,7 @@ class TransactionErrorHandler(EpochListener):
     async def diagnose_failure(self, commit_epoch: CommitEpoch) -> None:
         """Find out why the current transaction failed, and post a ``SendFailed`` event.
 
-        Repeated calls with the same ``commit_epoch`` do nothing.
+        ``commit_epoch`` identifies the transaction. Further calls for that transaction do nothing.
         """
         if self._explained != commit_epoch:
             self._explained = commit_epoch
@@ -149,7 +149,8 @@ class TransactionErrorHandler(EpochListener):
     ) -> list[SuspectedFailureRecords]:
         """Return the input records that may have caused a broker to reject the transaction.
 
-        Some sends do not result from any input record. Return [] if such a send may be the cause.
+        ``found`` lists the sends that are known to have been rejected. Return [] if the cause may
+        be a send that has no input record, such as a send from a timer.
         """
         is_entry = self.sender.check_for_rejected_pending_sends(is_alone=not found)
         if is_entry and not (found and self._is_spared):

@@ -141,9 +141,10 @@ class AgentAsyncCallRunner:
         self._running: dict[asyncio.Task[None], Partition] = {}
         self._variables: Variables = copy_context()
         self._last_result: Any = None
-        """The result object of the previous call, kept so that its size is not counted twice.
+        """The object that the previous call of the agent's ``ahead=`` function returned.
 
-        An ``ahead=`` function may return the same object every time.
+        The function may return this same object every time. It is remembered so that its memory is
+        counted only once.
         """
 
     def get_partition_calls(self, partition: Partition) -> PartitionAsyncCalls:
@@ -294,10 +295,10 @@ class AgentAsyncCallRunner:
         error: BaseException,
         kind: FailureKind | None,
     ) -> None:
-        """Handle a failed async call.
+        """Handle a failed call of the agent's async I/O (``ahead=``) function.
 
-        A call with several records is retried in halves after a back-off. For a single record, the
-        error policy decides.
+        If the call covered several records, they are split into two halves, which are retried after
+        a back-off. If it covered one record, the agent's error policy decides what happens.
         """
         failures, after_s = (
             self._manager.failures,
@@ -337,19 +338,20 @@ class AgentAsyncCallRunner:
         self.start_ready_calls()
 
     def _stop_if_failed_record_is_next(self, partition: Partition, stop: tuple[int, str]) -> None:
-        """Stop the worker if all records before a failed record are committed.
+        """Stop the worker at a failed record, once all earlier records are committed.
 
-        This implements ``on_error="stop"``. ``stop`` holds the failed record's offset and the error
-        message.
+        This implements ``on_error="stop"``. The argument ``stop`` is the pair (offset of the failed
+        record, error message).
         """
         offset, why = stop
         if self.scheduler.get_first_uncommitted_offset(partition) == offset:
             self._manager.context.fail(ProcessingError(why))
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Drop the results of committed records, and start calls that waited for memory.
+        """Drop the async I/O results of committed records, and start calls that waited for memory.
 
-        Also stop the worker if the next record has failed under ``on_error="stop"``.
+        Also stop the worker if the call for the first uncommitted record has failed and the agent
+        has ``on_error="stop"``.
         """
         for at in ended.inputs:
             state = at.calls.get(self.name)
@@ -483,7 +485,7 @@ class AsyncCallManager(EpochListener):
         return [each for each in calls if each.name not in upgrade.plan.idle_agents]
 
     def apply_role(self) -> None:
-        """Drop all async calls if an upgrade has made this version of the app inactive.
+        """Drop all async I/O calls if a blue/green upgrade has made this app version inactive.
 
         The active version makes those calls instead.
         """
@@ -582,9 +584,10 @@ class AsyncCallManager(EpochListener):
         return any(each.is_busy for each in self.agents.values())
 
     def schedule_delivery(self, partition: Partition) -> None:
-        """Schedule the delivery of a partition's records whose calls have completed.
+        """Schedule the delivery of a partition's records whose async I/O calls have completed.
 
-        All calls that end in one iteration of the event loop share one delivery.
+        If several calls complete in one iteration of the event loop, their records are delivered to
+        the agents together.
         """
         if not self._moved:
             asyncio.get_running_loop().call_soon(self._deliver_completed_records)
@@ -596,7 +599,10 @@ class AsyncCallManager(EpochListener):
             self.on_progress(at)
 
     def track_task(self, task: asyncio.Task[None]) -> None:
-        """Keep a reference to a call's asyncio task until it ends. Its error stops the worker."""
+        """Keep a reference to the asyncio task of an async I/O call until the task ends.
+
+        If the task raises, the worker stops.
+        """
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
 
@@ -606,7 +612,7 @@ class AsyncCallManager(EpochListener):
             self.context.fail(task.exception())
 
     def cancel(self, partitions: frozenset[Partition]) -> None:
-        """Cancel the calls of partitions that are about to be released."""
+        """Cancel the async I/O calls for partitions that this worker is about to release."""
         for each in self.agents.values():
             each.cancel(partitions)
 

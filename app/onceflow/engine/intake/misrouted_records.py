@@ -99,8 +99,8 @@ class MisroutedRecordHandler:
     def find_target_partition(self, run: RecordRun) -> int | None:
         """Return the correct partition number if ``run`` is a single record in the wrong partition.
 
-        Return `_FORWARDED` for a single record that is meant for another application. Otherwise
-        return None.
+        If ``run`` is a single record that is meant for another application, return the special
+        value `_FORWARDED`, which means "skip this record". In all other cases, return None.
         """
         if len(run) != 1:
             return None
@@ -149,7 +149,10 @@ class MisroutedRecordHandler:
 
 
 def _compute_correct_partition(key: bytes | None, number: int, rescaled: RescaledTopic) -> int:
-    """Return the correct partition of a record. A record without a key stays where it is."""
+    """Return the number of the partition in which a record belongs after a rescale.
+
+    ``number`` is the partition that the record was read from. A record without a key stays there.
+    """
     chosen = partition_for(key, rescaled.count)
     if chosen is None or chosen == number:
         return number

@@ -67,9 +67,10 @@ The check uses the Kafka client's statistics. It applies to the tables in an age
 """
 
 _HELD_SHARE: Final = 1 / 4
-"""The fraction of the in-flight limits that long-waiting records may use.
+"""The fraction of the in-flight limits that records may use while they wait a long time.
 
-Such records wait, for example, for a table to catch up or for an async I/O call.
+The in-flight limits are the settings ``in_flight_records`` and ``in_flight_bytes``. Records wait a
+long time for an async I/O call, for example, or for a table to catch up.
 """
 
 
@@ -84,7 +85,8 @@ _LONG_HOLDS: Final = (
 )
 """The reasons for which queued records may wait a long time.
 
-Records that wait for these reasons may use only a share of the in-flight limits.
+Records that wait for these reasons are limited to a fraction (`_HELD_SHARE`) of the settings
+``in_flight_records`` and ``in_flight_bytes``.
 """
 
 
@@ -96,16 +98,19 @@ class RecordIntake(EpochListener):
     """Queues polled records per partition and delivers them to the agents.
 
     Fields:
-        inputs: the partitions of this worker.
-        held_bytes: returns the approximate size of the open epoch.
-        records: records finished since the last commit, for commits by number of records.
-        size_bytes: the size of these records, which are retained until the commit.
-        progress: how far the partitions are read.
-        waits, schemas, calls, isolation: the components that hold records back, in this order; see
-            `DeliveryWaitReason`.
+        inputs: the input partitions of this worker.
+        held_bytes: a function that returns the approximate size of the current transaction.
+        records: the number of records finished since the last commit. Reaching a limit triggers a
+            commit.
+        size_bytes: the size of those finished records, which stay in memory until the commit.
+        progress: tracks how far each partition has been read.
+        waits, schemas, calls, isolation: the components that can delay records, in the order in
+            which they are checked. They wait for tables, schemas, async I/O calls and the isolation
+            of poison pills; see `DeliveryWaitReason`.
         misrouted: forwards the records of producers that still use an old partition count.
-        paused: agents that receive no records; other agents of the same topics wait too.
-        suspended: partitions that are not fetched, because of the version's role in an upgrade.
+        paused: the agents that receive no records. Other agents of the same topics wait too.
+        suspended: the partitions that are not fetched because of this application version's role in
+            a blue/green upgrade.
     """
 
     def __init__(
@@ -220,9 +225,10 @@ class RecordIntake(EpochListener):
         self.deliver_queued(at)
 
     def _find_paused_agents(self, at: InputPartition) -> set[bytes]:
-        """Return a token for each paused agent that reads this partition.
+        """Return ``b"agent <name>"`` for each paused agent that reads the partition ``at``.
 
-        Queued records keep these tokens in `QueuedRecordRun.lacking` until the agents are resumed.
+        These strings are stored in `QueuedRecordRun.lacking`, which lists what queued records are
+        waiting for. They stay there until the agents are resumed.
         """
         if not self.paused:
             return set()
@@ -247,9 +253,13 @@ class RecordIntake(EpochListener):
     def _needs_backpressure(self, at: InputPartition, poll: PollThread) -> bool:
         """Return whether to pause fetching a partition, because too many records are waiting.
 
-        Two conditions must hold. First, the partition's records wait for a reason in `_LONG_HOLDS`.
-        Second, the long-waiting records of all partitions exceed their share of the in-flight
-        limits. The partition's newest batch does not count towards that total.
+        Both of these conditions must be true:
+
+        - The partition's records are in a long wait (see `_LONG_HOLDS`), such as for an async I/O
+          call.
+        - The records in long waits, summed over all partitions, exceed their share of
+          ``in_flight_records`` or ``in_flight_bytes``. This partition's newest batch is left out of
+          the sum.
         """
         flight = poll.flight
         if (
@@ -406,7 +416,7 @@ class RecordIntake(EpochListener):
         self.deliver_waiting_records(DeliveryWaitReason.TABLES)
 
     def _find_schema_waiters(self, schema: bytes) -> list[Partition]:
-        """Return the partitions with queued records that lack a schema."""
+        """Return the partitions whose queued records are waiting for ``schema`` to be fetched."""
         busy = self.inputs.busy
         return [at.partition for at in busy if any(schema in each.lacking for each in at.queue)]
 
@@ -464,7 +474,7 @@ class RecordIntake(EpochListener):
                 self.on_records_finished(run)
 
     def _get_excluded_agents(self, run: RecordRun) -> frozenset[str]:
-        """Return the agents that an upgrade excludes from receiving the first record of ``run``."""
+        """Return the agents that must skip the first record of ``run`` in a blue/green upgrade."""
         upgrade = self.context.upgrade
         excluded = frozenset(upgrade.plan.idle_agents if upgrade.is_shadow else ())
         if left_out := upgrade.left_out.get(run.partition):
@@ -476,10 +486,11 @@ class RecordIntake(EpochListener):
         return min(count_leading_same_recipients(run), self._count_records_before_skipped(run))
 
     def _count_records_before_skipped(self, run: RecordRun) -> int:
-        """Count the records that precede the first record that an agent must skip.
+        """Return how many records at the start of ``run`` come before the first record to skip.
 
-        A record must be skipped if it has exhausted its retries, has no event time, or is excluded
-        by an upgrade. If the very first record must be skipped, the result is 1.
+        An agent must skip a record that has exhausted its retries, has no event time, or is
+        excluded by a blue/green upgrade. If the very first record must be skipped, the result is 1
+        instead of 0, so that this record is handled alone.
         """
         exhausted = self.isolation.policy.get_exhausted_records(run.partition)
         left_out = self.context.upgrade.left_out.get(run.partition, ())
@@ -539,7 +550,7 @@ class RecordIntake(EpochListener):
             self.inbox.spawn(self._wait_for_seek(cast("PollThread", poll).start_at(offsets)))
 
     def suspend_fetching(self, offsets: Mapping[Partition, Offset]) -> None:
-        """Stop fetching these partitions, and drop their polled records from the given offsets."""
+        """Stop fetching these partitions, and drop the polled records at or after ``offsets``."""
         if not offsets:
             return
         if self.poll is not None:

@@ -108,15 +108,18 @@ class SchemaPrefetcher:
         lacking: Callable[[bytes], list[Partition]],
         on_fetched: Callable[[bytes], None],
     ) -> None:
-        """Create the prefetcher. A schema is identified by the id prefix of its encoded values.
+        """Create the prefetcher.
+
+        The two callbacks identify a schema by its id prefix: the bytes with which every value
+        encoded with that schema begins.
 
         Args:
             context: the worker's context.
             graph: the graph that shows which topics the app reads and writes.
-            codecs: the registry codecs by topic, `TopicRegistry.schema_topics`.
-            inbox: runs the requests as background jobs.
-            lacking: returns the partitions whose queued records lack a schema.
-            on_fetched: called when a schema has been fetched.
+            codecs: the Schema Registry codecs by topic, from `TopicRegistry.schema_topics`.
+            inbox: runs the Schema Registry requests as background jobs.
+            lacking: takes a schema, and returns the partitions whose queued records wait for it.
+            on_fetched: is called with each schema that has been fetched.
         """
         self._context = context
         self._graph = graph
@@ -149,7 +152,10 @@ class SchemaPrefetcher:
             await asyncio.to_thread(self._check_registry)
 
     def _check_registry(self) -> None:
-        """Check that the registry responds and that no schema has client-side rules. Blocks."""
+        """Check that the Schema Registry responds, and that no schema requires data rules.
+
+        Data rules are rules in a schema that the client must execute. This method blocks.
+        """
         schemas = self._context.schemas
         schemas.registry.check_connection()
         for part, uses in iter_schema_uses(self._context.app, self._graph, self._codecs):

@@ -69,8 +69,11 @@ class TableWaitTracker:
         cursors: Callable[[Partition], list[SubscriptionCursor]],
         changed: Callable[[], None],
     ) -> None:
-        """Create the tracker. ``cursors`` returns the cursors of a partition, and ``changed`` is
-        called when a table makes progress.
+        """Create the tracker.
+
+        ``cursors`` is a function that returns the agents' read positions in a partition.
+        ``changed`` is a callback that runs whenever a table has applied more records from its
+        source topic.
         """
         self.waits: dict[str, TableWaitRule] = {}
         self.process_ms: Callable[[], int] = _monotonic_ms
@@ -116,7 +119,7 @@ class TableWaitTracker:
                     )
 
     def get_arrival_time(self) -> ArrivalTime:
-        """Return the arrival time for records that arrive now."""
+        """Return the current time as an `ArrivalTime`, to mark when records began to wait."""
         return ArrivalTime(self.process_ms(), env.monotonic())
 
     def on_table_updated(self, partition: Partition, times_ms: Sequence[int]) -> None:
@@ -159,7 +162,10 @@ class TableWaitTracker:
         return count + late
 
     def _report_timeout(self, topic: str, wait: TableWaitRule, records: int) -> None:
-        """Count records whose wait timed out, and log the first timeout of each topic."""
+        """Add to a metric the number of records whose wait for a table timed out.
+
+        Also log a warning at the first such timeout of each topic.
+        """
         self._context.metrics.update(metric_definitions.TABLE_WAITS_EXPIRED, records, topic)
         if topic in self._warned_topics:
             return

@@ -113,7 +113,10 @@ reference it.
 
 
 class ForeignKeyLeftTablePartition(TablePartition):
-    """A partition of a foreign-key join's left table. It notes the foreign key of each write."""
+    """A partition of the left table of a foreign-key join.
+
+    Whenever a value is written, the partition extracts and remembers that value's foreign key.
+    """
 
     __slots__ = ("subscriptions",)
 
@@ -126,7 +129,10 @@ class ForeignKeyLeftTablePartition(TablePartition):
         }
 
     def write(self, cell: TableCacheEntry, value: Any) -> None:
-        """Set the value of a table entry. An invalid foreign key fails the current record."""
+        """Set the value of a table entry, and remember the foreign key in that value.
+
+        If the foreign key is invalid, this method raises, and the record being processed fails.
+        """
         extracted = [
             (subscriptions, join.build_subscription(value))
             for join, subscriptions in self.subscriptions.items()
@@ -165,15 +171,19 @@ class ForeignKeySubscriberPartition(BackfillingPartition):
 
     @property
     def is_dirty(self) -> bool:
-        """Whether the epoch changed anything, or notifications may be pending."""
+        """Whether this partition has uncommitted changes, or may have unsent notifications.
+
+        A notification sends a changed right-table value to a left-table entry that references it.
+        """
         return self.is_behind or super().is_dirty
 
     def next_backfill_subscribers(self) -> list[tuple[bytes, bytes]]:
-        """Return the next batch of left-table entries that must get their right value again.
+        """Return the next batch of left-table entries to which the right-table value is resent.
 
-        An application version without the join may have changed the right table. The join then
-        resends the current value to every subscribed left-table entry, one batch per transaction.
-        Each call advances the backfill position.
+        Resending (a backfill) is needed because an application version without the join may have
+        changed the right table. The join then sends the current value to every left-table entry
+        that references it, one batch per transaction. Each call continues where the previous call
+        stopped.
         """
         if self.backfill_position is None:
             return []
@@ -203,9 +213,10 @@ class ForeignKeySubscriberPartition(BackfillingPartition):
         return {}
 
     def get_pending_subscriber_ranges(self, right_key: bytes) -> tuple[KeyRange, ...]:
-        """Return the key ranges of the subscribers that still await the change of ``right_key``.
+        """Return the left-table entries that have not been notified of a change to ``right_key``.
 
-        A subscriber is a left-table entry that references this right-table key.
+        These entries reference ``right_key``, and are called its subscribers. The result is a tuple
+        of ranges of subscriber keys.
         """
         if not self.is_behind:
             return ()
@@ -232,7 +243,11 @@ class _SubscriptionResponseBatch:
         self._number = number
 
     def add(self, subscriber: ForeignKeySubscriber, version: bytes, right: bytes | None) -> None:
-        """Add a response that carries the right table's value to one subscriber."""
+        """Add a response that sends a right-table value to one left-table entry (``subscriber``).
+
+        ``right`` is the encoded value, or None if the right table has no such entry. ``version`` is
+        the version number of the subscription that the response answers.
+        """
         subscription = ForeignKeySubscription(subscriber.wanted, self._number, int(version))
         status = (
             SubscriptionResponseStatus.MISSING
@@ -252,8 +267,9 @@ class _SubscriptionResponseBatch:
     ) -> tuple[KeyRange, ...]:
         """Add a response for each left-table entry that references a changed right-table entry.
 
-        Stop at the size limit of one transaction, and return the key ranges of the remaining
-        subscribers.
+        These left-table entries are read from the ``key_ranges`` of ``subscribers``. ``right`` is
+        the new right-table value. Stop when the responses reach the size limit of one transaction,
+        and return the key ranges that remain to be notified.
         """
         for place, (start, stop) in enumerate(key_ranges, 1):
             for row_key, version in subscribers.store.scan(subscribers.codec.name, start, stop):
@@ -450,9 +466,11 @@ class ForeignKeyJoin(TableJoin):
     def _get_stored_subscription(
         self, row: bytes, state: SubscriptionState | None
     ) -> ForeignKeySubscription | None:
-        """Return the subscription to the right table for an unchanged left-table entry.
+        """Return the subscription of a left-table entry that this transaction has not changed.
 
-        If ``state`` is None, the subscription is built from the foreign key in the stored ``row``.
+        A subscription identifies the right-table entry that the left entry references. It is taken
+        from ``state``. If ``state`` is None, it is built from the foreign key in ``row``, the
+        entry's stored value.
         """
         if state is not None:
             return state.subscription

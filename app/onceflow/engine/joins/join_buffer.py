@@ -53,10 +53,11 @@ from onceflow.state.window_key_codec import (
 
 _ROWS_MAX: Final = 64
 _ROWS_BYTES_MAX: Final = 64_000
-"""The size at which a row of buffered join records is full, so that a new row starts.
+"""The size in bytes at which a row of a join buffer is full, so that a new row starts.
 
-A row is also full at `_ROWS_MAX` records. Longer rows are slower to write, and shorter rows are
-slower to look up.
+A row is one state store entry, and holds several buffered records with the same key. A row is also
+full at `_ROWS_MAX` records. Longer rows are slower to write, and shorter rows are slower to look
+up.
 """
 
 JOINED_ROWS_PER_EPOCH: Final = 20_000
@@ -76,7 +77,10 @@ _RECORD_BYTES: Final = 300
 """Python's memory overhead per buffered record, excluding its value."""
 
 _CACHED_SEGMENTS_MAX: Final = 64
-"""How many recent `JoinBufferTimeSegment` objects are kept when the cache is evicted."""
+"""How many recent time segments a join buffer keeps in memory when it evicts its cache.
+
+A time segment (`JoinBufferTimeSegment`) holds the records of one join side and one time interval.
+"""
 
 _CACHED_PLANS_MAX: Final = 1_024
 """The maximum number of cached `JoinLookupPlan` objects.
@@ -92,9 +96,9 @@ At this filter size, 200,000 keys give about 10 % false positives.
 """
 
 _AFTER: Final = b"\xff"
-"""A suffix for the upper bound of a prefix scan.
+"""A byte that is appended to a key prefix to form the upper bound of a prefix scan.
 
-Keys are JSON, so this suffix sorts after anything that can follow a key prefix.
+Keys are JSON, so this byte sorts after anything that can follow the prefix in a key.
 """
 
 
@@ -174,7 +178,8 @@ class JoinBufferTimeSegment:
     def buffer_records(self, texts: list[bytes], records: Iterable[BufferedRecord]) -> None:
         """Buffer records so that later records can match them.
 
-        ``texts`` holds the encoded key of each record. Surplus keys at its end are ignored.
+        ``texts[i]`` is the encoded key of the i-th record. If there are more keys than records, the
+        extra keys are ignored.
         """
         rows = self.rows
         for text, record in zip(texts, records, strict=False):
@@ -299,8 +304,11 @@ class JoinBufferPartition(GraceWindowPartition):
     ) -> list[tuple[JoinLookupPlan, int]]:
         """Return the parts of the join buffer that records with these timestamps will use.
 
-        The result is a list of (plan, count) pairs. Each plan applies to the next ``count``
-        records. Call `prefetch_rows` next, to load the stored rows for the records' keys.
+        ``roles`` are the join sides (left, right or both) that the records belong to.
+
+        The result is a list of (plan, count) pairs in record order. For example, ``[(a, 3), (b,
+        2)]`` means that the first three records use plan ``a``, and the next two use plan ``b``.
+        Call `prefetch_rows` next, to load the stored rows for the records' keys.
         """
         found: list[tuple[JoinLookupPlan, int]] = []
         since_ms = until_ms = start = 0
@@ -372,7 +380,11 @@ class JoinBufferPartition(GraceWindowPartition):
     def _cache_rows(
         self, segment: JoinBufferTimeSegment, found: Iterable[tuple[bytes, bytes, bytes | None]]
     ) -> list[bytes]:
-        """Add fetched rows to their segment, and return the keys that may have more rows."""
+        """Cache rows of buffered records that were read from the state store in ``segment``.
+
+        Each item of ``found`` is (encoded record key, key in the cache, stored row or None). Return
+        the record keys whose row is full, because their records may continue in a further row.
+        """
         more: list[bytes] = []
         for text, tail, row in found:
             if row is not None:
@@ -469,7 +481,7 @@ class JoinBufferPartition(GraceWindowPartition):
 class ExpiredJoinBufferBlocks(ClosedWindowCollector):
     """Finds and deletes the expired time intervals (blocks) of one join buffer partition.
 
-    No callback runs for them.
+    Unlike a closing window, an expired block triggers no callback.
     """
 
     part: JoinBufferPartition
@@ -486,7 +498,8 @@ class ExpiredJoinBufferBlocks(ClosedWindowCollector):
     def finish(self, *, is_left: bool) -> None:
         """Set the partition's backlog flag if expired records may remain to be deleted.
 
-        Records remain if the transaction ran out of time or reached its row limit.
+        Records remain if the transaction ran out of time or reached its row limit. ``is_left`` is
+        ignored.
         """
         del is_left
         self.part.expiry.backlog = bool(self.stored) or self.closed_count >= self._rows_max

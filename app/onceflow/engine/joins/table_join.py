@@ -89,7 +89,10 @@ class JoinPairCodec(_TableBackedCodec):
 
 
 PLAIN_KEYS: Final = frozenset({str, int, bytes})
-"""The simple key types of topics. Tables store ``str`` keys in quotes, unlike the others."""
+"""The simple key types that a topic can have: ``str``, ``int`` and ``bytes``.
+
+A table stores a ``str`` key in quotes, and a key of the other two types without quotes.
+"""
 
 
 class JoinResultProducer:
@@ -114,7 +117,10 @@ class JoinResultProducer:
 
 
 def check_tables_joinable(name: str, *tables: Any) -> None:
-    """Raise `ConfigError` unless all these tables are plain and not global."""
+    """Raise `ConfigError` if any of these tables cannot be used in the join called ``name``.
+
+    Windowed, set, versioned and global tables cannot be joined, nor can tables with a TTL.
+    """
     for table in tables:
         if table.kind.ttl_ms is not None:
             raise ConfigError(
@@ -157,14 +163,15 @@ def restart_stale_backfills(
 ) -> None:
     """Make a join recompute its results if an app version without the join has run meanwhile.
 
-    Such a version may have changed the joined tables. It is detected from the last owner (worker
-    instance) recorded with each committed offset. A version with the join commits all topics of a
-    task together, so they all have the same last owner. A different last owner on the join's topic
-    shows that a version without the join has run.
+    Such a version may have changed the joined tables. It is detected as follows. Each committed
+    offset records its owner, the worker instance that committed it. A version with the join commits
+    the join's topic together with the task's other topics, so they all have the same owner. If the
+    owners differ, a version without the join has run.
 
-    The first transaction after a partition takeover sets the same owner on all topics, which erases
-    this evidence. That transaction therefore also writes a restart record to the join's changelog.
-    The first regular transaction then writes the same entry to the state store.
+    When a worker takes over the partitions, its first transaction records that worker as the owner
+    of all topics, which erases the difference. That transaction therefore also writes a record to
+    the join's changelog that restarts the recomputation (backfill). The first transaction that
+    processes input then writes the same entry to the state store.
     """
     of_joins = {str(topic) for join in joins for topic in join.topics}
     owners: dict[TaskId, set[Incarnation | None]] = defaultdict(set)
@@ -230,8 +237,9 @@ class TableJoin(ABC):
         self.registry.append(self)
 
     def register_description(self, by: str) -> None:
-        """Add a description of this join to the worker's list of declared joins. ``by`` describes
-        the join key.
+        """Add a description of this join to the worker's list of declared joins.
+
+        The argument ``by`` is a text that describes the join key.
         """
         left, right = ((f"table:{each.name}",) for each in (self.left, self.right))
         parts = *(f"topic:{topic}" for topic in self.topics), *self.parts
@@ -244,7 +252,7 @@ class TableJoin(ABC):
     def add_internal_topic(self, purpose: str, like: StoredTable, **options: Any) -> Any:
         """Declare an internal topic of the join, whose records are deleted once processed.
 
-        The topic has the same partition count as the table ``like``.
+        The argument ``like`` is the table whose partition count the topic gets.
         """
         app = self.left.app
         topic: Any = app.topic(
@@ -259,7 +267,11 @@ class TableJoin(ABC):
         return topic
 
     def add_internal_table(self, name: str, like: StoredTable, make_part: Any) -> Any:
-        """Declare an internal table of the join, co-partitioned with the table ``like``."""
+        """Declare an internal table of the join, and return it.
+
+        ``like`` is the table with which the new table is co-partitioned. ``make_part`` is the
+        function that creates each partition of the new table.
+        """
         table: Any = self.left.app.Table(name, value_type=bytes)
         clear_declared_partition_counts(
             self.left.app, [table.changelog_topic_name], like.changelog_topic_name
@@ -321,10 +333,10 @@ class TableJoin(ABC):
         results: Mapping[bytes, JoinedPair | None],
         at_ms: int | None,
     ) -> None:
-        """Send join results to the partition ``number`` of the result topic.
+        """Send join results to one partition of the join's result topic.
 
-        ``results`` maps each key to its (left, right) pair. None sends a tombstone, which retracts
-        the key's previous result.
+        ``number`` is the partition number. ``results`` maps each key to its (left, right) pair, or
+        to None. For None, a tombstone is sent, which retracts the key's previous result.
         """
         records = {key: pair and pack_joined_values(*pair) for key, pair in results.items()}
         alone = sum([None in pair for pair in results.values() if pair is not None])
@@ -407,9 +419,9 @@ _DEFINITION_KEY: Final = b"\x00terms"
 
 _SENT: Final = b"\x00sent "
 _SENT_STOP: Final = b"\x00sent!"
-"""The exclusive end of the key range that stores digests of emitted join results.
+"""The exclusive end of the store key range that holds hashes of emitted join results.
 
-A digest's key is ``_SENT`` followed by the key of the result.
+Each hash is stored under the prefix ``_SENT`` followed by the key of the result.
 """
 
 BACKFILL_ROWS_MAX: Final = 2_000
@@ -421,10 +433,10 @@ ms.
 
 
 def prefix_key_with_type_hint(key: bytes, *rows: bytes | None) -> bytes:
-    """Prefix an encoded key with the hint that records its Python type, if it has a hint.
+    """Return an encoded key, preceded by the hint that records its Python type, if any.
 
-    The hint is copied from the start of the first stored row that is not None. `JoinKeyCodec` needs
-    the hint to decode the key.
+    ``rows`` are values that are stored for this key. The hint is copied from the start of the first
+    value that is not None. `JoinKeyCodec` needs the hint to decode the key.
     """
     row = next((row for row in rows if row is not None), b"")
     return key if read_leading_hint(row) is None else row[: len(row) - len(row.lstrip())] + key
@@ -491,7 +503,11 @@ class BackfillingPartition(RawRowPartition):
         self.backfill_position = self._committed_position = b""
 
     def take_backfill_batch(self, rows: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-        """Return this epoch's batch of rows to backfill, and advance the position past them."""
+        """Return the first ``rows``, as many as one transaction may backfill.
+
+        A backfill joins the table entries that already exist. This method also advances the
+        backfill position past the returned rows.
+        """
         rows_max = env.limit("backfilled_rows", BACKFILL_ROWS_MAX)
         batch = list(islice(rows, rows_max))
         self.advance_backfill(batch[-1][0] if len(batch) == rows_max else None)
@@ -530,13 +546,13 @@ class JoinStatePartition(BackfillingPartition):
     ) -> tuple[Iterable[bytes], Mapping[bytes, bytes | None]]:
         """Return the keys whose join result must be recomputed, and advance the backfill.
 
-        These are the keys in ``changed``, plus the next batch of existing keys if a backfill is
-        running.
+        A backfill joins the entries that already exist in ``tables``, one batch per transaction.
 
         Returns:
-            A tuple of the keys and a dict. The dict covers the keys that the backfill had not
-            reached yet, whose last result cannot be derived from the tables. It maps each such key
-            to the digest of its last result, or to None if no result was sent.
+            A pair (keys, last results). The keys are those in ``changed``, plus the next batch if a
+            backfill is running. The second item is a dict for the keys that the backfill had not
+            reached yet, because their last result cannot be derived from the tables. It maps each
+            such key to the hash of its last result, or to None if no result was sent.
         """
         start = self.backfill_position
         if start is None:
@@ -565,7 +581,16 @@ class JoinStatePartition(BackfillingPartition):
         rows: Iterable[bytes | None],
         unsure: Mapping[bytes, bytes | None],
     ) -> None:
-        """Add a join result to ``results``, unless the same result was already emitted."""
+        """Add a join result to ``results``, unless an identical result was already emitted.
+
+        Args:
+            results: the results to send, by key.
+            pair: the new (left, right) result, or None to retract the previous result.
+            key: the encoded key of the result.
+            rows: the values stored for ``key``, from which the key's type hint is copied.
+            unsure: maps keys to the hash of their last emitted result. Only these keys are checked
+                for an identical result.
+        """
         digest = None if pair is None else _digest_pair(pair)
         if key in unsure:
             former = unsure[key]

@@ -54,7 +54,10 @@ class AcceptedSendResult:
         self.partition = partition
 
     def result(self) -> RecordMetadata:
-        """Return the sent record's metadata, with -1 for the offset and an unknown partition."""
+        """Return the sent record's metadata.
+
+        The offset is always -1. The partition is -1 too, unless the send specified a partition.
+        """
         partition = -1 if self.partition is None else self.partition
         return RecordMetadata(self.topic, partition, TP(self.topic, partition), -1)
 
@@ -137,7 +140,10 @@ class PendingSend:
 
     @property
     def is_repeated(self) -> bool:
-        """Whether this send is obsolete, because reprocessing after an abort will repeat it."""
+        """Whether this send is obsolete, because the transaction that caused it was aborted.
+
+        Reprocessing that transaction's input will make the send again.
+        """
         return self.abort_flag is not None and self.abort_flag.is_aborted
 
     @property
@@ -161,7 +167,9 @@ class PendingSend:
 class SendThrottle:
     """Slows down the sends that an app makes outside of agents.
 
-    ``outside`` is the non-transactional producer. It is None until that producer has been created.
+    Attributes:
+        outside: the non-transactional producer, whose queue length is checked. It is None until
+            that producer has been created.
     """
 
     def __init__(self, waiting: deque[PendingSend]) -> None:
@@ -170,10 +178,11 @@ class SendThrottle:
         self._in_turn = 0
 
     async def throttle(self, sent: asyncio.Future[RecordMetadata]) -> None:
-        """Call this after each send, to slow down a caller that sends in a loop.
+        """Slow down a caller that sends in a loop. Call this after each send.
 
-        Every `_SENDS_PER_TURN` calls, it yields to the event loop and waits while too many sends
-        are pending. If the caller is cancelled meanwhile, the future ``sent`` is cancelled too.
+        Once per `_SENDS_PER_TURN` calls, this method yields to the event loop and waits while too
+        many sends are pending. ``sent`` is the future of the send that was just made. It is
+        cancelled if the caller is cancelled during the wait.
         """
         self._in_turn += 1
         if self._in_turn < _SENDS_PER_TURN:

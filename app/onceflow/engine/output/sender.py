@@ -116,7 +116,11 @@ class OutputRecordSender(EpochListener):
         topic_creator: TopicCreator,
         read: Container[str] = (),
     ) -> None:
-        """Create the sender. ``read`` is filled with the app's input topics once they are known."""
+        """Create the sender.
+
+        ``plain`` is a function that returns the non-transactional producer. ``read`` is a shared
+        collection of the app's input topics. Other code fills it once those topics are known.
+        """
         self.gate = gate
         self.topic_creator = topic_creator
         self.existing = topic_creator.existing
@@ -206,7 +210,12 @@ class OutputRecordSender(EpochListener):
     def _resolve_timestamp(
         self, topic: str, timestamp: float | None, headers: Any
     ) -> tuple[int | None, Any]:
-        """Return the Kafka timestamp and headers for a record's explicit or inherited time."""
+        """Return the Kafka timestamp in ms and the headers for an output record.
+
+        The record's time is ``timestamp``, in seconds. If that is None, the record inherits the
+        time of the current input record. If the time has to be sent in a header, the returned
+        timestamp is None.
+        """
         if headers is not None and topic in self.timestamps.read:
             # A record that comes back to a topic has a new time there.
             headers = strip_time_header(topic, _normalize_headers(topic, headers) or ())
@@ -231,9 +240,10 @@ class OutputRecordSender(EpochListener):
     def _can_use_as_timestamps(
         self, topic: str, times_ms: Sequence[int], origin: OutputTimestampOrigin
     ) -> bool:
-        """Return whether all these event times can be sent as Kafka timestamps, without headers.
+        """Return whether all these event times can be sent as Kafka timestamps.
 
-        Raise `SerializationError` if no header applies but the broker would reject a timestamp.
+        Return False if any of them must be sent in a header instead. Raise `SerializationError` if
+        they would be sent as timestamps and the broker would reject one of them.
         """
         first_ms, last_ms = min(times_ms), max(times_ms)
         if first_ms < 0:
@@ -350,7 +360,8 @@ class OutputRecordSender(EpochListener):
     ) -> TransactionalProducer:
         """Check that an agent may still send for ``record``, and return the transactional producer.
 
-        This also marks the input record as having effects.
+        ``record`` is the input record being processed. This method also notes that processing the
+        record has produced output.
         """
         transaction = self.transaction
         if transaction is None:
@@ -387,7 +398,11 @@ class OutputRecordSender(EpochListener):
         raise error
 
     def _check_timestamp(self, topic: str, ahead_ms: float) -> None:
-        """Raise for a timestamp that the broker would reject; warn if it is near retention."""
+        """Raise `SerializationError` if the broker would reject a record's timestamp.
+
+        ``ahead_ms`` is how far the timestamp lies in the future; it is negative for the past. Log a
+        warning if the timestamp is so old that the topic's retention may soon delete the record.
+        """
         if ahead_ms > TIMESTAMP_AHEAD_MAX_MS:
             limit_ms = self.topic_creator.timestamp_ahead_ms(topic)
             if ahead_ms > limit_ms:
@@ -581,13 +596,14 @@ class OutputRecordSender(EpochListener):
         return True
 
     def check_for_rejected_pending_sends(self, *, is_alone: bool) -> bool:
-        """Return whether a broker rejected a send from a timer, task or view in this transaction.
+        """Return whether a broker rejected a pending send in this transaction.
 
-        Such a send is retried once, and then its future fails.
+        A pending send has no input record, and comes from a timer, task or web view. A rejected
+        pending send is retried once. If it is rejected again, its future fails.
 
-        ``is_alone`` means that no other kind of send was rejected. The worker then stops if the
-        rejected send came from an in-memory channel, because reprocessing would repeat that send
-        forever.
+        Pass ``is_alone=True`` if no other kind of send was rejected. In that case, the worker stops
+        if a value on an in-memory channel caused the rejected send, because reprocessing would
+        repeat that send forever.
         """
         rejected = [entry for entry in self.in_epoch if entry.rejection is not None]
         for entry in rejected if is_alone else ():
@@ -680,9 +696,13 @@ def _take_savepoint(transaction: TransactionalProducer) -> Savepoint:
 
 
 def _classify_time_origin(time_class: type[float] | None) -> OutputTimestampOrigin:
-    """Return whether a send's timestamp is explicit, a Kafka timestamp or another event time.
+    """Return where the timestamp of a send comes from.
 
-    ``time_class`` is the class of the ``timestamp=`` argument, or None if the argument was omitted.
+    The program may have set it explicitly. Otherwise it is inherited from the input record, as
+    either that record's Kafka timestamp or another event time.
+
+    ``time_class`` is the class of the send's ``timestamp=`` argument, or None if the argument was
+    omitted.
     """
     if time_class is None:
         return OutputTimestampOrigin.EVENT

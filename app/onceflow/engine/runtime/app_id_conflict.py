@@ -35,12 +35,16 @@ _RECHECK_S = 1.0
 _INTERNAL_SUFFIXES = (REPARTITION_SUFFIX, PAIRS_SUFFIX, ROWS_SUFFIX, LEADER_SUFFIX)
 
 _MARGIN_S = 5.0
-"""How many seconds a killed worker may stay in the consumer group after its session ends."""
+"""Extra seconds that a starting worker waits for an app id conflict to go away.
+
+They are added to the session timeout, because a killed worker can stay in the consumer group
+slightly longer than that timeout.
+"""
 
 _SESSIONS_TO_WAIT = 3
-"""How many session timeouts a running worker waits before an app id conflict stops it.
+"""How many session timeouts a running worker tolerates another program with its app id.
 
-The delay lets the newly started program with the same app id exit first.
+After that time, the worker stops. The delay lets the newly started program exit first.
 """
 
 
@@ -131,11 +135,14 @@ class AppIdConflictDetector:
     async def _find_partitions_of_other_writers(
         self, partitions: set[Partition], tables: frozenset[str]
     ) -> set[Partition]:
-        """Return the ``partitions`` whose last owner is another worker that writes ``tables``.
+        """Return the ``partitions`` last owned by another worker that writes any of ``tables``.
 
-        One common table is enough. The last owner counts even after it has released the partition,
-        because a rebalance revokes all partitions from both programs. A program that has never
-        owned its partitions does not count, because that newer program must exit instead.
+        The last owner is read from the metadata of the committed offset. It counts even if it has
+        since released the partition, because a rebalance revokes all partitions from every group
+        member.
+
+        A newly started program that has never owned its partitions is not reported. In such a
+        conflict, the new program must exit, not this worker.
         """
         if not partitions:
             return set()

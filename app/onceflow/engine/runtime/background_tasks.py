@@ -26,10 +26,10 @@ _FRAMEWORKS: Final = ("faust.", "mode.", "onceflow.engine.")
 """The module prefixes that identify service tasks of Faust, mode and onceflow itself."""
 
 _until_active: ContextVar[Callable[[], Awaitable[None]] | None] = ContextVar("active", default=None)
-"""A context variable with the function that waits until this app version is active.
+"""A context variable that holds a function that waits until this app version is active.
 
-`wait_until_active` calls the function. The variable is set inside the tasks, timers and crontabs
-that keep running while a blue/green upgrade has the other version active.
+`wait_until_active` calls that function. The variable is set inside the tasks, timers and crontabs
+that keep running while this version is inactive in a blue/green upgrade.
 """
 
 
@@ -44,10 +44,11 @@ async def wait_until_active() -> None:
 
 
 class BackgroundTaskController:
-    """Controls ``@app.task``, ``@app.timer``, ``@app.crontab`` and service tasks.
+    """Controls when the app's tasks, timers, crontabs and service tasks run.
 
     Attributes:
-        skipped: the names of the tasks that `disabled` prevented from running.
+        skipped: the names of the tasks that did not run because the context manager `disabled` was
+            in effect.
     """
 
     def __init__(self, context: WorkerContext) -> None:
@@ -66,7 +67,10 @@ class BackgroundTaskController:
         return self._upgrade.role.stage is UpgradeStage.ACTIVE
 
     def restrict_leader_to_active_version(self) -> None:
-        """Make ``on_leader=True`` apply only while this version is active. Call at startup."""
+        """Let ``on_leader=True`` tasks run only while this application version is active.
+
+        This matters during a blue/green upgrade. Call this method at startup.
+        """
         self._app.is_leader = lambda: self._is_active and type(self._app).is_leader(self._app)
         self._tasks[:] = [
             partial(self._run_while_active, task)

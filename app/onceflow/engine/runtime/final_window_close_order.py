@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 _BEFORE_END_MS = 100
 """The gap in ms between the end of a Faust window and the start of the next window.
 
-The gap matters because a window's result has the window's end as its timestamp.
+For example, the 10-second window that starts at 0 ends at 9.9. Watermark limits must allow for this
+gap, because a window's result has the window's end as its timestamp.
 """
 
 
@@ -88,7 +89,7 @@ class DownstreamWatermarkLimiter:
 
 
 def _emit_delay_ms(table: Any) -> int:
-    """Return how long after its event time a result is emitted."""
+    """Return how long after a window's end the table emits the result: the grace period, or 0."""
     if isinstance(table, WindowedAggregate):
         return table.spec.grace_ms or 0
     return table.callback_delay_ms

@@ -43,10 +43,10 @@ if TYPE_CHECKING:
 
 
 class _PendingReadLimits(NamedTuple):
-    """The offsets up to which the standby version of an upgrade may read next.
+    """Read limits that do not apply yet, for the standby version of a blue/green upgrade.
 
-    ``limits`` takes effect once the active version's changelogs have been copied up to the offsets
-    in ``ends``.
+    ``limits`` holds the input offsets up to which the standby may read next. They apply once the
+    standby has copied the active version's changelogs up to the offsets in ``ends``.
     """
 
     limits: Mapping[Partition, int]
@@ -94,9 +94,10 @@ class PeerVersionTracker:
         )
 
     def reset_read_limits(self) -> None:
-        """Pause the standby version's input after a rebalance has changed its tasks.
+        """Pause the input of a standby version (blue/green upgrade) after a rebalance.
 
-        Reading resumes once the tables copied from the active version have been checked again.
+        The rebalance has changed the worker's tasks. Reading resumes once the tables that the
+        standby copies from the active version have been checked again.
         """
         self._pending = None
         self._upgrade.limits = dict.fromkeys(self._upgrade.limits, 0)
@@ -166,10 +167,11 @@ class PeerVersionTracker:
         }
 
     async def _advance_read_limits(self, limits: Mapping[Partition, int]) -> None:
-        """Let the standby version read up to ``limits`` once its table copies have caught up.
+        """Let the standby version read its input up to ``limits`` once its tables have caught up.
 
-        The standby copies tables from the active version. After this wait, a standby agent sees
-        every entry that the active version had when it processed the same record.
+        In a blue/green upgrade, the standby copies tables from the active version. Waiting for
+        these copies ensures that an agent in the standby sees every table entry that the active
+        version had when it processed the same record.
         """
         if self._pending is None:
             if limits == self._upgrade.limits or not self._upgrade.is_role_verified:

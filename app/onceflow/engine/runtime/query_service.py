@@ -118,9 +118,10 @@ class QueryService(EpochListener):
         self._targets: dict[str, QueryTarget] = {}
         """A cache of the queried tables by name. It is cleared at every commit or abort."""
         self._after: dict[TaskStore, str] = {}
-        """Caches each store's committed input offsets, formatted for the ``after=`` parameter.
+        """Caches each store's committed input offsets, in the format of a query's ``after=``.
 
-        The cache is cleared at every commit or abort.
+        A client passes this string to a later query to get a result that is at least as recent. The
+        cache is cleared at every commit or abort.
         """
         self._owner_searches: dict[TaskId, asyncio.Task[None]] = {}
         """Maps each reassigned stream task to the asyncio task that searches for its new owner."""
@@ -238,7 +239,10 @@ class QueryService(EpochListener):
         return build_value_response(query, row[1], task.number, as_of)
 
     def _select_decoder(self, target: QueryTarget, query: StateQuery, number: int) -> RowDecoder:
-        """Return the decoder for a query of a local partition. It skips expired entries."""
+        """Return the decoder with which a query reads this worker's table partition ``number``.
+
+        The decoder skips entries whose TTL has expired.
+        """
         cutoff_ms = compute_ttl_cutoff_ms(self.tasks.watermarks, target.source, number)
         shape = hide_expired_entries(target.shape, cutoff_ms)
         return make_decoder_return_hex_values(shape) if query.is_encoded else shape
@@ -281,7 +285,7 @@ class QueryService(EpochListener):
         raise Unanswered(404, "The application has no such table.")
 
     def _validate_query(self, target: QueryTarget, query: StateQuery) -> None:
-        """Reject a query that neither this worker nor a retry can serve."""
+        """Raise `Unanswered` if this worker cannot serve the query and a retry would not help."""
         if query.owner not in {"", self.context.incarnation}:
             raise Unanswered(421, "The query was addressed to a worker instance that has stopped.")
         is_versioned = isinstance(target.shape, VersionedRowDecoder)
@@ -430,7 +434,10 @@ class QueryService(EpochListener):
     async def _wait_for_owners(
         self, target: QueryTarget, read: ReadConsistency, numbers: list[int], until_s: float
     ) -> bool:
-        """Wait for running searches for these partitions' new owners. Return False on timeout."""
+        """Wait until the background searches for these partitions' new owners have ended.
+
+        Return False if the deadline ``until_s`` passes first. Otherwise return True.
+        """
         tasks = [
             TaskId(target.partition_count, n)
             for n in numbers
@@ -476,8 +483,9 @@ class QueryService(EpochListener):
     def is_partition_local(self, target: QueryTarget, number: int) -> bool:
         """Return whether this worker currently owns a table partition and can answer for it.
 
-        The partition must be assigned to this worker, and its takeover must have committed. An open
-        store is not enough, because it has no committed offsets to report before that commit.
+        The partition must be assigned to this worker, and the transaction in which the worker took
+        it over must have committed. Before that commit, the store may be open, but it has no
+        committed offsets to report.
         """
         task = self.tasks.open.get(TaskId(target.partition_count, number))
         if task is None or number not in target.source.parts:
@@ -543,7 +551,12 @@ class QueryService(EpochListener):
     def build_freshness_info(
         self, copy: StoredTablePartition, task: TaskId, *, is_here: bool
     ) -> ResponseJson:
-        """Return the ``as_of`` part of a response: how current the store was when read."""
+        """Return the ``as_of`` part of a query response, which shows how current the data is.
+
+        ``copy`` is the local table partition that was read. ``is_here`` is whether this worker owns
+        that partition. If it does, the result includes the committed input offsets. Otherwise it
+        includes the age of the copy.
+        """
         here = self.tasks.open.get(task)
         as_of: ResponseJson = {
             "partition": task.number,
@@ -796,7 +809,11 @@ def _extend_filter_to_equal_keys(
 def _read_version_at(
     target: QueryTarget, shape: RowDecoder, query: StateQuery, number: int, forms: Iterable[bytes]
 ) -> RowPage:
-    """Return the value that a key of a versioned table had at the query's timestamp."""
+    """Return the value that a key of a versioned table had at the query's timestamp.
+
+    ``number`` is the partition to read. ``forms`` are the encodings that the key may have in the
+    store, and are tried in order.
+    """
     for form in forms:
         version = target.source.parts[number].find_committed_version(form, query.at_ms)
         if version is None:

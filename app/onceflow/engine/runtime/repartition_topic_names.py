@@ -1,12 +1,16 @@
 """Keeps the names of repartition topics stable, whatever flags a worker starts with.
 
-The topics of `Stream.group_by` are named when agents start, according to the role stored in Kafka.
-Those of `App.group_by` are named at import, and joins and their changelogs are named after them.
-They have one of two forms: the *long* form, which repeats the application id, if the application
-was first started with ``after=`` or ``--into``, and otherwise the *short* form.
+`Stream.group_by` names its topics when the agents start, according to the upgrade role that is
+stored in Kafka.
 
-The existing topics determine the form. If the import chose the other form, the CLI restarts its
-process with `FORM_VARIABLE` set. An application that is started in any other way raises an error.
+`App.group_by` names its topics earlier, when the application is imported. Joins and their
+changelogs are named after these topics. The names have one of two forms. The *long* form repeats
+the application id, and is used if the application was first started with ``after=`` or ``--into``.
+Otherwise the *short* form is used.
+
+The topics that already exist in Kafka determine the correct form. If the other form was chosen at
+import, the CLI restarts its process with the environment variable `FORM_VARIABLE` set. An
+application that was not started by the CLI raises an error instead.
 """
 
 from __future__ import annotations

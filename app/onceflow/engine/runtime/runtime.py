@@ -66,16 +66,18 @@ log = EventLogger(__name__)
 _IDLE_S = 4.0
 """How often, in seconds, an idle worker runs its periodic housekeeping.
 
-Housekeeping runs the stall check. This interval must be shorter than the longest gap that the stall
-detector counts, or waiting time would be undercounted.
+Housekeeping includes the check for a stalled worker. The stall detector counts only a limited
+amount of time between two checks. This interval must stay below that limit, or the detector would
+underestimate how long the worker has been stalled.
 """
 
 _METRICS_FRESH_S = 1.0
 """How long measurements are reused for metrics and status requests."""
 
 _METRICS_REFRESH_S = 60.0
-"""How often metrics are updated when nothing requests them. Recent values then exist even if the
-event loop hangs.
+"""How often, in seconds, metrics are updated even if no client requests them.
+
+If the event loop later hangs, recent values are then still available.
 """
 
 
@@ -474,10 +476,12 @@ class EngineRuntime(EngineComponents):
         self.status.measure()
 
     def _trim_repartition_topics(self) -> None:
-        """Delete the processed records of repartition topics, whose retention is unlimited.
+        """Delete the already processed records from the repartition topics.
 
-        The first time, also warn about repartition topics with records that no stream reads. All
-        streams have started by then.
+        Kafka would never delete them, because these topics have unlimited retention.
+
+        The first call also warns about repartition topics whose records no stream reads. All
+        streams have started by the time of that call.
         """
         now_s = env.monotonic()
         if now_s - self._trimmed_s < TRIM_INTERVAL_S:
@@ -498,7 +502,10 @@ class EngineRuntime(EngineComponents):
             task.add_done_callback(_log_cleanup_failure)
 
     async def stop(self) -> None:
-        """Stop all components and clients; the next owner reprocesses uncommitted records."""
+        """Stop all components and clients.
+
+        Uncommitted records are reprocessed by the next worker that gets their partitions.
+        """
         await self.upgrade_watcher.stop()
         await self.status.stop()
         await self.queries.stop()

@@ -128,11 +128,13 @@ class WorkerStallMonitor:
         return waiting
 
     def _count_progress_of_awaited_partitions(self, committed: Mapping[Partition, Offset]) -> None:
-        """Credit each waiting partition with the progress of the partitions that it waits for.
+        """Count a waiting partition as progressing if the partitions that it waits for progress.
 
-        A partition that only waits its turn is then not reported as stalled. A partition may wait
-        for a table's source topic, or for an agent that is reading earlier batches of other
-        partitions. It may also wait because backpressure has stopped all fetching.
+        This keeps such a partition from being reported as stalled. A partition can wait for:
+
+        - the source topic of a table;
+        - an agent that is still reading earlier batches of other partitions;
+        - the end of backpressure, which has stopped all fetching.
         """
         intake = self.intake
         if intake.poll is not None and intake.poll.flow is not BackpressureState.OPEN:
@@ -197,7 +199,11 @@ class WorkerStallMonitor:
         return f"{what} for {stall.stalled_s:.0f} s; {cause}"
 
     async def _exit_if_brokers_respond(self, why: str) -> None:
-        """Fail the worker, unless the brokers are down and a restart would not help."""
+        """Make the stalled worker exit with an error, provided that the brokers respond.
+
+        If the brokers are down, a restart would not help, so the worker keeps running. ``why``
+        describes the stall in the error message.
+        """
         try:
             await self.clients.admin.fetch_end_offsets(
                 self.membership.assigned or self.context.subscribed_partitions

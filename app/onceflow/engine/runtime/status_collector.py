@@ -61,8 +61,9 @@ if TYPE_CHECKING:
     from onceflow.engine.runtime.query_service import QueryService
 
 _GROUP_POLL_S = 10.0
-"""How often a worker fetches the consumer group's description. The interval is long because every
-worker polls and the group rarely changes.
+"""How often, in seconds, a worker fetches the consumer group's description.
+
+The interval is long because every worker makes this request, and the group rarely changes.
 """
 
 _EMPTY_GROUP_POLL_S = 1.0
@@ -271,8 +272,10 @@ class StatusCollector(EpochListener):
         )
 
     def _measure_commit_duration(self) -> float:
-        """Return how many seconds the current commit has taken. The time counts from when the
-        records in flight were finished.
+        """Return how many seconds the commit in progress has taken so far, or 0 if there is none.
+
+        The time that the agents need to finish their current records before the commit is not
+        included.
         """
         gate, now_s = self._runtime.gate, env.monotonic()
         if not gate.closed or not gate.is_drained():

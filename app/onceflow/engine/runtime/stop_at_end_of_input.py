@@ -136,7 +136,7 @@ class DownstreamWindowFinder:
         return frozenset(found)
 
     def _is_used_by_single_agent(self, table: Any, owner: str) -> bool:
-        """Return whether a table is used only by one agent that reads a single topic."""
+        """Return whether only the agent ``owner`` uses a table, and that agent reads one topic."""
         if (
             table in self.state_registry.aggregates
             or table.follows_clock
@@ -289,7 +289,7 @@ class BoundedRunDriver:
             return {"Kafka is unavailable": 1}
 
     async def _find_pending_sinks(self) -> dict[str, int]:
-        """Return the sinks that still have rows to write, as a dict from display name to 1.
+        """Return ``{display name: 1}`` for each sink that still has rows to write.
 
         A bounded run waits for its sinks only at the very end.
         """
@@ -355,10 +355,11 @@ class BoundedRunDriver:
         return self.context.subscribed_partitions - self.inbox.machine.committed_offsets.keys()
 
     async def _close_local_windows(self) -> None:
-        """Close all of this worker's windows, including windows that their results open.
+        """Close all of this worker's windows at the end of a bounded run.
 
-        The process terminates, because a result can go only into a later window. A timer that keeps
-        rescheduling itself is an exception, and fires only a limited number of times.
+        The result of a closed window may open another window, which is then closed too. This loop
+        ends, because a result can go only into a later window. A timer that keeps rescheduling
+        itself would never end, so it fires only a limited number of times.
         """
         watermarks = self.tasks.watermarks
         # Windows that the input has passed close together; stepwise would take much longer.
@@ -424,12 +425,13 @@ class BoundedRunDriver:
     ) -> dict[FeedingTopics, int]:
         """Wait until emitted window results are processed, then return the watermark limits.
 
-        The limits apply to tables that consume the window results of other tables, and are keyed by
-        input topics.
+        ``awaited`` are the topics that carry these results. A limit is the highest watermark
+        allowed for a table that consumes the window results of other tables. The limits are keyed
+        by the table's input topics.
 
-        Windows may still close during the wait, and each result may open a window in the next
-        table. The limits are therefore computed before and after the last wait, and the lower limit
-        is used.
+        More windows may close during the wait, and each result may open a window in a downstream
+        table. Each limit is therefore computed both before and after the final wait, and the lower
+        value is used.
         """
         if not chained.has_downstream_tables or not awaited:
             return {}
@@ -463,9 +465,10 @@ class BoundedRunDriver:
         return max(watermarks_ms, default=0) + max(delays_ms, default=0)
 
     def _count_open_windows(self, last_ms: int) -> dict[str, int]:
-        """Return the number of windows, sessions and timers left to close, for the progress log.
+        """Return ``{label: count}`` of the windows, sessions and timers that are left to close.
 
-        The number is in a dict under a display name. It is recomputed only once per log interval.
+        Only those that are due by the watermark ``last_ms`` count. The result is for the progress
+        log, so it is recomputed only once per log interval.
         """
         if not self._open_windows or env.monotonic() - self._logged_s > LOG_INTERVAL_S:
             self._open_windows = sum(
@@ -528,9 +531,11 @@ def _limit_closing_to_first_results(
 ) -> None:
     """Limit the target watermark so that downstream windows do not miss aggregate results.
 
-    The watermark stops at the first window of a columnar aggregate whose results feed another
-    window. The limit must be set in advance, because an aggregate sends its results only at the end
-    of a transaction. The watermark has already advanced by then.
+    This applies if the results of a columnar aggregate feed another window. The watermark in
+    ``closing`` then advances only to the time at which the aggregate's next window closes.
+
+    The limit must be set in advance. An aggregate sends its results only at the end of a
+    transaction, and by then the watermark has already advanced.
     """
     for table, feeds, first_ms in chained.iter_first_due_times():
         if isinstance(table, WindowedAggregate) and first_ms <= closing.get_watermark_limit_ms(

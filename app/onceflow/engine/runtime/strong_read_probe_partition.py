@@ -1,12 +1,15 @@
 """Chooses the partition for the test commit (probe) of a strong read.
 
-A strong read commits a test offset and reads it back, to prove that the offsets it fetched are
-current; see `kafka.committed_offsets`.
+A strong read is a linearizable state query. It commits a test offset and reads it back, to prove
+that the offsets it fetched are current; see `kafka.committed_offsets`.
 
-The test offset is committed for ``__consumer_offsets`` if the ACLs allow it, because earlier
-onceflow releases ignore Kafka's internal topics. For any other topic, their ``lag`` command would
-count the test offset, and their ``rescale`` command might add partitions to the topic. The fallback
-is the offset backup topic, the only topic that needs no additional ACL.
+If the ACLs allow it, the test offset is committed for a partition of ``__consumer_offsets``. That
+topic is preferred because earlier onceflow releases ignore Kafka's internal topics. With any other
+topic, the ``lag`` command of those releases would count the test offset, and their ``rescale``
+command might add partitions to the topic.
+
+Otherwise the application's offset backup topic is used, because it is the only topic that needs no
+additional ACL.
 """
 
 from __future__ import annotations

@@ -23,9 +23,10 @@ if TYPE_CHECKING:
 def check_no_wall_timers(
     context: WorkerContext, state_registry: StatefulOperatorRegistry, other: str
 ) -> None:
-    """Check that a new application version need not rebuild tables with wall-clock callbacks.
+    """Reject an upgrade that would rebuild a table that has wall-clock callbacks.
 
-    Rebuilding such a table from the input would run the callbacks for all past records.
+    Rebuilding such a table from the input would run the callbacks for all past records. ``other``
+    is the id of the previous application version.
 
     Raises:
         ConfigError: a table to rebuild has wall-clock timers, or a wall-clock TTL with

@@ -73,7 +73,8 @@ class TopicChangeWatcher:
     async def pin_topic_ids(self, read: Iterable[str], outboxes: Iterable[str]) -> None:
         """Record the topic ids of the input, outbox and changelog topics, and run a first check.
 
-        Later checks compare against these ids to detect a recreated topic.
+        The argument ``read`` lists the input topics. Later checks compare against the recorded ids
+        to detect a topic that was deleted and recreated.
         """
         self._read.update(read)
         self._outboxes = frozenset(outboxes)
@@ -143,10 +144,11 @@ class TopicChangeWatcher:
         )
 
     def _require_topic_ids(self, topics: Mapping[str, TopicDescription]) -> None:
-        """Raise if the brokers have no topic ids, unless the user accepts the risk.
+        """Raise `ConfigError` if the brokers report no topic ids and the settings require them.
 
-        Nothing else identifies a topic: retention may delete any record that could serve as a
-        fingerprint, and the group's offsets expire, or are committed again by a running worker.
+        Only a topic id shows reliably whether a topic was deleted and recreated. A record cannot
+        identify a topic, because retention may delete it. The group's committed offsets cannot
+        either, because they expire, or a running worker commits them again.
         """
         unidentified = [name for name, topic in topics.items() if topic.topic_id == NO_TOPIC_ID]
         if not unidentified:

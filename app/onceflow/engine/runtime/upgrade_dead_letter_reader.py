@@ -69,7 +69,10 @@ async def _read_version_metadata(clients: KafkaClients, version: str) -> Metadat
 def _read_to_end(
     clients: KafkaClients, starts: Mapping[Partition, int], take: Callable[[RecordRun], None]
 ) -> dict[Partition, int]:
-    """Read partitions to their ends, and return the positions there. Blocks."""
+    """Read partitions from the offsets in ``starts`` to their ends. This function blocks.
+
+    ``take`` is called with each batch of records. Return the final read position of each partition.
+    """
     with closing(clients.open_reader(starts)) as reader:
         for run in chain.from_iterable(poll_until_end(reader)):
             take(run)
@@ -175,27 +178,30 @@ class StandbySkippedRecordTracker:
         self._upgrade = upgrade
         self._active: DeadLetterReader | None = None
         self._loaded: object = None
-        """The active version's id, agents and predecessors as of the last `refresh`.
+        """The active application version's id, agents and earlier versions at the last `refresh`.
 
-        If they change, all dead-letter queues are read again.
+        If any of these change, all dead-letter queues are read again.
         """
         self._failures: list[DeadLetterLocation] = []
         self._inherited: MetadataRecords = {}
-        """The metadata records of inactive application versions that outlive those versions.
+        """A cache of the permanent metadata records of inactive application versions.
 
-        These records do not change, so they are cached.
+        Permanent records are kept even after their version is deleted. They describe dead-letter
+        records and previously deleted versions. They can be cached because they do not change.
         """
         self._permanent_records: MetadataRecords | None = None
-        """The metadata records from which the set of skipped input records was last computed.
+        """The metadata records from which `UpgradeState.left_out` was last computed.
 
-        That set is `UpgradeState.left_out`. Only metadata that outlives its application version is
-        included.
+        `UpgradeState.left_out` holds the input records that the standby version skips. Only
+        permanent metadata records are used, which are kept even after their application version is
+        deleted.
         """
 
     async def refresh(self, other: str, other_metadata: MetadataRecords) -> None:
-        """Read the active version's new dead-letter records, and mark their inputs for skipping.
+        """Read the active version's new dead-letter records, so that the standby skips their input.
 
-        The first call also reads the dead-letter queues of that version's predecessors.
+        ``other`` is the active application version's id. The first call also reads the dead-letter
+        queues of the versions that were active before it.
 
         Call this method after reading the active version's offsets, and after setting
         `UpgradeState.names`.

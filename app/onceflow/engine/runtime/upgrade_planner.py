@@ -146,7 +146,11 @@ class StandbyPlanner:
             )
 
     def _check_no_rebuild_after_activation(self, manifest: Manifest) -> None:
-        """Raise `ConfigError` if ``rebuild=`` gained tables after this version was first active."""
+        """Raise `ConfigError` if tables were added to ``rebuild=`` after this version went active.
+
+        ``manifest`` is the stored description of this application version, which lists the original
+        tables.
+        """
         if added := sorted({*self._resolve_rebuild_setting()} - {*manifest.rebuild}):
             raise ConfigError(
                 f"{self._app_id} has already been active, so it cannot rebuild {', '.join(added)} "

@@ -107,7 +107,10 @@ _CANCELLED: Final = {
     (UpgradeStage.DRAINING, UpgradeStage.ACTIVE),
     (UpgradeStage.READY, UpgradeStage.SHADOW),
 }
-"""The (old, new) upgrade stages that show that a blue/green cutover was cancelled."""
+"""The changes of upgrade stage that show that a blue/green cutover was cancelled.
+
+Each item is a pair (stage before, stage after) of one application version.
+"""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -261,12 +264,13 @@ class UpgradeRoleWatcher:
     async def prepare_partition_takeover(self) -> None:
         """Run the blue/green upgrade checks before this worker takes over partitions.
 
-        This also schedules a new read of the upgrade role for after the takeover. No records are
-        processed until that read completes.
+        This method also arranges for the upgrade role to be read again after the takeover. No
+        records are processed until that read completes.
 
         Raises:
-            ConfigError: an upgrade is in progress and the worker may not write to its offset backup
-                topic, or its tables would get wrong contents. The exit code is 2.
+            ConfigError: an upgrade is in progress and the worker lacks permission to write to its
+                offset backup topic. Also raised if the upgrade would give the worker's tables wrong
+                contents. The exit code is 2.
         """
         upgrade = self._upgrade
         has_backup = self.offset_backup.is_enabled
@@ -301,7 +305,11 @@ class UpgradeRoleWatcher:
             self.inbox.spawn(self._verify_role_after_takeover(self._claims))
 
     async def _verify_role_after_takeover(self, claim: int) -> None:
-        """Read the upgrade role once the takeover is committed, and then resume processing."""
+        """Read the upgrade role again once a partition takeover commits, then resume processing.
+
+        ``claim`` is the takeover's sequence number. Processing is not resumed if a newer takeover
+        has started in the meantime.
+        """
         await self.get_epochs().ready.wait()
         await self._retry_while_offsets_pending(
             lambda: self.clients.retry_transient_errors(self.poll_role)
@@ -392,7 +400,11 @@ class UpgradeRoleWatcher:
             await self._check_sink_delivery()
 
     async def _fetch_internal_end_offsets(self) -> Mapping[Partition, int]:
-        """Return the end offsets of the topics that this version reads while it is READY."""
+        """Return the end offsets of the internal topics that this version reads in stage READY.
+
+        READY is the last stage of a blue/green cutover before the new application version becomes
+        active.
+        """
         fetched = [
             p
             for p in self.context.subscribed_partitions
@@ -401,7 +413,10 @@ class UpgradeRoleWatcher:
         return await self.clients.admin.fetch_end_offsets(sorted(fetched)) if fetched else {}
 
     async def _check_sink_delivery(self) -> None:
-        """Store in `UpgradeState.is_delivered` whether the sinks have all committed rows."""
+        """Check whether every committed row has reached its sink.
+
+        The result is stored in `UpgradeState.is_delivered`.
+        """
         upgrade = self._upgrade
         outputs = upgrade.outputs_while_draining
         is_delivered = not self.get_epochs().two_phase.in_doubt and all(
@@ -410,9 +425,10 @@ class UpgradeRoleWatcher:
         upgrade.is_delivered = is_delivered and outputs == upgrade.outputs_while_draining
 
     async def _cancel_abandoned_cutover(self, other: str) -> None:
-        """Make this draining version active again, because the cutover command has died.
+        """Cancel a blue/green cutover, because the CLI command that was running it has died.
 
-        The other application version returns to shadow mode.
+        This application version, which was draining, becomes active again. The version ``other``
+        returns to shadow mode.
         """
         own = str(self.context.app.conf.id)
         config, manifest = (

@@ -23,7 +23,19 @@ def restore_with_changed_class(
     detail: Any,
     restore_field: Callable[[str, Any], Any],
 ) -> Any:
-    """Create an object from data that was stored for another version of its class."""
+    """Create an object from data that was stored for another version of its class.
+
+    If a required field is missing, or none of the data fits the class, return the data as an
+    `AttributeDict` instead.
+
+    Args:
+        layout: describes the current class, and creates its instances.
+        known_names: the member names that the current class's JSON may contain.
+        stored: the stored attributes, by name.
+        detail: a bit mask of the stored fields that were not set explicitly, or None.
+        restore_field: takes a field name and a value that was stored under another name, and
+            restores that value.
+    """
     unset = {name for at, name in enumerate(stored) if (detail or 0) >> at & 1}
     state: dict[str, Any] = {}
     for name, field in layout.fields.items():

@@ -44,8 +44,9 @@ class _InstanceOnlyMethod:
 
     If the method were visible on the class, it could be mistaken for a field's default value.
 
-    ``rivals`` names methods, such as ``__getattr__``, whose behaviour this method would change. If
-    the class defines any of them, this method is hidden on instances too.
+    The argument ``rivals`` is a list of method names, such as ``__getattr__``. Adding this method
+    would change the behaviour of those methods. So if the class defines any of them, this method is
+    hidden on instances too.
     """
 
     def __init__(self, name: str, function: Callable[..., Any], *rivals: str) -> None:

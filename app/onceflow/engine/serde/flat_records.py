@@ -16,14 +16,23 @@ from onceflow.columns.json_parsing import copy_bytes_to_free_spare_buffer, encod
 from onceflow.engine.serde.json_codec import get_faust_model_options
 
 FlatRecordEncoder: TypeAlias = Callable[[Any], bytes | None]
-"""Returns the JSON of a flat record, or None if the record needs the general encoder."""
+"""A function that encodes a flat Faust record as JSON.
+
+A record is flat if its fields hold only strings, numbers and None. The function returns None if the
+record needs the general encoder.
+"""
 
 _ENCODING_ATTRIBUTES = ("to_representation", "_prepare_dict", "_blessed_key", "__getattribute__")
 """The attributes that a record class can override to change its JSON."""
 
 
 def build_flat_record_encoder(model: type[Any]) -> FlatRecordEncoder | None:
-    """Return the encoder for instances of exactly this class, or None if none of them is flat."""
+    """Return a fast JSON encoder for the flat instances of the Faust record class ``model``.
+
+    An instance is flat if its fields hold only strings, numbers and None. The encoder does not
+    apply to subclasses. Return None if the class cannot use it, for example because it customizes
+    its JSON.
+    """
     if not _writes_fields_unchanged(model):
         return None
     options = get_faust_model_options(model)
@@ -54,12 +63,18 @@ def build_flat_record_encoder(model: type[Any]) -> FlatRecordEncoder | None:
 
 
 def _write_with_floats(members: dict[str, Any]) -> bytes:
-    """Encode with orjson, as Faust does. Other libraries may spell floats differently."""
+    """Encode a dict that contains floats as JSON, using orjson.
+
+    Faust uses orjson too. Another library might format the floats differently.
+    """
     return copy_bytes_to_free_spare_buffer(orjson.dumps(members))
 
 
 def _writes_fields_unchanged(model: type[Any]) -> bool:
-    """Return whether a class is a record whose JSON has each field as it is, under its own name."""
+    """Return whether a class is a `faust.Record` that writes its fields to JSON unchanged.
+
+    Such a class neither renames nor converts any field.
+    """
     return (
         issubclass(model, Record)
         and not model.__is_abstract__

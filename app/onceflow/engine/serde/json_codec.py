@@ -45,8 +45,9 @@ function.
 """
 
 _STRING_KEY_OPTIONS = _EXTERNAL_OPTIONS & ~orjson.OPT_NON_STR_KEYS
-"""The orjson options for dicts with only string keys. They are twice as fast as
-`_EXTERNAL_OPTIONS`, but other keys raise TypeError.
+"""The orjson options for encoding dicts whose keys are all strings.
+
+Encoding is twice as fast as with `_EXTERNAL_OPTIONS`, but a key of any other type raises TypeError.
 """
 
 _FAUST_TIME_PARSER: Any = iso8601.parse
@@ -62,7 +63,10 @@ _PLAIN_FIELDS = frozenset(
         fields.DatetimeField,
     }
 )
-"""Field types that leave JSON values unconverted, unless ``coerce`` or ``isodates`` is set."""
+"""The Faust field classes that normally keep a decoded JSON value unchanged.
+
+They convert the value only if Faust's option ``coerce`` or ``isodates`` is set.
+"""
 
 _SCALARS = (str, int, float, bool, type(None))
 
@@ -71,7 +75,10 @@ _WITHOUT_FLOATS = frozenset(_WITHOUT_FLOATS_INSIDE)
 
 
 def _convert_unknown_type(of_object: Callable[[Any], Any], value: Any) -> Any:
-    """Convert a value that orjson does not support into one that it does."""
+    """Convert a value that orjson cannot encode into a value that it can encode.
+
+    ``of_object`` is the function that converts instances of model classes.
+    """
     if value.__class__ is Decimal:
         return str(value)
     found = to_builtin_scalar(value)
@@ -247,7 +254,11 @@ _FAUST_FIELD_SETTER: Callable[[Any, Any, Any], None] = cast("Any", fields.FieldD
 
 
 def _set_field(self: Any, instance: Any, value: Any) -> None:
-    """Set a record's field as Faust does, without its calls that would leave the value as it is."""
+    """Set a field of a Faust record; a faster replacement for `FieldDescriptor.__set__`.
+
+    If Faust would not convert the value, it is stored directly. Otherwise Faust's own setter is
+    called.
+    """
     if type(self) in _PLAIN_FIELDS and not (self.coerce or self.tag):
         instance.__dict__[self.field] = value
     else:
@@ -287,7 +298,10 @@ def has_decimals(kind: Any) -> bool:
 
 
 def install_json_codec() -> None:
-    """Install this codec, the parsers and the field setter in Faust and existing models."""
+    """Patch Faust to use onceflow's JSON codec, time and decimal parsers, and field setter.
+
+    Model classes that are already defined are updated too.
+    """
     if type(faust_codecs.codecs["json"]) is faust_codecs.json:
         faust_codecs.codecs["json"] = LosslessJsonCodec()
     fields.DecimalField.prepare_value = _prepare_decimal
@@ -299,7 +313,7 @@ def install_json_codec() -> None:
 
 
 def _install_time_parser(model: type[Any]) -> None:
-    """Set the time parser in the existing subclasses of a model."""
+    """Replace Faust's time parser with onceflow's in all existing subclasses of ``model``."""
     for derived in model.__subclasses__():
         fields = derived._options.descriptors or {}  # noqa: SLF001 - Faust's list; none if abstract
         for field in fields.values():
@@ -375,8 +389,10 @@ def is_direct_json_field(record: Any, name: str) -> bool:
 def get_unconverted_field_names(record: type[Any]) -> list[str] | None:
     """Return a Faust record's field names, if its fields need no conversion after decoding.
 
-    The decoded JSON can then be used directly as the record's ``__dict__``, unless a null in it
-    stands for a default. Return None if Faust converts values of the class.
+    Return None if Faust converts any field of the class.
+
+    Without conversions, the decoded JSON can be used directly as the record's ``__dict__``. The
+    exception is JSON with a null that Faust would replace with the field's default.
     """
     return None if _has_field_conversions(record) else [*get_faust_model_options(record).fields]
 

@@ -68,9 +68,10 @@ be restored from the record's key bytes.
 """
 
 _INEXACT: Final = "?"
-"""The marker in an ``onceflow-key`` header for a key that cannot be restored exactly.
+"""The placeholder in an ``onceflow-key`` header for a key that cannot be restored exactly.
 
-The marker replaces the class name. Decoding such a header raises `KeyDecodeError`.
+This header carries the key of a repartitioned record, normally with the key's class name. The
+placeholder replaces that name. Decoding such a header raises `KeyDecodeError`.
 """
 
 _JSON_STRING: Final = re.compile(rb'"(?:[^"\\]|\\.)*"')
@@ -225,7 +226,8 @@ def build_topic_key_decoder(
 ) -> Callable[[bytes | None], Any]:
     """Return the function that decodes a topic's record keys.
 
-    For an invalid key, that function raises `KeyDecodeError`, to which ``on_error`` applies.
+    That function raises `KeyDecodeError` for an invalid key. The agent's ``on_error`` policy
+    handles the error.
     """
     declared, serializer = (
         _build_declared_key_decoder(app, schema, topic),

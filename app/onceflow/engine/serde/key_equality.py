@@ -43,10 +43,10 @@ _ATOMS: Final = frozenset(
 """The scalar key classes, which have no components."""
 
 DIGITS_MAX: Final = 40
-"""The maximum digits on each side of the decimal point for matching equal decimal keys.
+"""The maximum number of digits on each side of the point for comparing `Decimal` keys.
 
-Within this limit, keys such as 1.5 and 1.50 are recognized as the same key. For comparison, SQL
-allows 38 digits in total.
+Within this limit, equal keys such as 1.5 and 1.50 are recognized as the same key. For comparison,
+SQL allows 38 digits in total.
 """
 
 
@@ -152,9 +152,10 @@ def check_key_lossless(key: Any) -> None:
 
 
 def _check_json_has_all_key_fields(key: Any, fields: _KeyFieldEqualityRules) -> list[Any]:
-    """Check that the JSON of a key omits none of the fields of the key's model.
+    """Check that a key's JSON omits no field that distinguishes the key from other keys.
 
-    Return the field values that the model's equality compares.
+    ``key`` is an object with fields, such as a dataclass or a pydantic model. Return the values of
+    the fields that ``==`` compares.
     """
     members = _get_key_field_values(key)
     if hasattr(key, "model_validate_json") and any(
@@ -220,9 +221,10 @@ _SPELLING_COUNTS: Final[Mapping[type[Any], KeyEncodingCount]] = {
 
 
 def count_equal_key_encodings(key: Any) -> KeyEncodingCount:
-    """Classify how many different JSON encodings the keys that equal ``key`` can have.
+    """Return a `KeyEncodingCount` that says whether keys equal to ``key`` can differ in JSON.
 
-    For example, a string has `ONE`, and a float has `MANY` because 1.0 equals 1.
+    For example, the result is `ONE` for a string. It is `MANY` for a float, because the equal keys
+    1.0 and 1 have different JSON.
     """
     known = _SPELLING_COUNTS.get(key.__class__)
     if known is not None:
@@ -339,10 +341,10 @@ def expand_faust_model_key(key: Any) -> Any:
 
 
 def _match_key_part_to_json(key: Any, json_part: Any) -> Any:
-    """Pair a component of a composite key with its JSON, and return the component's structure.
+    """Return the structure of one component of a composite key, based on the component's JSON.
 
-    ``key`` is the component, and ``json_part`` is the JSON that the enclosing object wrote for it.
-    The structure shows which parts could be encoded differently in an equal key; see
+    ``key`` is the component. ``json_part`` is the JSON that was written for it as part of the whole
+    key. The structure shows which parts could be encoded differently in an equal key; see
     `get_key_structure`.
     """
     fields, text = _get_field_rules(key.__class__), encode_key_json(json_part)

@@ -136,7 +136,8 @@ class InstanceStateAccessor:
     def create_instance(self, state: dict[str, Any], detail: Any) -> Any:
         """Create an instance with the attributes in ``state``, without calling its constructor.
 
-        The caller must not use the dict afterwards.
+        ``detail`` is the result of `get_extra_restore_data`. The caller must not use ``state``
+        afterwards, because this method may modify it.
         """
         del detail
         instance = self._create_blank_instance()

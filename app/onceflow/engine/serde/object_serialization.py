@@ -59,17 +59,17 @@ from onceflow.errors import ConfigError
 
 _NULL: Final[frozenset[Any]] = frozenset({type(None)})
 _SCALARS: Final[frozenset[Any]] = _NULL | {str, int, float, bool}
-"""The scalars of JSON."""
+"""The Python classes of JSON's scalar values."""
 _CONVERSION_ERRORS: Final = (ValueError, TypeError, ArithmeticError, AttributeError, SyntaxError)
-"""The errors that a conversion raises for data of another type."""
+"""The exceptions that converting stored data can raise if the data has an unexpected type."""
 
 FACTORIES: Final = {each.__name__: each for each in (int, float, str, bool, list, dict, set, tuple)}
-"""The `defaultdict` factories that every release can restore, by name."""
+"""Maps names to the `defaultdict` factories that every onceflow release can restore."""
 _ALL_FACTORIES: Final = FACTORIES | {"Decimal": Decimal, "Counter": Counter, "deque": deque}
 
 
 class UnstorableError(TypeError):
-    """Raised when a value is not stored, because a part of it could not be restored later."""
+    """Raised when a value cannot be stored, because part of it could not be restored later."""
 
     def __init__(self, value: Any) -> None:
         super().__init__(f"an object of class {type(value).__qualname__} cannot be restored")
@@ -119,7 +119,7 @@ class StateCodec:
         return ()
 
     def declared_classes(self) -> list[Any]:
-        """Return the classes that this codec's type names, such as A and B for ``A | B``.
+        """Return the classes that make up this codec's type, such as A and B for ``A | B``.
 
         The types of items and fields are not included.
         """
@@ -241,10 +241,11 @@ def _resolve_tagged_form(state: TypeTaggedValue, form: StateCodec) -> StateCodec
 
 
 def _wrap_inner_state(state: Any) -> Any:
-    """Convert the stored data of an inner value to the data of its wrapper, such as an enum.
+    """Return the data to store for a wrapper object, given the data of the value inside it.
 
-    If the inner data is a `TypeTaggedValue`, it is wrapped in a second `TypeTaggedValue`. Otherwise
-    the inner type tag would be read as the tag of the wrapper.
+    An enum member is an example of a wrapper. Normally ``state`` is returned unchanged. If it is a
+    `TypeTaggedValue` (data with a class name), it is nested in a second `TypeTaggedValue`.
+    Otherwise the inner value's class name would later be mistaken for the wrapper's.
     """
     return TypeTaggedValue("", None, state) if state.__class__ is TypeTaggedValue else state
 
@@ -334,8 +335,10 @@ def _are_stored_unchanged(values: Iterable[Any], form: StateCodec) -> bool:
 
 
 class SequenceCodec(StateCodec):
-    """Converts a list, tuple, set or deque. ``first`` holds the converters of the leading items.
-    ``rest`` converts all other items.
+    """Converts a list, tuple, set or deque to storable JSON data, and back.
+
+    The argument ``first`` holds one codec for each leading item, as for ``tuple[int, str]``. The
+    argument ``rest`` is the codec for all remaining items.
     """
 
     def __init__(self, cls: Any, rest: StateCodec, first: tuple[StateCodec, ...] = ()) -> None:
@@ -426,10 +429,11 @@ class _MappingCodec(StateCodec):
         )
 
     def _encode_keys(self, value: Any) -> tuple[str | None, Iterable[str] | None]:
-        """Return (key format, keys as strings) for storing a dict.
+        """Return the pair (key format, keys as strings) for storing a dict as JSON.
 
-        The format is None by default, or "int" for undeclared integer keys. If the keys cannot be
-        stored as strings, the result is ("pairs", None).
+        The format is normally None. It is "int" if the keys are integers although the declared key
+        type is not ``int``. If the keys cannot be stored as strings, the result is ("pairs", None),
+        and the dict is stored as a list of [key, value] pairs.
         """
         classes = {*map(type, value)}
         if not classes or (self._has_text_keys and classes == {str}):
@@ -754,7 +758,7 @@ _BUILT_IN: Final[dict[str, Any]] = {
 
 @cache
 def _is_restorable_class(cls: Any) -> bool:
-    """Return whether instances of ``cls`` can be restored in a table that does not declare it."""
+    """Return whether a table can restore instances of ``cls`` without declaring that type."""
     return (
         cls in _BUILT_IN.values()
         or issubclass(cls, (enum.Enum, *_BASES))

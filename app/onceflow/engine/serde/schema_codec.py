@@ -1,14 +1,15 @@
 """Serializes keys and values in Schema Registry formats, as in ``value_serializer="avro"``.
 
 A global Faust codec cannot do this, because writing depends on the topic, and reading depends on
-the schema id in each value. The registered codec, `SchemaRegistryFormatMarker`, therefore only
-marks a topic. Each marked topic creates a `SchemaSerde` for its keys and another for its values.
+the schema id in each value. The codec that is registered with Faust, `SchemaRegistryFormatMarker`,
+is therefore only a placeholder. Each topic that uses it creates one `SchemaSerde` for its keys and
+another for its values.
 
 If a record has its schema id in a header, the id is prepended to the value. The value then stays
 readable in dead-letter records, joins and forwarded records.
 
-Keys are partitioned and stored without their schema id. Java producers hash the id together with
-the key, so for them a new schema moves all keys.
+Keys are partitioned and stored without their schema id. Java producers differ: they hash the id
+together with the key, so a new key schema changes the partitioning of all their keys.
 """
 
 from __future__ import annotations
@@ -62,8 +63,9 @@ FORMATS: Final[Mapping[str, str]] = {"avro": AVRO, "protobuf": PROTOBUF, "json-s
 _PLAIN: Final = SerializerInputTypes()
 
 _WHOLE: Final = PlainDataConverter(SerializedFieldSet.ALL, OutputValueFormat.NATIVE)
-"""Converts an object to a dict of all its fields, keeping their Python types. The schema then
-decides which fields are written, and how.
+"""A converter that turns an object into a dict of all its fields, with their Python types.
+
+The Schema Registry schema later decides which of these fields are written, and how.
 """
 
 
@@ -366,8 +368,9 @@ def to_plain_data(value: Any, form: SerializerInputTypes = _PLAIN) -> Any:
 def _get_record_members(record: ModelT, records: Mapping[str, str] | None) -> Any:
     """Return a Faust record's fields as a dict, for a Schema Registry serializer.
 
-    If ``records`` is not empty, the dict also gets the record's type name, which selects a member
-    of a union in the schema.
+    ``records`` maps type names to their names in the schema. If it is not empty, the result also
+    has a `UNION_TYPE` entry with the record's type name. That entry selects a member of a union in
+    the schema.
     """
     members = dict(record.to_representation())
     members.pop("__faust", None)
@@ -378,10 +381,10 @@ def _get_record_members(record: ModelT, records: Mapping[str, str] | None) -> An
 
 
 def _resolve_union_type(members: dict[Any, Any], records: Mapping[str, str]) -> dict[Any, Any]:
-    """Translate a dict's `UNION_TYPE` entry to the type name that the schema uses.
+    """Return ``members`` with its `UNION_TYPE` entry changed to the schema's name for the type.
 
-    ``records`` maps type names to the schema's names. The entry is removed if the schema has no
-    such type.
+    This entry holds a type name, which selects a member of a union in the schema. ``records`` maps
+    type names to their names in the schema. The entry is removed if the schema has no such type.
     """
     known = records.get(members[UNION_TYPE])
     own = {name: each for name, each in members.items() if name != UNION_TYPE}

@@ -31,7 +31,10 @@ from onceflow.sinks.row_conversion import Delete, is_row_collection, to_rows_or_
 _AS_IN_SINKS = PlainDataConverter(SerializedFieldSet.ALL)
 
 _DELETE = "delete"
-"""The tag of a deletion, which is encoded as ``["delete", key]``; rows are never lists."""
+"""The first item of an encoded row deletion, as in ``["delete", key]``.
+
+A deletion cannot be mistaken for a row, because rows are never encoded as lists.
+"""
 
 
 def split_yielded_rows(value: Any) -> Sequence[Any]:

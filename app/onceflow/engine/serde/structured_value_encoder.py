@@ -63,7 +63,10 @@ def needs_topic_value_encoder(kind: Any) -> bool:
 
 
 class _TopicWithJoinInputs(Protocol):
-    """A topic object that represents a stream-stream join. ``given`` holds its inputs."""
+    """A topic object that represents a stream-stream join.
+
+    Its attribute ``given`` holds the join's input topics.
+    """
 
     given: Mapping[str, TopicT]
 
@@ -262,7 +265,7 @@ _WHOLE_NATIVE = PlainDataConverter(SerializedFieldSet.ALL, OutputValueFormat.NAT
 
 
 def _contains_instance_of(value: Any, classes: tuple[type[Any], ...]) -> bool:
-    """Return whether a value is or contains an object of the declared classes."""
+    """Return whether a value is an instance of any of ``classes``, or contains one."""
     if isinstance(value, classes):
         return True
     if isinstance(value, Mapping):
@@ -276,14 +279,15 @@ def _contains_instance_of(value: Any, classes: tuple[type[Any], ...]) -> bool:
 def _find_round_trip_difference(
     reader: _DeclaredInputType, sent: Any, got: Any, place: str, *, is_declared_json: bool = False
 ) -> str | None:
-    """Return the path of the first difference between a sent value and its decoded copy.
+    """Return the path of the first difference between ``sent`` and its decoded copy ``got``.
 
-    Return None if there is no difference. These expected conversions are ignored:
+    ``place`` is the path of ``sent`` itself. Return None if there is no difference. These expected
+    conversions are ignored:
 
     - A JSON value is converted to the declared type of its field.
     - A value in an untyped field arrives as plain JSON.
     - An object such as a `UUID` arrives as plain JSON because its field is declared with a JSON
-      type, such as ``str`` (``is_declared_json``).
+      type, such as ``str``. ``is_declared_json`` is True inside such a field.
     """
     if sent.__class__ in _JSON_SCALARS and sent == got:
         return None

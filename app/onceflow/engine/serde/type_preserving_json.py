@@ -80,7 +80,7 @@ _STRICT = (
     | orjson.OPT_PASSTHROUGH_DATETIME
     | orjson.OPT_PASSTHROUGH_DATACLASS
 )
-"""The orjson options that make it reject most values that JSON would not preserve."""
+"""The orjson options with which encoding fails for most values that JSON cannot preserve."""
 
 _BUILT_IN = frozenset({dict, list, str, int, float, bool, type(None)})
 _NESTED = frozenset({dict, list})
@@ -102,16 +102,16 @@ _READ = {blanks.encode(): byte for byte, blanks in _SPELLED.items()}
 """Maps each group of four whitespace characters to the byte that it encodes."""
 
 BY_TYPE = b"\r\t"
-"""Marks a state hint that must be decoded with the table's declared value type.
+"""The two-byte prefix of a state hint that is decoded with the table's declared type.
 
-A state hint is whitespace inside a stored JSON value. It encodes the data that the JSON omits, and
-it begins with these two bytes.
+A state hint holds the parts of a stored value that its JSON omits. The hint is encoded as
+whitespace inside that JSON.
 """
 _BY_ROW = b"\r "
-"""Marks a state hint that is decoded without the table's declared value type.
+"""The prefix of a state hint that is decoded without the table's declared value type.
 
-A state hint is whitespace that encodes the data missing from a stored JSON value. This prefix is
-used for Faust models and in tables without a declared type.
+A state hint holds the parts of a stored value that its JSON omits, encoded as whitespace. This
+prefix is used for Faust models, and in tables that declare no type.
 """
 _BLANKS_AT = re.compile(rb"\s*").match
 _HINTS_CACHED = 256
@@ -120,7 +120,10 @@ _HINTS_CACHED = 256
 The values of one table usually share a few hints.
 """
 _CACHED_BYTES_MAX = 2_000
-"""State hints (patches stored with JSON values) longer than this are not cached."""
+"""The maximum size in bytes of a state hint that is cached after decoding.
+
+A state hint holds the parts of a stored value that its JSON omits.
+"""
 
 _LEAVES: dict[type[Any], tuple[str, Callable[[Any], Any]]] = {
     datetime: ("datetime", parse_iso_time),
@@ -130,7 +133,10 @@ _LEAVES: dict[type[Any], tuple[str, Callable[[Any], Any]]] = {
     UUID: ("uuid", UUID),
     bytes: ("bytes", literal_eval),
 }
-"""Maps each class that JSON writes as a string to its stored name and its parser."""
+"""Maps each class that is written as a JSON string to the pair (type name, parser).
+
+The type name is stored with the value. The parser restores the value from the string.
+"""
 
 _KEYS: dict[type[Any], tuple[str, Callable[[Any], Any]]] = {
     int: ("int", int),
@@ -139,9 +145,10 @@ _KEYS: dict[type[Any], tuple[str, Callable[[Any], Any]]] = {
     type(None): ("none", lambda _: None),
     **_LEAVES,
 }
-"""Maps each supported class of dict keys to its stored name and its parser.
+"""Maps each supported class of dict keys to the pair (type name, parser).
 
-JSON turns every key into a string, so the name is stored with the value to restore the key's type.
+JSON turns every dict key into a string. The type name is stored with the dict, so that the parser
+can restore the original keys.
 """
 
 _LISTS: dict[type[Any], str] = {
@@ -153,7 +160,7 @@ _LISTS: dict[type[Any], str] = {
 }
 _MAPPINGS: dict[type[Any], str] = {dict: "dict", Counter: "Counter", OrderedDict: "OrderedDict"}
 _LISTED = frozenset({*_BUILT_IN, *_LEAVES, *_LISTS, *_MAPPINGS, defaultdict, timedelta})
-"""The classes that can be restored from JSON and the type names stored with it."""
+"""The classes whose instances can be restored from their JSON and a stored type name."""
 
 _KEY_READERS = dict(_KEYS.values())
 _READERS: dict[str, Callable[[Any], Any]] = {
@@ -198,7 +205,11 @@ def encode_typed_value(value: Any, given: type[Any] | None = None) -> tuple[byte
 
 @cache
 def _get_flat_record_encoder(cls: type[Any]) -> FlatRecordEncoder | None:
-    """Return the encoder for a class whose flat records Faust restores exactly, or else None."""
+    """Return the fast encoder for flat instances of a Faust record class, or None.
+
+    An instance is flat if its fields hold only strings, numbers and None. The result is None if the
+    class has no such encoder, or if Faust might not decode its instances exactly.
+    """
     encode = build_flat_record_encoder(cls)
     return None if encode is None or _get_defaulted_fields(cls) is None else encode
 
@@ -308,9 +319,10 @@ def _includes_class_metadata(value: Any) -> bool:
 
 
 def _get_state_hint_codec(data: Any, state: Any, given: type[Any] | None) -> StateCodec:
-    """Return the codec that rebuilds a stored value from its captured ``state``.
+    """Return the codec that restores a stored value from ``state``, its exact stored data.
 
-    It is the same codec that `_write_with_hints` used to store the value.
+    ``data`` is the value's decoded JSON. ``given`` is the Faust model that the table declares, or
+    None. The result is the codec that `_write_with_hints` used to store the value.
     """
     if state.__class__ is TypeTaggedValue and state.name:
         return UNTYPED if given is None else get_state_codec(given)
@@ -327,6 +339,9 @@ def _needs_state_hint(value: Any, is_expected: Callable[[Any], bool]) -> bool:
 
     For example, a datetime with a named time zone needs the zone's name too. Faust models can also
     hold data that their JSON loses.
+
+    ``is_expected`` takes a class, and returns whether its instances can normally be restored
+    without such extra data.
     """
     cls = value.__class__
     if cls is datetime or cls is time:
@@ -384,10 +399,11 @@ def _get_defaulted_fields(model: Any) -> tuple[str, ...] | None:
 
 
 def add_state_hint(row: bytes, state: Any, kind: bytes) -> bytes:
-    """Embed a value's exact ``state`` in its encoded JSON, and return the new bytes.
+    """Add to the JSON ``row`` the data that is needed to restore its value exactly.
 
-    Only the difference between the JSON and the state is stored. This patch is encoded as
-    whitespace, and begins with the prefix ``kind``.
+    ``state`` is the value's complete data. Only its difference from the JSON is added. That
+    difference (the *state hint*) is encoded as whitespace, and begins with the prefix ``kind``.
+    Return the new bytes.
     """
     hint = kind + _encode_patch(_compute_row_patch(row, state))
     if row[:1] in b"{[":
@@ -420,10 +436,11 @@ def _encode_patch(patch: Any) -> bytes:
 
 
 def apply_stored_state_hint(row: bytes, kind: bytes) -> tuple[Any] | None:
-    """Restore a value's exact state by applying the patch that is hidden in its JSON.
+    """Return the complete data of a stored value: its JSON, patched with its state hint.
 
-    The patch (the *state hint*) is encoded as whitespace. Return the state in a 1-tuple. Return
-    None if the entry has no patch with the prefix ``kind``.
+    A state hint holds the data that the JSON omits, and is encoded as whitespace inside ``row``.
+    The result is wrapped in a 1-tuple. Return None if ``row`` has no state hint that begins with
+    the prefix ``kind``.
     """
     row = row.lstrip()
     if row[1:3] == kind and row[:1] in b"{[":
@@ -486,7 +503,10 @@ def _encode_as_whitespace(text: bytes) -> bytes:
 
 
 _TIME, _MODEL_HINT = _encode_as_whitespace(b"time"), _encode_as_whitespace(b"model ")
-"""Byte strings whose presence in a type hint shows that the value contains times or models."""
+"""Byte strings to search for in a stored value's type hint, which is encoded as whitespace.
+
+`_TIME` occurs if the value contains a time. `_MODEL_HINT` occurs if it contains a Faust model.
+"""
 
 
 def has_type_hint(row: bytes) -> bool:
@@ -499,9 +519,10 @@ def read_trailing_hint(row: bytes) -> Any:
 
 
 def read_leading_hint(row: bytes) -> Any:
-    """Decode the key's type hint from the leading whitespace of a stored value.
+    """Return the type hint of a table key, or None if there is no hint.
 
-    Return None if there is no hint.
+    The hint records the key's Python type. It is encoded as whitespace at the start of ``row``, the
+    value that is stored for the key.
     """
     return None if not row or row[:1] > b" " else _decode_hint(row[: len(row) - len(row.lstrip())])
 

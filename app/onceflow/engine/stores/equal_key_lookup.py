@@ -57,10 +57,10 @@ The cache takes about 2 MB. It helps because keys often share a timestamp, such 
 """
 
 _KEYS_SURVEYED: Final = 256
-"""The batch size of the scan for stored keys that could equal an integer, like ``1.0``.
+"""How many stored keys are scanned each time that the lookup of an integer key misses.
 
-The scan looks for floats, booleans and decimals. Each failed lookup of an integer key scans one
-more batch, which takes about 0.2 ms.
+The scan looks for float, boolean and decimal keys, because such a key can equal an integer, as
+``1.0`` equals ``1``. Scanning this many keys takes about 0.2 ms.
 """
 
 
@@ -234,8 +234,9 @@ def iter_equal_set_prefixes(key: Any, bounds: bytes, seek: Seek) -> Iterator[byt
 def has_same_quote_count(text: bytes, other: bytes) -> bool:
     """Return whether two JSON texts contain the same number of quote characters.
 
-    A difference means that two keys may not be equal: ``1`` equals the decimal ``"1"``, but not the
-    string ``"1"``.
+    If the counts of two encoded keys differ, the keys must be decoded to find out whether they are
+    equal. For example, the JSON ``"1"`` may be a decimal, which equals the key ``1``, or a string,
+    which does not.
     """
     return text.count(b'"') == other.count(b'"')
 
@@ -248,9 +249,11 @@ def committed_key_seeker(store: TaskStore, table: str) -> Seek:
 class SortedKeyView:
     """A sorted view of a table partition's keys, both stored and cached.
 
-    The view is used to find equal keys with different encodings, such as ``1`` and ``1.0``. Few
-    tables mix integer keys with float or decimal keys, so the view scans the store for such keys, a
-    little at a time. If the scan finds none, integer lookups stop searching for other encodings.
+    The view is used to find equal keys with different encodings, such as ``1`` and ``1.0``.
+
+    For integer keys, that search is rarely needed, because few tables also have float or decimal
+    keys. The view therefore scans the store for float and decimal keys, a little at a time. If it
+    finds none, lookups of integer keys skip the search from then on.
     """
 
     def __init__(
@@ -260,13 +263,19 @@ class SortedKeyView:
         self._cells, self._head_bytes = cells, head_bytes
         self._sorted: list[bytes] = []
         self._newest: tuple[bytes, object] | None = None
-        """The newest cache entry in ``_sorted``. If the cache lacks it, the cache was cleared."""
+        """The cache entry that was newest when ``_sorted`` was last updated.
+
+        If this entry is no longer in the cache, the cache has been cleared since then.
+        """
         self._is_mixed = False
         self._survey_position: bytes | None = b""
         """The next key in the scan for float and decimal keys; None once the scan is complete."""
 
     def may_have_other_key_encoding(self, variety: KeyEncodingCount) -> bool:
-        """Return whether an equal key may be stored with a different JSON encoding."""
+        """Return whether an equal key may be stored with a different JSON encoding.
+
+        ``variety`` says whether the key being looked up has one possible encoding or several.
+        """
         if variety is not KeyEncodingCount.INTEGERS:
             self._is_mixed |= variety is KeyEncodingCount.MANY
             return variety is KeyEncodingCount.MANY

@@ -2,15 +2,16 @@
 
 One read_committed consumer reads all partitions of these changelogs. Each table has a store with
 one column family per partition, so each partition has its own offset. An existing store is reused
-only if its application, cluster, topic id, age and offset pass the same checks as a task's store.
+only if its application, cluster, topic id, age and offset pass the checks that apply to a task's
+store.
 
 The replica also covers the partitions assigned to this worker. The worker writes each committed
-transaction to the task's store and to the replica. When a partition moves to another worker, its
-entries therefore never appear to go back in time. Reads of the replica skip the partitions that are
-open on this worker.
+transaction both to the task's store and to the replica. So when such a partition moves to another
+worker, reads here never return older values than before. While a partition is open on this worker,
+reads of the replica skip it.
 
-INV-STATE-1 holds because the replica receives only committed data. Polling blocks, so it runs on a
-thread. The stores are used only on the event loop.
+INV-STATE-1 holds because the replica receives only committed data. Polling the consumer is a
+blocking call, so it runs on a thread. The stores are used only on the event loop.
 """
 
 from __future__ import annotations
@@ -131,7 +132,9 @@ class GlobalTableReplica:
         return min(filter(None, found), default=None)
 
     def load_changelog_records(self, run: RecordRun, now_ms: int) -> Iterator[int]:
-        """Write polled changelog records to the store, yielding after each chunk. Records that the
+        """Write polled changelog records to the replica's store, one chunk at a time.
+
+        After each chunk, yield the changelog offset that the store has reached. Records that the
         store already has are skipped.
         """
         loader = self.loaders[run.number]
@@ -149,9 +152,9 @@ class GlobalTableReplica:
     ) -> None:
         """Write changes that this worker has just committed directly into the replica.
 
-        ``before`` is the partition's changelog offset before the commit. If the replica has not
-        reached that offset, nothing is written. The changelog reader then delivers the same changes
-        later.
+        ``number`` is the partition number. The argument ``before`` is the changelog offset that the
+        partition had prior to the commit. If the replica has not reached that offset, nothing is
+        written now, and the changes arrive later through the changelog.
         """
         position = change.position
         invariant(

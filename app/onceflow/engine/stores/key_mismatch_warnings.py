@@ -47,7 +47,11 @@ class MultiPartitionKeyDetector:
     def warn_if_partitions_share_key(
         self, sealed: Mapping[int, PartitionRowChanges], text_of: Callable[[bytes], bytes] = bytes
     ) -> None:
-        """Warn if the changed rows show that several partitions write the same key."""
+        """Log a warning if several partitions of the table write the same key.
+
+        ``sealed`` holds one transaction's changes, by partition number. ``text_of`` extracts the
+        user's key from a changelog key, for the warning.
+        """
         writers = self._writers
         if writers is None:
             return
@@ -99,8 +103,11 @@ def iter_misplaced_records(
 ) -> Iterator[tuple[int, int]]:
     """Yield the polled records that are not in the partition that their key hashes to.
 
-    A key with a Schema Registry prefix may be hashed with or without the prefix, because producers
-    differ.
+    ``count`` is the topic's partition count. If ``first`` is given, only that many records at the
+    start of ``run`` are checked.
+
+    Some producers hash a key together with its Schema Registry prefix, and others without it. Both
+    partitions are accepted.
 
     Yields:
         the record's index in ``run``, and the partition that its key hashes to.
@@ -146,15 +153,16 @@ The limit applies per table and transaction. Each read takes a few microseconds.
 """
 
 _CELLS_MAX: Final = 8
-"""The number of newest cache entries that are checked for failed lookups at a commit.
+"""How many of a partition's newest cache entries are checked at each commit.
 
-The limit applies per partition.
+The check looks for keys that an agent looked up and did not find, because they may be stored in
+another partition.
 """
 
 _ROWS_COMPARED: Final = 16
 """The number of entries sampled to check that a table is partitioned by key hash.
 
-A table that is partitioned differently passes with a probability of at most 1 in 65,000.
+The chance that the sample misses a different partitioning is at most 1 in 65,000.
 """
 
 _LOOKUP_ADVICE: Final = (
@@ -169,7 +177,10 @@ class MisroutedReadDetector:
     def __init__(self) -> None:
         self._has_warned_lookup = self._has_warned_scan = False
         self._is_keyed_by_records = True
-        """False once an entry was found outside the partition that its key hashes to."""
+        """Whether the table appears to be partitioned by the hash of its keys.
+
+        It becomes False once an entry is found outside the partition that its key hashes to.
+        """
         self._seen: dict[int, int] = {}
         """The number of cache entries that each partition had at the last check."""
 
@@ -275,7 +286,11 @@ def _extract_record_key(part: TablePartition, store_key: bytes) -> bytes:
 
 
 _TEXT, _BEHIND_TEXT = b'"', b"#"
-"""The key range of JSON strings: the opening quote, and the byte after it."""
+"""The bounds of the store key range that contains all JSON strings.
+
+`_TEXT` is the opening quote, where the range starts. `_BEHIND_TEXT` is the next higher byte value,
+which is the exclusive end.
+"""
 
 _COMPOSITE_PREFIXES: Final = (b"[", b"{", b"null")
 """The first bytes of table keys that cannot be record keys: arrays, objects and null.
@@ -289,8 +304,11 @@ def warn_if_key_type_changed(
 ) -> bool:
     """Warn if the first keys written to a partition have a different type than the stored keys.
 
+    ``rows`` holds the writes. ``bounds_bytes`` is the length of the window bounds at the start of
+    each store key, or 0 for a table without windows.
+
     Returns:
-        whether it has warned.
+        whether a warning was logged.
     """
     table, store = part.codec.name, part.store
     before_metadata = GRACE_KEY[:-1] if bounds_bytes else None

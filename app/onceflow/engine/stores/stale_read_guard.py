@@ -29,11 +29,11 @@ class AsyncCallTableReadGuard:
         self._writing: set[str] = set()
 
     def check_read(self, event: AheadEvent) -> None:
-        """Raise `ConfigError` if a function that runs before the agent may not read the table.
+        """Raise `ConfigError` if a function that runs before the agent must not read the table.
 
-        A timestamp extractor (``time=``) may never read it. An async I/O function (``ahead=``) may
-        read it unless the same topic updates the table. The first allowed read per topic logs a
-        warning.
+        A timestamp extractor (``time=``) must never read the table. An async I/O function
+        (``ahead=``) must not read it if records of the function's own topic update the table. Other
+        reads are allowed, and the first such read per topic logs a warning.
         """
         if isinstance(event, TimestampExtractorEvent):
             raise ConfigError(

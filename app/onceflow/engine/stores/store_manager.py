@@ -85,8 +85,8 @@ class StoreManager:
     ) -> None:
         """Create the manager.
 
-        When the changelog topic configs are fetched later, they are also passed to
-        ``topic_creator``.
+        ``sources`` is a function that returns the application's tables and aggregates. The manager
+        later fetches the configs of their changelog topics, and shares them with ``topic_creator``.
         """
         self.restored = 0
         self._context = context
@@ -316,7 +316,11 @@ def _format_alter_command(bootstrap: str, topic: str, config: str) -> str:
 
 
 _TEMP_PREFIX = "."
-"""The name prefix of a liveness file that is not locked yet."""
+"""The prefix of the temporary name that a worker's liveness file has until it is locked.
+
+A worker keeps its liveness file locked while it runs. Files with this prefix are ignored in the
+search for dead workers.
+"""
 
 
 class WorkerLivenessFiles:

@@ -124,10 +124,11 @@ class TypedValueCodec:
         return write_with_type_hint(value)
 
     def _encode_via_library(self, value: Any, error: Exception) -> bytes:
-        """Encode a value as ordinary JSON, when its internal state cannot be captured.
+        """Encode a value as ordinary JSON, because its internal state could not be captured.
 
-        Decoding then relies on the class's library, such as pydantic. Raise `TypeError` if decoding
-        would not restore the value exactly.
+        ``error`` is the exception from that failed attempt. Decoding the JSON relies on the library
+        of the value's class, such as pydantic. Raise `TypeError` if decoding would not restore the
+        value exactly.
         """
         try:
             row = self._encode_public_json(value)
@@ -187,10 +188,11 @@ class TypedValueCodec:
             return None
 
     def _choose_closest_value(self, validated: Any, data: Any, row: bytes) -> Any:
-        """Choose between two ways of decoding stored JSON: with validation, or without it.
+        """Return whichever of two decodings of the stored JSON ``row`` differs less from it.
 
-        ``validated`` comes from the class's library, such as pydantic, whose validators may alter
-        the data. Return the value whose JSON differs least from ``row``. ``validated`` wins a tie.
+        The first candidate is ``validated``. It was decoded by the class's library, such as
+        pydantic, whose validators may alter the data. The second candidate is built from the parsed
+        JSON ``data`` without validation. ``validated`` wins a tie.
         """
         changed = (
             math.inf if validated is _UNREAD else self._count_differences_from_row(validated, row)
@@ -290,7 +292,7 @@ def convert_keys_to_declared_types(kind: Any, value: Any) -> Any:
 
 
 def encode_untyped_row(value: Any) -> bytes:
-    """Encode a value as a table without a declared type would.
+    """Encode a value in the format of a table that declares no value type.
 
     If that fails, encode an approximate JSON form of the value instead.
     """
@@ -301,10 +303,10 @@ def encode_untyped_row(value: Any) -> bytes:
 
 
 def _attach_unknown_json_fields(value: Any, data: Any) -> Any:
-    """Copy the JSON fields that a value's class does not declare onto it as attributes.
+    """Set attributes on ``value`` for the JSON fields that its class does not declare.
 
-    These fields from ``data`` would otherwise be lost. Nested objects are handled too. Return the
-    value.
+    ``data`` is the JSON from which ``value`` was decoded. The undeclared fields would otherwise be
+    lost. Nested objects are handled too. Return ``value``.
     """
     cls = value.__class__
     inner: Iterable[tuple[Any, Any]] = ()

@@ -1,13 +1,15 @@
 """The base classes of all tables, whose writes are committed in Kafka transactions.
 
-A table can be written only while a record is being processed. That record determines the partition,
-and shows whether its transaction was aborted. At other times, reads return only committed state.
-Changelog names, keys and values use Faust's format, so programs can move from Faust to onceflow and
-back with their state.
+A table can be written only while a record is being processed. That record determines the partition
+to write, and shows whether the write belongs to a transaction that was already aborted. When no
+record is being processed, reads return only committed state.
 
-A `TableKindBehavior` defines what each kind of table stores, and when its entries expire or fire.
-Each kind has a separate module, which imports this module. Users choose a kind with the methods of
-`table.Table`.
+Changelog topic names, keys and values use Faust's format. Programs can therefore move from Faust to
+onceflow and back, and keep their state.
+
+A `TableKindBehavior` defines what each kind of table stores, and when its entries expire or trigger
+a callback. Each kind has a separate module, which imports this module. Users choose a kind with the
+methods of `table.Table`.
 """
 
 from __future__ import annotations
@@ -260,7 +262,11 @@ def resolve_late_topic(app: AppT, late: Any, table: str) -> str:
 
 
 def check_topic_subscribed_at_start(context: WorkerContext, name: str, topic: str) -> None:
-    """Raise `ConfigError` if the worker subscribed to a topic only after processing began."""
+    """Raise `ConfigError` if the worker subscribed to ``topic`` only after processing began.
+
+    ``name`` is a table with a grace period that the topic's records update. The topic's older
+    records would be treated as late there.
+    """
     if topic in context.joined_topics:
         raise ConfigError(
             f"{name} has a grace period and is written for records of {topic}, but the worker "
@@ -738,9 +744,10 @@ class StoredTable(TableMapping[K, V]):
         self.callback, self._on_window_close = name, function
 
     def route_callback_rows(self, rows: TopicT, send: Any) -> None:
-        """Replace the table's callback with its wrapper ``send``.
+        """Replace the table's window or timer callback with the function ``send``.
 
-        The wrapper sends the sink rows that the callback yields to the topic ``rows``.
+        ``send`` wraps the original callback. The callback yields rows for sinks, and the wrapper
+        sends them to a topic. The argument ``rows`` is that topic.
         """
         self.rows = rows
         update_wrapper(send, self.callback_function)

@@ -123,7 +123,7 @@ class UnwindowedTableCodec:
         return store_key
 
     def changelog_keys(self, store_keys: list[bytes]) -> list[bytes]:
-        """Return the changelog keys of a column of store keys, as a new list."""
+        """Return the changelog key for each of ``store_keys``, in a new list."""
         return store_keys.copy()
 
     def key_type_hint(self, key: Any) -> bytes:

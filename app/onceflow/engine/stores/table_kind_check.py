@@ -43,14 +43,17 @@ _WINDOW_METADATA_KEYS: Final = (
 """The store keys of metadata entries that only windowed tables and aggregates have."""
 
 _GRACE: Final = re.compile(rb"\[\d+,(\d+|null)\]")
-"""Matches the stored value in which a session aggregate records its closed windows.
+"""A pattern for the stored value that records which windows of a session aggregate closed.
 
-The entry's key alone does not identify a session aggregate, because another table may use the same
-key.
+The value must be checked as well as its store key, because another kind of table may use that key
+too.
 """
 
 _ROWS_FROM_RESTORED: Final = to_changelog_key(ROWS_FROM)[1:]
-"""The suffix that timer keys have when their changelog is restored into a plain table."""
+"""The suffix of the store keys that result if a plain table restores a timer changelog.
+
+It reveals that the stored entries were written by a table of timers.
+"""
 
 _LENGTH: Final = b"\0\0"
 """The two zero bytes that identify a store key of a windowed set table.
@@ -59,7 +62,10 @@ In such a key, the window bounds are followed by a length field, which begins wi
 """
 
 _SHORT_S, _LONG_S = 1e-3, 1e20
-"""The smallest and largest plausible magnitude of a nonzero window bound, in seconds."""
+"""The range of absolute values, in seconds, that are plausible for a nonzero window bound.
+
+`_SHORT_S` is the smallest such value, and `_LONG_S` is the largest.
+"""
 
 _DATES_S = 1e12
 """An upper limit for plausible timestamps in seconds."""

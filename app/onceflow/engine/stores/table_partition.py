@@ -64,27 +64,43 @@ _CELL_BYTES = 350
 """The memory used by one cache entry and its key, excluding the encoded value."""
 
 _PREFETCH_MIN, _PREFETCH_MAX = 64, 1_024
-"""The minimum and maximum number of records whose table entries are read in one batch.
+"""The limits on the number of upcoming records whose table entries are read in one batch.
 
-Larger batches cost less per entry, so the size doubles while the agent uses all prefetched entries.
+`_PREFETCH_MIN` is the initial number, and `_PREFETCH_MAX` is the largest. Larger batches cost less
+per entry, so the number doubles as long as the agent uses all prefetched entries.
 """
 
 _PREFETCH_SLOW_S = 0.003
-"""A prefetch blocks the event loop, so its size stops growing once it takes this long."""
+"""The duration, in seconds, at which a batched read of table entries counts as slow.
+
+Such a read (a prefetch) blocks the event loop, so the batch size stops growing at this duration.
+"""
 
 
 _INT64_MIN, _UINT64_END = -(2**63), 2**64
-"""The half-open range of integers that Faust's JSON codec (orjson) can encode."""
+"""The bounds of the integers that Faust's JSON codec (orjson) can encode.
+
+An integer ``n`` can be encoded if ``_INT64_MIN <= n < _UINT64_END``.
+"""
 _IMMUTABLE: frozenset[type[Any]] = frozenset({int, float, bool, str, bytes})
 """Classes whose values may be shared between reads."""
 _IMMUTABLE_MEMBERS: frozenset[type[Any]] = _IMMUTABLE | {type(None)}
-"""A tuple whose members all have these types is immutable, so reads may share it."""
+"""The classes that a tuple's members may have for the tuple to count as immutable.
+
+Every read of such a tuple from a table can return the one cached object.
+"""
 _JSON_NATIVE_TYPES: frozenset[type[Any]] = frozenset({int, str})
 """Key classes that can be decoded from their bytes without a type hint."""
 _QUOTES = {0: b"", 2: b'"'}
-"""Maps the extra length of a JSON-encoded key (0 or 2 bytes) to its quote character."""
+"""Maps the number of bytes that JSON encoding adds to a record key to the quote around it.
+
+A string key gains 2 bytes, its quotes. A key that gains 0 bytes has no quotes.
+"""
 _WITHOUT_NAN: frozenset[type[Any]] = frozenset({str, bytes})
-"""Classes whose values still equal themselves after decoding. A float NaN would not."""
+"""Classes whose values are always equal to their copies after encoding and decoding.
+
+``float`` is not included, because NaN does not equal itself.
+"""
 
 
 class TableCodec(Protocol):
@@ -127,7 +143,7 @@ class TableCodec(Protocol):
         ...
 
     def changelog_keys(self, store_keys: list[bytes]) -> list[bytes]:
-        """Return the changelog keys of a column of store keys, as a new list."""
+        """Return the changelog key for each of ``store_keys``, in a new list."""
         ...
 
     def decode_key(self, store_key: bytes, row: bytes = b"") -> Any:
@@ -148,7 +164,7 @@ class TableCodec(Protocol):
 
 
 class KeyConflict(SerializationError):  # noqa: N818 - named like the other errors
-    """Two different keys have the same JSON encoding, so the current record fails."""
+    """Raised if two different table keys have the same JSON. The record being processed fails."""
 
 
 class TablePartition(ExpiringPartition):
@@ -183,23 +199,29 @@ class TablePartition(ExpiringPartition):
     rows_from: bytes | None = None
     """The store key at which the table's entries begin; None if they begin at the start."""
     has_blocks = False
-    """Whether each entry holds a time span of values rather than one window.
+    """Whether each stored entry holds the values of a time span, instead of one window's value.
 
-    Sliding windows are stored this way. Such entries have no close callback.
+    Sliding windows are stored this way. No window-close callback runs for such entries.
     """
     has_contents = False
-    """Whether values are structured objects that are never mutated, so reads share them."""
+    """Whether this table's values are structured objects that are never modified in place.
+
+    Every read can then return the cached object instead of a copy.
+    """
     index_entry_value: bytes | None = None
-    """The constant value of the entries in this table's due-time index.
+    """The value that every entry in this table's due-time index has, such as ``b"timer"``.
 
-    It is None if the table has no such index.
+    Timer and session tables use this index to find the entries that are due. The attribute is None
+    if the table has no such index.
 
-    The value identifies the kind of table, so every table entry needs an index entry.
+    The value shows which kind of table wrote the stored data. For that reason, every table entry
+    needs an index entry.
     """
     overwritten: deque[Any]
-    """The pending ``on_expire`` arguments for expired entries that were overwritten.
+    """The arguments for ``on_expire`` calls that have yet to be made.
 
-    Only tables with an ``on_expire`` callback have this attribute.
+    They belong to entries that had already expired when a write replaced them. Only tables with an
+    ``on_expire`` callback have this attribute.
     """
     is_plain = True
     """Whether each key has a single value that `write` sets directly.
@@ -352,9 +374,11 @@ class TablePartition(ExpiringPartition):
         return cell
 
     def _reassign_cache_entry_to_key(self, cell: TableCacheEntry, key: Any, mark: bytes) -> None:
-        """Give a cache entry to a key of another type that has the same JSON.
+        """Give the cache entry ``cell`` to ``key``, in place of the key that created the entry.
 
-        Raise `KeyConflict` if the entry holds the value of a key that is not equal to ``key``.
+        The two keys have different types but identical JSON. ``mark`` is the hint that records the
+        type of ``key``. Raise `KeyConflict` if the entry holds a value and the two keys are not
+        equal.
         """
         is_empty = cell.fresh and cell.value is ABSENT
         if not is_empty and (cell.mark or cell.owner is not None):
@@ -476,10 +500,12 @@ class TablePartition(ExpiringPartition):
         return row
 
     def _keys_to_prefetch(self, run: RecordRun, coming: slice, store_key: bytes) -> list[bytes]:
-        """Return the store keys of upcoming records that are not cached yet.
+        """Return the store keys to read in advance for upcoming records, omitting cached keys.
 
-        The list is empty unless ``store_key`` is the current record's key. In a windowed table,
-        only keys in the window of ``store_key`` are returned.
+        ``coming`` is the slice of ``run`` that holds these records, starting with the current
+        record. ``store_key`` is the key that is being read now. The list is empty unless it is the
+        current record's key. In a windowed table, only keys in the window of ``store_key`` are
+        returned.
         """
         present, head = run.keys[coming.start], store_key[: self.head_bytes]
         quote = _QUOTES.get(len(store_key) - len(head) - len(present)) if present else None
@@ -686,8 +712,9 @@ class TablePartition(ExpiringPartition):
     def lateness_watermark_ms(self, watermark_ms: int | None) -> int | None:
         """Return the watermark to use when deciding whether a record is late.
 
-        It is normally ``watermark_ms``. It is later if this partition has already closed later
-        windows.
+        The result is normally ``watermark_ms``. If this partition has already closed windows that
+        would still be open at ``watermark_ms``, a higher watermark is returned, so that they stay
+        closed.
         """
         return (
             watermark_ms if self.closed is None else self.closed.lateness_watermark_ms(watermark_ms)
@@ -774,9 +801,10 @@ def extract_type_hint(row: bytes) -> bytes:
 
 
 NO_TYPE_HINT: Final = b" "
-"""A placeholder type hint for a key that is known to need no hint.
+"""A placeholder that means "this table key is known to need no type hint".
 
-An empty hint is ambiguous, because Faust stores no hints for any key.
+A type hint records a key's Python type. An empty hint cannot express this meaning, because entries
+written by Faust have empty hints whatever their key's type.
 """
 
 
@@ -785,7 +813,8 @@ def find_equal_store_key(
 ) -> bytes | None:
     """Return the store key of an existing key that equals ``key``, such as 1.0 for 1.
 
-    Return None if there is no such key. See `TablePartition.find_equal_key`.
+    Return None if there is no such key. Only store keys that begin with ``head`` are searched. See
+    `TablePartition.find_equal_key` for ``seek`` and ``mark_at``.
     """
     inner = key[0] if codec.windowed else key
     for found in iter_equal_keys(inner, head, seek):

@@ -31,14 +31,15 @@ class Task:
             commit.
         punctuated: the watermarks at which window and timer callbacks have run in the open
             transaction.
-        checkpointed: the table watermarks last recorded for replay checkpoints; see
-            `commit.replay_checkpointer`.
-        read: at the end of a bounded run, the pending watermarks as derived from the records alone.
-        has_due_left: whether the last transaction left due windows for the next transaction to
-            close.
+        checkpointed: the table watermarks last recorded in a checkpoint for ``onceflow replay``;
+            see `commit.replay_checkpointer`.
+        read: what ``pending`` would be if only input records advanced the watermarks. It is used at
+            the end of a bounded run.
+        has_due_left: whether some windows were ready to close in the last transaction, but were
+            left for the next transaction.
         has_marked_due: whether ``has_due_left`` is set in the metadata of the committed offsets.
             Downstream tables wait until a commit clears that flag. A commit is therefore needed
-            even if no window turns out to be due.
+            even if no window turns out to be ready to close.
     """
 
     id: TaskId
@@ -58,4 +59,7 @@ class Task:
 
 
 OpenTasks: TypeAlias = dict[TaskId, Task]
-"""Maps task ids to a worker's open tasks. Tasks close their windows in this order."""
+"""Maps task ids to a worker's open tasks.
+
+The tasks close their windows in the order in which this mapping lists them.
+"""

@@ -36,7 +36,11 @@ def materialize_topic(
     topic: Any,
     write_batch: Callable[[StoredTable, Any, RecordBatch, TopicCodecs], None],
 ) -> None:
-    """Register an agent that writes a topic's changes into a table."""
+    """Register an agent that writes a topic's changes into a table.
+
+    The agent calls ``write_batch(table, table partition, batch, codecs)`` for each batch of
+    records.
+    """
     if table.materialized_topics:
         raise ConfigError(
             f"Table {table.name} already follows {', '.join(sorted(table.materialized_topics))}. "

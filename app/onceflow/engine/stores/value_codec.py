@@ -105,7 +105,11 @@ class ValueCodec:
 _CLASS_NAME = re.compile(rb',?"__faust":\{"ns":"[^"]*"\}')
 
 _UNUSUAL_NUMBER = re.compile(rb"\d(?:\.0\b|e|\d{18})")
-"""Matches floats that may be whole numbers, and integers that orjson reads as floats."""
+"""A pattern that finds numbers in JSON that may need to be normalized.
+
+It matches floats that may equal an integer, such as ``1.0``. It also matches integers that orjson
+reads as floats.
+"""
 
 
 def canonicalize_row(row: bytes) -> bytes:

@@ -185,11 +185,12 @@ class ExpiryScanner:
     def scan_ttl_index(self, horizon: bytes, extra: int) -> tuple[list[bytes], list[bytes]]:
         """Return the oldest entries of the TTL index whose keys are below ``horizon``.
 
-        This scan may return ``extra`` more keys than `scan_expired`. One stored entry may pack
-        several index keys.
+        The scan stops at a limit on the number of index keys. That limit is the limit of
+        `scan_expired` plus ``extra``.
 
         Returns:
-            The store keys of the entries, and the index keys unpacked from those entries.
+            Two lists: the store keys of the entries, and the index keys that these entries contain.
+            One stored entry can contain several index keys.
         """
         stored: list[bytes] = []
         keys: list[bytes] = []
@@ -216,14 +217,14 @@ class ExpiryScanner:
         self.floor = max(self.floor, horizon)
 
     def resume_next_scan_at(self, store_key: bytes) -> None:
-        """Make the next transaction's expiry scan start at or before this key.
+        """Make the next transaction's scan for expired entries start at or before this key.
 
-        Use this if entries may still be stored in the range that was already scanned, for example
+        Call this if the range that was already scanned may still contain entries, for example
         because the current transaction wrote them.
 
-        Example: a transaction has scanned up to 12:00, and commits the watermark 11:50. The next
-        transaction writes a window that ends at 11:55. If all later scans began at 12:00, that
-        window would never close.
+        Example: a transaction has scanned the windows up to 12:00, but commits the watermark 11:50.
+        The next transaction can therefore still write a window that ends at 11:55. If all later
+        scans began at 12:00, that window would never close.
         """
         self._found_up_to = min(self._found_up_to, store_key)
         self.floor = min(self.floor, store_key)
@@ -294,8 +295,9 @@ class WindowCloseTimeStore:
     def lateness_watermark_ms(self, watermark_ms: int | None) -> int | None:
         """Return the watermark to use when deciding whether a record is late.
 
-        It is normally ``watermark_ms``. It is later if this partition has already closed later
-        windows, for example under a shorter grace period.
+        The result is normally ``watermark_ms``. This partition may already have closed windows that
+        would still be open at ``watermark_ms``, for example under a shorter grace period. A higher
+        watermark is then returned, so that those windows stay closed.
         """
         return lateness_watermark_ms(self._closed_before_ms, self._grace_ms, watermark_ms)
 
@@ -308,7 +310,7 @@ class WindowCloseTimeStore:
 
     @property
     def is_new(self) -> bool:
-        """Whether the time up to which windows are closed may still need to be stored."""
+        """Whether the current transaction may have closed windows without this being stored yet."""
         return self._closed_ms is not None and not self._is_stored
 
     def on_abort(self) -> None:

@@ -121,7 +121,7 @@ class AggregatePartition(ExpiringPartition):
         return self.store.get_many(self.name, keys)
 
     def on_commit(self) -> None:
-        """Advance the scan for expired windows, after the transaction commits."""
+        """Move the scan for expired windows past those that the committed transaction deleted."""
         self.expiry.on_commit()
 
     def on_abort(self) -> None:
@@ -201,7 +201,8 @@ class FixedWindowPartition(AggregatePartition):
     def collect_results(self, watermark_ms: int | None) -> AggregateEpochResults:
         """Aggregate the transaction's records, and delete the closed windows.
 
-        Return the state changes and the output records.
+        Return the state changes and the output records. ``watermark_ms`` determines which windows
+        are closed, if the aggregate has a grace period.
         """
         latest_ms = self.fold.latest_ms(self.number)
         folded = self.fold.collect_changes(self.number)
@@ -221,7 +222,12 @@ class FixedWindowPartition(AggregatePartition):
     def _close_windows(
         self, rows: PartitionRowChanges, latest_ms: int | None, watermark_ms: int | None
     ) -> dict[bytes, bytes]:
-        """Delete the closed or expired windows, and return their rows by store key."""
+        """Delete the closed or expired windows, and return their rows by store key.
+
+        The deletions are added to ``rows``. With a grace period, ``watermark_ms`` determines which
+        windows are closed. Otherwise windows expire by the newest event time seen so far.
+        ``latest_ms`` is the newest event time in the current transaction.
+        """
         if latest_ms is not None:
             seen_ms = self.stream_time_ms
             self.stream_time_ms = latest_ms if seen_ms is None else max(latest_ms, seen_ms)
@@ -243,8 +249,9 @@ class FixedWindowPartition(AggregatePartition):
     ) -> dict[bytes, bytes]:
         """Delete the windows with store keys below ``horizon``, and return their entries.
 
-        The deletions are added to ``rows``. The current transaction's writes to these windows are
-        dropped too, so that each late record finds its window empty.
+        ``rows`` holds the current transaction's changes, and the deletions are added to it. Any
+        write to such a window in ``rows`` becomes a deletion too. A late record therefore always
+        finds its window empty.
         """
         pairs = zip(rows.store_keys, rows.values, strict=True)
         late = {key: row for key, row in pairs if key < horizon}
@@ -314,7 +321,10 @@ class SessionAggregatePartition(AggregatePartition):
     """One partition of an aggregate with session windows."""
 
     event_time_s = None
-    """Always None: session rows are ordered by key, so the newest event time is unknown."""
+    """The partition's newest event time, which is always None (unknown) for sessions.
+
+    Sessions are stored in the order of their keys, not in the order of time.
+    """
 
     def __init__(
         self,
@@ -391,8 +401,8 @@ class SessionAggregatePartition(AggregatePartition):
     def horizon_key(self, watermark_ms: int | None) -> bytes:
         """Return the store key at which to stop scanning for sessions to close.
 
-        An index lists the sessions by closing time. All index entries below this key are due at the
-        watermark.
+        The store has an index of the sessions, sorted by closing time. Index entries below the
+        returned key are due to close at ``watermark_ms``.
         """
         return b"" if watermark_ms is None else encode_window_key_prefix(watermark_ms + 1)
 
@@ -412,7 +422,8 @@ class SessionAggregatePartition(AggregatePartition):
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
         """Return the earliest and latest closing time of the stored sessions, or None.
 
-        Only records up to ``timestamp_ms`` count.
+        A session counts only if its last record is at or before ``timestamp_ms``. The result is
+        None if no session counts.
         """
         timestamp_ms += self._windows.close_delay_ms
         first_ms = self._first_index_time_ms()

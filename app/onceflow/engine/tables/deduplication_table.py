@@ -1,12 +1,13 @@
 """The internal table in which ``Stream.deduplicate`` remembers the ids that it has seen.
 
-An entry's value is the timestamp of the record that was passed on to the agent. Each entry stores
-its expiry time as its write time, and the table has a TTL of zero. Tools can therefore expire
-entries without knowing the ``within`` argument.
+An entry's key consists of the record key, a tab, and the id as canonical JSON. The JSON is left out
+if the record key is the id. A rescale uses the record key to find the entry's partition.
 
-An entry's key is the record key, a tab, and the id's canonical JSON. The JSON is left out if the
-record key is the id. Because each entry contains its record key, a rescale can find the entry's
-partition.
+An entry's value is the timestamp of the record that was passed on to the agent.
+
+In a table with a TTL, an entry expires at its stored write time plus the TTL. This table has a TTL
+of zero, and stores each entry's expiry time in place of the write time. Tools can therefore expire
+entries without knowing the ``within`` argument of ``deduplicate``.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class Verdict(Enum):
     FIRST = auto()
     DUPLICATE = auto()
     LATE = auto()
-    """The record's id is unknown, but the record is so late that the id may have expired."""
+    """The record is too late to check: its id is not stored, but may have expired."""
 
 
 class DeduplicationInterval(NamedTuple):
@@ -61,11 +62,13 @@ class DeduplicationInterval(NamedTuple):
 
 
 class DeduplicationTopics(NamedTuple):
-    """The repartition topics before and after the check for duplicates.
+    """The two repartition topics that ``Stream.deduplicate`` uses to compare ids across keys.
 
     Fields:
-        by_id: holds all records, keyed by their deduplication ids.
-        unique: holds the records that passed the check, with their original keys and partitions.
+        by_id: The topic before the check for duplicates. It has all records, keyed by their
+            deduplication ids.
+        unique: The topic after the check. It has the records that passed, with their original keys
+            and partitions.
     """
 
     by_id: Any

@@ -136,9 +136,10 @@ class ReplicatedTable(Table[K, V]):
     def _find_equal_replica_key(
         self, replica: GlobalTableReplica, key: Any, store_key: bytes
     ) -> bytes | None:
-        """Return the store key under which the replica may hold an equal key, or None.
+        """Return another store key under which ``replica`` may hold a key equal to ``key``.
 
-        For example, the key 1 may be stored as 1.0.
+        Equal keys can have different encodings: the key 1 may be stored as 1.0. ``store_key`` is
+        the encoding of ``key`` itself. Return None if there is no other store key to try.
         """
         codec = self.shared_codec
         variety = codec.variety(key[0] if codec.windowed else key)

@@ -33,10 +33,10 @@ from onceflow.state.task_store import TaskStore
 from onceflow.state.timer_codec import session_page_key, unpack_timer_or_session_row
 
 _KEYS_SAMPLED = 8
-"""How many keys are sampled to detect keys in the wrong partition.
+"""How many table keys are sampled to detect keys that are stored in the wrong partition.
 
-The limit applies to each check of a transaction's changes or of a store. A small sample is enough,
-because an application usually writes the same kinds of key for every record.
+Each check samples this many keys, either from a transaction's changes or from a store. A small
+sample is enough, because an application usually writes the same kinds of key for every record.
 """
 
 _ROWS_PER_TIME_CHECK = 32
@@ -69,9 +69,10 @@ class RowPage(NamedTuple):
 
 
 Candidates = Generator[tuple[bytes, bytes | None], None, None]
-"""A generator of (store key, encoded value) pairs that may match a query.
+"""The type of a generator that yields the stored entries that may match a query.
 
-The value is None if the key was looked up but does not exist.
+Each item is a (store key, encoded value) pair. The value is None if the key was looked up but does
+not exist.
 """
 
 
@@ -111,9 +112,10 @@ async def read_page_of_rows(
 def read_single_value(
     partition: StoredTablePartition, decoder: RowDecoder, forms: Iterable[bytes]
 ) -> tuple[WindowBounds | None, Any] | None:
-    """Return (window, value) for a key in a table with one value per key, or None.
+    """Look up one table key, and return its (window, value), or None if it is missing.
 
-    ``forms`` lists the possible encodings of the key, which are tried in order.
+    The table must have only one value per key. ``forms`` contains the possible encodings of the
+    key, which are tried in order.
     """
     store, family = partition
     for form in forms:
@@ -242,7 +244,10 @@ def _prefix_upper_bound(prefix: bytes) -> bytes | None:
 def has_keys_in_wrong_partition(
     decoder: RowDecoder, store_keys: Iterable[bytes], number: int, count: int
 ) -> bool:
-    """Return whether any sampled key is outside the partition that it hashes to.
+    """Return whether a sample of ``store_keys`` has a key that belongs in another partition.
+
+    The keys are stored in partition ``number`` of a table with ``count`` partitions. A key belongs
+    in the partition that it hashes to.
 
     Keys that are too short to parse are skipped: an earlier application version may have left rows
     of another kind.

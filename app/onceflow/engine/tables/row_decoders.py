@@ -59,7 +59,7 @@ from onceflow.state.window_key_codec import (
 )
 
 SET_LAYOUTS = {StoreKeyLayout.SETS: False, StoreKeyLayout.WINDOWED_SETS: True}
-"""Maps each key layout of set tables to whether it is windowed."""
+"""The two store key layouts of set tables, each mapped to True if it is windowed."""
 
 _WINDOWED = (StoreKeyLayout.WINDOWED, StoreKeyLayout.WINDOWED_SETS)
 
@@ -79,7 +79,10 @@ class WindowBounds(NamedTuple):
 
 
 _ALL_TIME = WindowBounds(0, 1 << 62)
-"""A placeholder window covering all time, for entries whose value holds the windows."""
+"""A placeholder window that covers all time.
+
+It is used for entries whose real windows are stored in the value instead of the key.
+"""
 
 
 class RowKeyParts(NamedTuple):
@@ -95,15 +98,16 @@ class TableRowDecoder:
     """Decodes a table's stored keys and values for queries and inspection.
 
     Attributes:
-        layout: the layout of the store keys.
-        json_keys, json_values: whether keys and values are JSON.
-        open_ms: a window's stored end minus the last timestamp that the window contains. The
-            default is negative, because Faust stores an early end: ``[10.0,19.9]`` contains times
-            up to 19.999.
-        size_ms: the length of the longest window; None if it is not known.
-        decode: decodes values and set members. With None, `decode_for_display` is used.
-        ttl_cutoff_ms: entries last written at or before this time have expired and are skipped.
-            None if no entry has expired.
+        layout: The layout of the store keys.
+        json_keys, json_values: Whether keys and values are JSON.
+        open_ms: The amount to subtract from a window's stored end to get the last timestamp in the
+            window. The default is negative, because Faust stores an end that is too early: the
+            window ``[10.0,19.9]`` contains times up to 19.999.
+        size_ms: The length of the longest window; None if it is not known.
+        decode: A function that decodes values and set members. With None, `decode_for_display` is
+            used.
+        ttl_cutoff_ms: Entries last written at or before this time have expired, and are skipped. It
+            is None if no entry has expired.
     """
 
     layout: StoreKeyLayout
@@ -134,7 +138,10 @@ class TableRowDecoder:
         return self.layout is StoreKeyLayout.PLAIN
 
     def key_suffix(self, form: bytes) -> bytes:
-        """Convert an encoded table key to the part of the store key after the window bounds."""
+        """Return the part of a store key that follows the window bounds.
+
+        ``form`` is the encoded table key.
+        """
         return build_set_key_prefix(quote_raw_bytes(form)) if self.has_members else form
 
     def bounds_prefix(self, start_ms: int) -> bytes:
@@ -143,7 +150,7 @@ class TableRowDecoder:
 
     @property
     def metadata_keys(self) -> tuple[bytes, ...]:
-        """The store keys of metadata rows."""
+        """The store keys that hold facts about the table, such as its grace period, not entries."""
         return (GRACE_KEY, SIDES_KEY) if self.layout is StoreKeyLayout.WINDOWED else ()
 
     def split_key(self, store_key: bytes) -> RowKeyParts:
@@ -156,7 +163,7 @@ class TableRowDecoder:
         return RowKeyParts(inner, _parse_window_bounds(bounds) if windowed else None, member)
 
     def format_key(self, inner: bytes) -> Any:
-        """Return a key as a JSON-serializable value."""
+        """Convert the encoded table key ``inner`` to a JSON-serializable value for display."""
         is_inside = self.layout is not StoreKeyLayout.PLAIN
         return decode_for_display(
             unquote_raw_bytes(inner) if is_inside else inner, is_json=self.json_keys
@@ -245,7 +252,7 @@ class JoinBufferDecoder(TableRowDecoder):
         return RowKeyParts(key, _ALL_TIME, store_key)
 
     def format_key(self, inner: bytes) -> Any:
-        """Return a record key as a JSON-serializable value."""
+        """Convert the encoded record key ``inner`` to a JSON-serializable value for display."""
         return decode_for_display(inner, is_json=True)
 
     def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
@@ -279,8 +286,8 @@ class VersionedRowDecoder(TableRowDecoder):
     def split_key(self, store_key: bytes) -> RowKeyParts:
         """Split a versioned table's store key into its parts.
 
-        One table key can have several stored entries. The prefix that distinguishes them is
-        returned as ``member``.
+        One table key can have several stored entries, whose store keys differ in a prefix. The
+        result's ``member`` field holds that prefix.
         """
         bounds, inner = store_key[:BOUNDS_BYTES], split_window_key(store_key).inner
         return RowKeyParts(inner, _ALL_TIME, bounds)
@@ -331,11 +338,11 @@ class AggregateRowDecoder:
         return RowKeyParts(store_key[START_BYTES:], window)
 
     def format_key(self, inner: bytes) -> Any:
-        """Return a key as a JSON-serializable value."""
+        """Convert the encoded key ``inner`` to a JSON-serializable value for display."""
         return decode_for_display(inner, is_json=False)
 
     def record_key(self, inner: bytes) -> bytes:
-        """Return the record key, which is the stored key itself."""
+        """Return the Kafka record key for the aggregate key ``inner``: the two are identical."""
         return inner
 
     def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
@@ -406,11 +413,11 @@ class RowFilter:
     """Selects table entries by key, key prefix and time. By default, every entry matches.
 
     Attributes:
-        keys: the allowed encoded keys; None allows any key.
-        prefixes: the allowed prefixes of the encoded key.
-        timestamp_ms: a time that the entry's window must contain.
-        until_ms: if set, all windows that overlap the range from ``timestamp_ms`` to this time
-            match.
+        keys: The allowed encoded keys; None allows any key.
+        prefixes: The allowed prefixes of the encoded key.
+        timestamp_ms: A time that the entry's window must contain.
+        until_ms: The optional end of a time range that begins at ``timestamp_ms``. If it is set,
+            the entry's window only has to overlap that range.
     """
 
     keys: frozenset[bytes] | None = None
@@ -495,14 +502,17 @@ def _restore_special_floats(row: bytes) -> bytes:
 
 
 def _check_nesting_depth(value: Any) -> None:
-    """Raise `RecursionError` unless a value can be encoded with 100 more levels of nesting."""
+    """Raise `RecursionError` if a value is nested too deeply to encode safely as JSON.
+
+    As a safety margin, the test wraps the value in 100 more levels of nesting.
+    """
     for _ in range(_SAFE_DEPTH):
         value = [value]
     encode_plain_json(value)
 
 
 def row_sort_key(key: RowKeyParts) -> tuple[bytes, WindowBounds, bytes]:
-    """Return the sort key of a row: key, window, member."""
+    """Return a tuple that sorts entries by table key, then window, then set member."""
     return key.inner, key.window or WindowBounds(0, 0), key.member or b""
 
 
@@ -534,9 +544,10 @@ def create_row_decoder(source: Any) -> RowDecoder:
 def adapt_decoder_to_row_format(
     decoder: TableRowDecoder, row_format: WindowRowFormat, gap_ms: int = 0
 ) -> TableRowDecoder:
-    """Return a variant of ``decoder`` for the way in which a window type stores its data.
+    """Return a variant of ``decoder`` that reads stored entries in ``row_format``.
 
     ``decoder`` assumes one value per stored entry, which is wrong for sliding and session windows.
+    ``gap_ms`` is the inactivity gap of session windows.
     """
     match row_format:
         case WindowRowFormat.VALUE:

@@ -108,7 +108,10 @@ class SetTableCodec:
         return self.encode_prefix(of_set) + self._plain.encode_member(member)
 
     def legacy_key(self, key: Any) -> bytes | None:
-        """Return the store key that earlier versions wrote, or None if it is unchanged."""
+        """Return the store key that earlier onceflow versions used for a (set key, member) pair.
+
+        Return None if it equals the current store key.
+        """
         of_set, member = key
         bare = member if member.__class__ is bytes else self._plain.encode_member(member)
         former = self._build_prefix(of_set, self._legacy_inner_key) + bare
@@ -127,7 +130,7 @@ class SetTableCodec:
         return self.encode_operation(ADD, store_key)[0]
 
     def changelog_keys(self, store_keys: list[bytes]) -> list[bytes]:
-        """Return the changelog keys of a column of store keys."""
+        """Return the changelog key for each of these store keys."""
         return [*map(self.changelog_key, store_keys)]
 
     def encode_operation(self, operation: int, store_key: bytes) -> tuple[bytes, bytes]:
@@ -151,9 +154,9 @@ class SetTableCodec:
         return PRESENT
 
     def encode_with_copy(self, value: Any) -> tuple[bytes, Any]:
-        """Return the empty stored value of a set member, and None instead of a copy.
+        """Return ``(b"", None)``, because a set table has no value to encode or to copy.
 
-        The member itself is stored in the key.
+        The set member itself is stored in the key.
         """
         del value
         return PRESENT, None
@@ -172,20 +175,23 @@ class SetTablePartition(TablePartition):
     def __init__(self, codec: Any, number: int, store: Any) -> None:
         super().__init__(codec, number, store)
         self._changed: dict[bytes, dict[bytes, TableCacheEntry]] = {}
-        """Maps each set's store key prefix to the members that the transaction has changed.
+        """An index of the set members that the current transaction has changed, grouped by set.
 
-        `iter_member_keys` builds this index lazily from ``dirty``. The first ``_sorted`` entries of
-        ``dirty`` are already indexed.
+        Each set is identified by its store key prefix. `iter_member_keys` builds the index on
+        demand from ``dirty``, the list of changed cache entries. ``_sorted`` counts how many
+        entries of that list are already indexed.
         """
         self._sorted = 0
 
     def find_equal_key(
         self, key: Any, store_key: bytes, seek: Seek, mark_at: Callable[[bytes], bytes | None]
     ) -> bytes:
-        """Return the store key to use for a member of a set.
+        """Return the store key to use for ``key``, which is a (set key, member) pair.
 
-        If the set has an equal member, return that member's store key. Otherwise return a new store
-        key within the existing set.
+        Equal values can have different encodings, like 1 and 1.0. If the set already has an equal
+        member, return that member's store key. Otherwise return a new store key with the prefix
+        under which the set is already stored. ``store_key`` is the pair's own encoding, and is the
+        default.
         """
         (of_set, member), codec = key, cast("SetTableCodec", self.codec)
         own = codec.encode_prefix(of_set)
@@ -200,8 +206,10 @@ class SetTablePartition(TablePartition):
         return store_key if own in prefixes else prefixes[0] + text
 
     def find_equal_prefixes(self, key: Any, seek: Seek) -> list[bytes]:
-        """Return the store key prefixes of the sets whose key equals ``key``. The list is empty if
-        the key can be encoded in only one way.
+        """Return the store key prefixes of the sets whose key equals ``key``.
+
+        Equal keys can have different encodings, like 1 and 1.0. If ``key`` can be encoded in only
+        one way, no search is needed, and the list is empty.
         """
         codec = cast("SetTableCodec", self.codec)
         is_varied = self.store_keys.may_have_other_key_encoding(codec.variety(key))

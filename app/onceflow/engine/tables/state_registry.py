@@ -60,8 +60,8 @@ class StatefulOperatorRegistry:
     def list_state_with_pending_work(self, excluded: Container[str]) -> list[str]:
         """Return the names of the tables and joins that have work left even without new input.
 
-        Such a table has expired windows to delete, and such a join has results to emit. Names in
-        ``excluded`` are skipped.
+        A table is listed if it has expired windows to delete. A join is listed if it has results to
+        emit. Names in ``excluded`` are skipped.
         """
         expiring = [
             table.name

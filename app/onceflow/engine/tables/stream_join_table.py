@@ -54,12 +54,12 @@ _RECORDS_PER_STEP: Final = 2_048
 _PAIRS_PER_STEP: Final = 1_024
 """The number of matched pairs after which a join yields to the event loop.
 
-``_RECORDS_PER_STEP`` is the same limit for input records. Such a step takes about 10 ms. Larger
-steps cost less per record.
+The join also yields after ``_RECORDS_PER_STEP`` input records. The work between two yields (a step)
+takes about 10 ms. Larger steps cost less per record.
 """
 
 _UNESCAPED_BYTES: Final = bytes(range(0x20, 0x7F)).translate(None, b'"\\')
-"""The ASCII characters that a JSON string contains unchanged."""
+"""The ASCII characters that need no escaping in a JSON string."""
 
 _get_timer_name: Final = itemgetter(1)
 
@@ -94,7 +94,11 @@ class StreamJoinResults:
     def add_pairs(
         self, side: JoinSide, run: RecordRun, indexes: list[int], matches: list[BufferedRecord]
     ) -> None:
-        """Pair the record at each index of a run with the corresponding buffered record."""
+        """Append matched pairs of new and buffered records to the results.
+
+        ``run`` is a batch of new records on the join side ``side``. Its record at position
+        ``indexes[i]`` is paired with the buffered record ``matches[i]``.
+        """
         own, others = self.get_own_and_other_values(side)
         for index, (match_ms, _, value) in zip(indexes, matches, strict=True):
             at_ms = run.event_times[index]
@@ -126,18 +130,19 @@ class StreamJoinBufferTable(Table):
     """The table that buffers the records of a stream-stream join.
 
     Args:
-        app: the application.
-        interval: the time range within which records match.
-        sides: maps each topic to the sides of the join that it feeds: left, right or both.
-        unmatched_timers: the timers that emit records without a match; None for an inner join.
-        kind: the join type.
-        options: further table options.
+        app: The application.
+        interval: The time range within which records match.
+        sides: Maps each topic to the sides of the join that it feeds: left, right or both.
+        unmatched_timers: The timers that emit records without a match; None for an inner join.
+        kind: The join type.
+        options: Further table options.
 
     Fields:
-        sides: the ``sides`` argument.
-        former_timers: returns the leftover timers of an outer join that was changed to an inner
-            join. The inner join still cancels a record's timer when the record finds a match.
-            Otherwise, changing back to an outer join would emit the record as unmatched.
+        sides: The ``sides`` argument.
+        former_timers: A function for an inner join that was an outer join in an earlier deployment.
+            It returns the timers that the outer join left behind. The inner join cancels a record's
+            timer when the record finds a match. Otherwise, changing back to an outer join would
+            emit the record as unmatched.
     """
 
     former_timers: Callable[[], Timers]
@@ -204,7 +209,12 @@ class StreamJoinBufferTable(Table):
     def _handle_unmatchable_record(
         self, part: JoinBufferPartition, event: RecordEvent, index: int, results: StreamJoinResults
     ) -> None:
-        """Handle a record that cannot match: a tombstone, a late record, or one without a key."""
+        """Handle a record that cannot match: a tombstone, a late record, or one without a key.
+
+        A tombstone is ignored. A late record goes to the late topic, if there is one. A record
+        without a key is added to ``results`` as unmatched, if the join emits unmatched records of
+        its side.
+        """
         run = event.batch.run
         value, at_ms, roles = run.values[index], run.event_times[index], self._roles[run.topic]
         if value is None:
@@ -262,7 +272,11 @@ class StreamJoinBufferTable(Table):
         texts: list[bytes],
         results: StreamJoinResults,
     ) -> int:
-        """Join and buffer consecutive records that search the same time spans of the buffer.
+        """Match consecutive new records against the join buffer, and then buffer them too.
+
+        The records begin at position ``index`` of the batch ``run``, and ``texts`` holds their
+        encoded keys. ``searches`` specifies the time spans (segments) of the buffer that all of
+        these records use. The matched pairs are added to ``results``.
 
         Return the index of the next record to process.
         """
@@ -293,6 +307,9 @@ class StreamJoinBufferTable(Table):
         results: StreamJoinResults,
     ) -> list[str]:
         """Match new records against buffered records, and add the pairs to ``results``.
+
+        The new records begin at position ``start`` of the batch ``run``, and ``texts`` holds their
+        encoded keys.
 
         In an outer join, a record without a match gets a timer, which later emits the record as
         unmatched. Matching stops early once ``results`` holds `_PAIRS_PER_STEP` results.
@@ -335,10 +352,15 @@ class StreamJoinBufferTable(Table):
         text: bytes,
         matches: list[BufferedRecord],
     ) -> str:
-        """Cancel the timers of a record's matches, or set its own timer if it has no match.
+        """Set or cancel the timers that emit unmatched records, for one new record.
+
+        The new record is at position ``index`` of the batch ``run``, and ``text`` is its encoded
+        key. ``matches`` holds the buffered records that it has matched, and their timers are
+        cancelled. If there are none, the new record gets a timer, provided that the join emits
+        unmatched records of its side.
 
         Returns:
-            The name of the record's timer, or "" if it needs none.
+            The name of the new record's timer, or "" if it needs none.
         """
         role = search.role
         if not matches:

@@ -1,6 +1,6 @@
 """Defines `Table`, the key-value state that ``app.Table`` returns.
 
-Its methods add windows, materialize topics and declare joins.
+A table has methods to add windows, to fill it from a topic, and to join it with another table.
 """
 
 from __future__ import annotations
@@ -170,16 +170,17 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
 
         Args:
             size: The length of a window, in whole seconds or as a `timedelta`.
-            step: The distance between the starts of two windows, in the same form.
-            expires: Faust's retention: a window is deleted once a record that is this much later
-                than the window's end is written in the same partition. A late record creates the
-                window again. Prefer `grace`.
+            step: The distance between the starts of two windows, in whole seconds or as a
+                `timedelta`.
+            expires: How long a window is kept after its end, as in Faust. The window is deleted
+                when its partition is written at an event time that far past the end. A late record
+                creates the window again. Prefer `grace`.
             key_index: Whether to maintain an index of the keys that are written from now on.
                 Iterating over the keys of a windowed table requires the index.
             grace: The grace period, in seconds or as a `timedelta`. A window closes permanently
                 when stream time reaches its end plus `grace`. The table's `on_window_close` is then
-                called once, and late records go to the table's `late` topic. It cannot be combined
-                with `expires`, `key_index`, set tables, global tables, or updates from
+                called once, and late records go to the table's `late` topic. `grace` cannot be
+                combined with `expires`, `key_index`, set tables, global tables, or updates from
                 `Stream.take` or `Stream.batches`.
 
         Returns:
@@ -334,11 +335,13 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
         return join_tables(self, other, JoinOptions(by, how, name))
 
     def _join(self, join_strategy: Any) -> NoReturn:
-        """Reject Faust's ``left_join`` and similar methods."""
+        """Raise `ConfigError`, because Faust's ``left_join`` and similar are not supported."""
         self.combine(join_strategy)
 
     def combine(self, *_: Any, **_options: Any) -> NoReturn:
-        """Not supported, like `&`, `left_join`, `inner_join` and `outer_join`. Use `join`.
+        """Not supported. Use `join` instead.
+
+        The `&` operator, `left_join`, `inner_join` and `outer_join` are not supported either.
 
         Args:
             *_: Ignored.

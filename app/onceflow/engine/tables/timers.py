@@ -80,11 +80,11 @@ class TimerPartition(TimerOrSessionPartition):
 class Timers(Table[K, Timer[V]]):
     """Per-key timers that are stored as state. `App.Timers` returns this object.
 
-    Each key has at most one timer. Change timers with `set` and `cancel`. Read them as in a `Table`
-    whose values are `Timer` objects: with `get`, `items`, `lookup` or `key in timers`.
+    Each key has at most one timer. Change timers with `set` and `cancel`. To read them, use `get`,
+    `items`, `lookup` or `key in timers`, as on a `Table`. The values are `Timer` objects.
 
     Internal:
-        ahead_ms: the fixed delay from a record to its timer's time, if all timers have the same.
+        ahead_ms: a fixed delay that is added to every timer's time. Outer joins use it.
     """
 
     callback = "on_due"
@@ -116,10 +116,11 @@ class Timers(Table[K, Timer[V]]):
 
     @property
     def callback_delay_ms(self) -> int:
-        """The event-time delay before a timer's callback runs: ``grace`` plus ``ahead_ms``.
+        """How long a timer's callback is delayed in event time: ``grace`` plus ``ahead_ms``.
 
-        Normally ``ahead_ms`` is 0, and the delay is counted from the time for which the timer is
-        set. Otherwise it is counted from the time of the record that set the timer.
+        Both are constructor arguments. Normally ``ahead_ms`` is 0, and the delay is counted from
+        the time for which the timer is set. The timers of an outer join use ``ahead_ms`` to wait
+        for matches. Their delay is counted from the time of the record that set the timer.
         """
         return self._ahead_ms + self._grace_ms
 

@@ -1,9 +1,11 @@
 """Versioned tables, which keep past values: ``app.Table(..., history=86400)``.
 
-Such a table is filled by ``follow(topic)``. `decisions.event_time.versioned_values` assigns a key's
-versions to rows, and `state.versioned_table_codec` defines the row format. Old rows are deleted as
-the task's watermark advances. This works as for windows with a grace period, except that no
-callback runs.
+Such a table is filled by ``follow(topic)``. The module `decisions.event_time.versioned_values`
+decides which stored row holds each version of a key. `state.versioned_table_codec` defines the row
+format.
+
+Old rows are deleted as the watermark advances, just like windows with a grace period. No callback
+runs when they are deleted.
 """
 
 from __future__ import annotations
@@ -71,7 +73,10 @@ No clock is precise enough for such a small difference to be real.
 """
 
 _HEADS = split_window_key(HEADS_FROM)[1:]
-"""Dummy window bounds, used in the store key of each key's latest version."""
+"""The dummy window bounds that mark a stored entry as the latest version of its key.
+
+Versioned tables use the store key format of windowed tables, so each store key needs window bounds.
+"""
 
 
 class VersionedPartition(GraceWindowPartition):
@@ -228,7 +233,8 @@ class VersionedPartition(GraceWindowPartition):
     def purge_deleted_key(self, text: bytes, end_ms: int) -> None:
         """Remove the last stored entry of a deleted key, once its whole history has expired.
 
-        ``text`` is the key's JSON. Nothing is removed unless all its versions ended by ``end_ms``.
+        ``text`` is the key, encoded as JSON. The entry is removed only if all versions of the key
+        had ended by the time ``end_ms``.
         """
         head: VersionTreeHead | None = self._read_decoded_row(HEADS_FROM + text)
         if head is not None and head.is_expired(end_ms):
@@ -237,7 +243,11 @@ class VersionedPartition(GraceWindowPartition):
             )
 
     def take_missed_keys(self) -> Iterator[bytes]:
-        """Yield the most recent key that a lookup did not find, and then forget that key."""
+        """Yield the store key of the last lookup that found nothing, and forget that key.
+
+        At most one key is yielded. The caller checks whether the lookup went to the wrong
+        partition.
+        """
         missed, self._missed = self._missed, b""
         if missed:
             yield missed
@@ -255,15 +265,15 @@ class VersionedPartition(GraceWindowPartition):
 
 
 class ExpiredVersionRows(ClosedWindowCollector):
-    """Finds and deletes the past values that are older than a versioned table's history."""
+    """Finds and deletes the past values that have outlived a versioned table's ``history``."""
 
     part: VersionedPartition
 
     def pop_due(self, row_key: bytes) -> None:
-        """Delete a stored entry that holds expired versions of a key.
+        """Delete the stored entry at ``row_key``, which holds expired versions of a table key.
 
-        If the entry records the key's deletion, the key's main entry is removed too, unless it has
-        newer versions.
+        If that entry is a tombstone, also remove the entry that holds the key's latest version. The
+        latter is kept if the key has a version that is newer than the tombstone.
         """
         super().pop_due(row_key)
         address, text = split_version_node_key(row_key)
@@ -331,10 +341,12 @@ class KeyVersions(Generic[V_co]):
         return self.at(get_table_current_time_s(self._table))
 
     def delta(self, d: Duration) -> V_co | MaybeNone:
-        """Return the value at an earlier time.
+        """Return the key's value as it was `d` before the current record's event time.
+
+        Outside an agent, `d` is counted back from the wall-clock time.
 
         Args:
-            d: How far to go back from the time that `value` uses, in seconds or as a `timedelta`.
+            d: How far to go back, in seconds or as a `timedelta`.
         """
         return self.at(self._table.moment() - want_seconds(d))
 

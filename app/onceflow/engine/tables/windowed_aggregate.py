@@ -211,7 +211,11 @@ class WindowedAggregate(LookupMixin):
         self._touched: set[int] = set()
         self._sealed: dict[int, PartitionRowChanges] = {}
         self._has_metadata: set[int] = set()
-        """The partitions that have already stored the aggregate's fields and window size."""
+        """The numbers of the partitions whose stores already hold the aggregate's metadata.
+
+        The metadata consists of the names of the aggregated numbers, such as count and sum, and the
+        window size.
+        """
         self._context, self._gate, self._sender = (
             get_context(app),
             get_delivery_gate(app),
@@ -221,7 +225,10 @@ class WindowedAggregate(LookupMixin):
         self._context.has_event_time |= self.follows_clock
 
     def _partition_factory(self, spec: AggregateSpec) -> Callable[[int, TaskStore], Any]:
-        """Return the function that creates a partition."""
+        """Return a function that creates the object that manages one partition's state.
+
+        The function takes the partition number and the partition's store.
+        """
         if spec.gap_ms is not None:
             windows = SessionWindows(spec.gap_ms, spec.grace_ms or 0)
             return partial(SessionAggregatePartition, spec, windows, self.outputs)
@@ -297,7 +304,7 @@ class WindowedAggregate(LookupMixin):
         return self.spec.grace_ms is not None
 
     def closes_windows(self) -> bool:
-        """Return whether the aggregate has an output for final results."""
+        """Return whether a final result is emitted for each window that closes."""
         return Emit.FINAL in self.outputs
 
     def sends_results_to(self, topics: Container[str]) -> bool:
@@ -330,10 +337,10 @@ class WindowedAggregate(LookupMixin):
 
     @cached_property
     def _metadata_rows(self) -> dict[bytes, bytes]:
-        """The store entries that record the aggregate's fields and window size.
+        """The store entries that describe this aggregate: what it computes, and its window size.
 
-        The window entries do not contain this information. It is used to detect incompatible stored
-        state.
+        The stored windows themselves do not contain this information. These entries are compared
+        with the store's copies to detect incompatible state.
         """
         numbers = ",".join(("count", *self.spec.numbers)).encode()
         return {NUMBERS_KEY: numbers, SIZE_KEY: b"windows of %d ms" % self.spec.size_ms}
@@ -341,7 +348,15 @@ class WindowedAggregate(LookupMixin):
     def _check_stored_state_is_compatible(
         self, row: bytes, metadata: Mapping[bytes, bytes], *, is_own: bool
     ) -> None:
-        """Raise `ConfigError` if a different aggregate or table of this name wrote the rows."""
+        """Raise `ConfigError` if the stored state was written by an incompatible definition.
+
+        That happens if a table, or an aggregate with other settings, has used the same name before.
+
+        Args:
+            row: The value of the first entry in the store.
+            metadata: The stored entries that record what was aggregated, and the window size.
+            is_own: Whether the store keys have the format of an aggregate rather than a table.
+        """
         others = [
             key for key, stored_row in metadata.items() if stored_row != self._metadata_rows[key]
         ]
@@ -496,6 +511,9 @@ def _parse_outputs(name: str, output: Any) -> dict[Emit, Output]:
 
 
 def _build_no_output_records(windows: ChangedWindows) -> list[bytes]:
-    """Return no records, for an aggregate without an output for changes."""
+    """Return an empty list, so that no records are built for changed windows.
+
+    It replaces the key and value functions if an aggregate has no ``emit="changes"`` output.
+    """
     del windows
     return []

@@ -1,12 +1,12 @@
 """Fills a new materialized table with records that were consumed before it existed.
 
 All agents and tables that read a partition share one consumer offset. A new table would therefore
-lack the records that were already processed. So would a table that was removed from the application
-and later added again.
+lack the records that were already processed. The same is true of a table that was removed from the
+application and later added again.
 
 The worker reads the missed records when it is assigned the partition, and writes them all to the
 table in its first transaction. If that transaction aborts, the next transaction writes them again.
-`OffsetBackupRecord.tables` names the tables that have missed no records.
+The tables that have missed no records are listed in `OffsetBackupRecord.tables`.
 """
 
 from __future__ import annotations
@@ -97,8 +97,13 @@ class TableBackfill(EpochListener):
         app_id: str,
         inputs: InputPartitions,
     ) -> None:
-        """Create the backfill. ``times`` is `TopicRegistry.time_extractors`, and ``inputs`` are
-        this worker's input partitions.
+        """Create the backfill, without reading any records yet.
+
+        Args:
+            open_reader: Opens a Kafka reader at the given offsets.
+            times: Maps topic names to their timestamp extractors (`TopicRegistry.time_extractors`).
+            app_id: This application's id. Records addressed to other applications are skipped.
+            inputs: This worker's input partitions.
         """
         self._open_reader = open_reader
         self._times = times

@@ -127,7 +127,7 @@ class TaskManager:
     def _get_tables_of_task(self, task: TaskId) -> dict[str, Any]:
         """Return the task's tables and aggregates, keyed by name.
 
-        A table or aggregate belongs to every task that has the same partition count.
+        These are the tables and aggregates whose partition count equals ``task.partition_count``.
         """
         return {
             source.name: source
@@ -151,7 +151,10 @@ class TaskManager:
         )
 
     def log_takeover_done(self, partitions: Iterable[Partition], fenced: Iterable[str]) -> None:
-        """Log that this worker has taken over these partitions and fenced earlier owners."""
+        """Log that this worker has taken over ``partitions``.
+
+        ``fenced`` identifies the earlier owners that the worker has fenced.
+        """
         for task, inputs in self._group_partitions_by_task(partitions).items():
             log.info(
                 LogEvent.TASK_TAKEN_OVER,
@@ -182,8 +185,9 @@ class TaskManager:
     ) -> list[Any]:
         """Return the tables that must catch up on earlier records of this input partition.
 
-        Only tables that are materialized from the partition's topic are considered. A table must
-        catch up if its changelog is empty, or if ``complete`` is given and lacks the table's name.
+        Only tables that are materialized from the partition's topic are considered. ``complete``
+        contains the names of the tables that have missed no records, or is None if that is unknown.
+        A table must catch up if it is missing from ``complete``, or if its changelog is empty.
         """
         count = self._context.partition_counts[partition.topic]
         store = self.get_store(TaskId(count, partition.number))
@@ -382,8 +386,8 @@ class TaskManager:
     def apply(self, sealed: EpochStoreChanges, held: frozenset[Partition]) -> None:
         """Write the table changes of a committed transaction to the local state stores.
 
-        ``held`` lists the partitions that this worker still owns. Changes to other partitions are
-        skipped.
+        ``sealed`` contains the changes. ``held`` contains the partitions that this worker still
+        owns. Changes to other partitions are skipped.
 
         INV-STATE-1: call this method only after Kafka has committed the transaction.
         """

@@ -73,13 +73,14 @@ amount.
 """
 
 _RECORD_INTERVAL_S: Final = 10.0
-"""How often the progress of a table copy is saved in Kafka, outside a cutover.
+"""How often a blue/green upgrade saves its progress in copying a table.
 
-The interval is long, because every worker reads all of these metadata records.
+The progress is saved as a metadata record in Kafka. The interval is long, because every worker
+reads all of these records. It does not apply during a cutover.
 """
 
 _MEASURE_S: Final = 5.0
-"""How often a table copy fetches the end offsets of the changelogs that it copies."""
+"""How often a blue/green upgrade fetches the end offsets of the changelogs that it copies."""
 
 
 @dataclass(slots=True, eq=False)
@@ -94,8 +95,8 @@ class _ChangelogPartitionCopy:
             offset is determined.
         recorded: The last position that was saved in Kafka.
         recorded_s: When this worker saved ``recorded``.
-        requested: A pair of an upgrade role number and a time. CLI commands increment that number
-            to request current positions. The time says when the copy first answered the request.
+        requested: The last request to save the position, as (request number, time of the first
+            answer). CLI commands make such a request by incrementing `UpgradeRole.number`.
         clearing_from: The next store key to delete while the target table is being cleared;
             otherwise None.
         is_outdated: Whether the target table must be cleared and copied again.
@@ -103,8 +104,8 @@ class _ChangelogPartitionCopy:
         read_to: The next source offset to read. It lies after the buffered records and after any
             transaction markers that follow them.
         end: A recent end offset of the source, and the Unix time at which that offset was fetched.
-        trusted_ms: How long the copy may lag before Kafka could remove tombstones that were not
-            copied yet.
+        trusted_ms: How far the copy can safely lag. Beyond that, Kafka could remove tombstones that
+            were not copied yet.
     """
 
     task: Task
@@ -144,8 +145,9 @@ class _ChangelogPartitionCopy:
         """Return whether the progress of this table copy should now be saved in Kafka.
 
         Progress is normally saved at long intervals. A CLI command can request current progress by
-        incrementing ``role.number``. Every advance is then saved for as long as a cutover may last,
-        because the active version keeps writing to its changelogs while it drains.
+        incrementing ``role.number``. After such a request, every advance is saved until the cutover
+        timeout has passed. Saving once would not be enough, because the active version keeps
+        writing to its changelogs while it drains.
         """
         recorded, (number, requested_s), now_s = self.recorded, self.requested, env.monotonic()
         if recorded is None or position.complete_ms - recorded.complete_ms > self.trusted_ms // 8:
@@ -166,10 +168,13 @@ class _ChangelogPartitionCopy:
     def can_resume(
         self, position: ChangelogCopyPosition, topic_id: str, marks: LogStartAndEndOffsets
     ) -> bool:
-        """Return whether copying can resume at a position without missing any tombstone.
+        """Return whether copying can resume at ``position`` without missing any tombstone.
 
-        Retention can remove tombstones too: Faust creates the changelog of a windowed table with a
-        retention time.
+        ``topic_id`` and ``marks`` are the source changelog's current id and its start and end
+        offsets. A recreated changelog cannot be resumed.
+
+        Tombstones are removed by compaction, and in windowed tables also by retention. That is
+        because Faust creates the changelog of a windowed table with a retention time.
         """
         is_cut = 0 < position.offset < marks.low and self.layout is StoreKeyLayout.WINDOWED
         return is_same_topic(position.topic_id, topic_id) and not (
@@ -227,9 +232,9 @@ class UpgradeTableCopier(EpochListener):
         self._has_space = asyncio.Event()
 
     def sync_with_tasks(self) -> None:
-        """Start and stop table copies so that they match this worker's running tasks.
+        """Start copying tables for newly running tasks, and stop for tasks that no longer run.
 
-        Call it between two epochs.
+        Call this method between two transactions.
         """
         upgrade = self.context.upgrade
         if not (upgrade.is_shadow or self._copies):
@@ -417,7 +422,10 @@ class UpgradeTableCopier(EpochListener):
         return self._count_buffered_epochs() >= 1
 
     def is_clearing(self) -> bool:
-        """Return whether a target table may still have old entries to delete before copying."""
+        """Return whether any table that receives a copy may still have old entries to delete.
+
+        Such a table must be emptied before copying begins.
+        """
         return any(each.recorded is None or each.is_outdated for each in self._copies.values())
 
     def collect_records_to_commit(

@@ -38,9 +38,9 @@ from faust.types.models import FieldDescriptorT
 from faust.types.tables import WindowWrapperT
 
 _FUNCTIONS_MAX = 500
-"""The maximum number of functions to inspect for one agent.
+"""The maximum number of functions to inspect when searching an agent's code for topics.
 
-A higher number suggests that the inspection has entered a library.
+If an agent seems to use more functions than this, the search has probably entered a library.
 """
 
 _LOADS_OF_NAMES = frozenset(
@@ -52,7 +52,10 @@ _DERIVING_METHODS = frozenset({"group_by", "through"})
 
 
 _OBJECTS_MAX: Final = 2_000
-"""The most functions, classes and values that `find_reachable_objects` inspects per function."""
+"""The maximum number of objects that one call of `find_reachable_objects` inspects.
+
+Functions, classes and other values all count.
+"""
 
 _VALUES_MAX: Final = 100_000
 """The maximum size of a collection that is searched for tables and topics.
@@ -77,7 +80,11 @@ _LIBRARIES: Final = sys.stdlib_module_names | {
     *("faust", "mode", "orjson", "msgspec", "pydantic", "attr"),
     *("numpy", "pyarrow", "polars", "pandas", "duckdb"),
 }
-"""The top-level packages whose code is assumed not to use the application's objects."""
+"""The libraries that are skipped when an agent's code is searched for tables and topics.
+
+Each item is the name of a top-level package. Its code is assumed not to use the application's
+objects.
+"""
 
 _UNBOUNDED_NAMES: Final = frozenset(
     {"app", "tables", "forward", "channel", "current_event", "current_agent"}
@@ -286,8 +293,8 @@ def _parse_group_by_call(call: ast.Call, known: dict[str, Any], found: ObjectsUs
 def find_deduplicate_call(function: Any) -> DeduplicateCall | None:
     """Return the first ``deduplicate`` call in a function's source code, or None.
 
-    A call counts only if its name and scope can be determined without running the code. Helper
-    functions are not searched.
+    A call counts only if its ``name`` and ``scope`` arguments can be determined without running the
+    code. Helper functions are not searched.
     """
     function = inspect.unwrap(function)
     if not isinstance(function, FunctionType) or not any(
@@ -315,8 +322,11 @@ def find_deduplicate_call(function: Any) -> DeduplicateCall | None:
 def _parse_deduplicate_call(call: ast.Call, known: dict[str, Any]) -> DeduplicateCall | None:
     """Extract the arguments of a ``deduplicate`` call from its syntax tree.
 
-    Return None if the ``name`` or ``scope`` argument is known only at run time. Also return None if
-    the call has no ``within=``, because it then calls an unrelated method with the same name.
+    ``known`` maps variable names to their values.
+
+    Return None if the ``name`` or ``scope`` argument cannot be determined before run time. Also
+    return None if the call has no ``within=``. Such a call belongs to an unrelated method that is
+    also named ``deduplicate``.
     """
     given = {each.arg: each.value for each in call.keywords}
     name = _evaluate_constant(given.get("name"), known)
@@ -334,7 +344,10 @@ def _parse_deduplicate_call(call: ast.Call, known: dict[str, Any]) -> Deduplicat
 
 
 def _is_none(node: ast.expr | None, known: dict[str, Any]) -> bool:
-    """Return whether an argument is missing, or is known to be None."""
+    """Return whether the call argument ``node`` was omitted, or is known to be None.
+
+    ``known`` maps variable names to their values.
+    """
     match node:
         case ast.Constant(value):
             return value is None
@@ -377,9 +390,10 @@ def get_static_attributes(value: object) -> dict[str, Any]:
 
 @dataclass(frozen=True, slots=True)
 class AgentTopicsAndTables:
-    """The topics and tables that one agent uses, in the order in which its code names them.
+    """The topics and tables that one agent uses, in the order in which its code mentions them.
 
-    An input topic appears in ``sends`` only if the agent also sends to that topic.
+    The field ``sends`` lists the output topics. An input topic appears there only if the agent also
+    writes to that topic.
     """
 
     reads: tuple[str, ...]

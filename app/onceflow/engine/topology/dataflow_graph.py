@@ -42,7 +42,8 @@ class UpstreamTopicSources(NamedTuple):
     Fields:
         topics: The topics whose records cause writes to the intermediate topic, either directly or
             by closing a window.
-        later_ms: How long after its event time a record may be sent to the intermediate topic.
+        later_ms: The maximum delay between a record's event time and the resulting write to the
+            intermediate topic.
     """
 
     topics: frozenset[str]
@@ -171,9 +172,9 @@ class DataflowGraph:
     def map_tables_to_input_topics(self) -> dict[str, set[str]]:
         """Map each table or aggregate to the input topics of the agents that use it.
 
-        A table is left out if an agent may use it on a stream derived by ``group_by`` or
-        ``through``. The input topic of such a stream is known only at run time. A materialized
-        table is mapped to its source topics only.
+        A table is left out if one of its agents calls ``group_by`` or ``through``. The topic that
+        such an agent really reads is known only at run time. A table that is materialized from
+        topics is mapped to those topics only.
         """
         found: dict[str, set[str]] = {}
         unknown: set[str] = set()
@@ -298,7 +299,9 @@ class DataflowGraph:
     def _find_result_topics(self, source: Any, seen: set[int]) -> set[str]:
         """Return the topics to which a table's callback or an aggregate sends its results.
 
-        If the callback uses other tables, the result topics of those tables are included.
+        ``source`` is the table or aggregate. If the callback uses other tables, the result topics
+        of those tables are included. ``seen`` collects the ``id()`` of each visited source, so that
+        cycles end.
         """
         seen.add(id(source))
         if source in self._state.aggregates:
@@ -350,12 +353,14 @@ class DataflowGraph:
         return known
 
     def find_internal_topic_sources(self) -> Mapping[str, UpstreamTopicSources]:
-        """Map topics that the application writes and reads to the topics that feed them.
+        """Map each intermediate topic to the topics that feed it.
 
-        For example, if an agent reads A and sends to B, then B maps to A. B is included only if its
-        records reach a table that uses event time.
+        An intermediate topic is a topic that the application both writes and reads. For example, if
+        an agent reads A and sends to B, then B maps to A. B is included only if its records reach a
+        table that uses event time.
 
-        If B also feeds A, then A is left out, because the two topics would wait for each other.
+        If B also feeds A, then A is not listed for B. Otherwise the watermarks of the two topics
+        would wait for each other.
         """
         self._invalidate_if_stale()
         if self._causes is None:
@@ -384,10 +389,10 @@ class DataflowGraph:
         return self._causes
 
     def _collect_internal_sends(self) -> dict[str, set[tuple[str, int]]]:
-        """Map topics that the application writes and reads to the topics that feed them.
+        """Map each topic that the application both writes and reads to the topics that feed it.
 
-        Each value is a set of (feeding topic, delay in ms) pairs. The delay says how long after its
-        event time a record may be sent.
+        Each value is a set of (feeding topic, delay in ms) pairs. The delay is the longest time
+        between a record's event time and the resulting send.
         """
         found: dict[str, set[tuple[str, int]]] = {}
 
@@ -479,9 +484,10 @@ def _transitive_closure(topics: Iterable[str], *sources: Mapping[str, Iterable[s
 
 
 def is_onceflow_function(function: Any) -> bool:
-    """Return whether a function is part of onceflow rather than of the application.
+    """Return whether a callback is part of onceflow rather than of the application.
 
-    Also return True for None. A function of onceflow uses only the table that it belongs to.
+    Also return True for None. Such a callback needs no code inspection, because onceflow's
+    callbacks use only the table that they belong to.
     """
     if function is None:
         return True

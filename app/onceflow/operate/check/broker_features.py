@@ -23,9 +23,11 @@ _TRIMMED_TOPIC_ROLES = frozenset({TopicRole.OUTBOX, TopicRole.REPARTITION})
 def check_optional_broker_features(
     versions: Mapping[int, int], settings: Settings, facts: AppKafkaState | None
 ) -> Iterator[Finding]:
-    """Report the optional broker features that are unsupported, or denied by ACLs.
+    """Report the optional features that the brokers do not support, or that ACLs deny.
 
-    If the command names an application, only the features that the application needs are reported.
+    ``versions`` has the API versions that the brokers support. ``facts`` is None if the user ran
+    ``onceflow check`` without an application. Otherwise only the features that the application
+    needs are reported.
     """
     problems = {
         feature: problem
@@ -88,9 +90,11 @@ def _build_feature_warning(feature: BrokerFeature, problem: str) -> Finding:
 
 
 async def check_history_retention(admin: KafkaAdmin, facts: AppKafkaState, keep_ms: int) -> Finding:
-    """Check that compaction of the changelogs will not delete the state history.
+    """Check that compaction will not delete old table values within ``keep_ms``.
 
-    If the compaction lag of a changelog is too short, check that a worker is allowed to raise it.
+    These values in the changelog topics are the application's state history. If a changelog's
+    ``min.compaction.lag.ms`` is below ``keep_ms``, also check that a worker is allowed to raise
+    that setting.
     """
     changelogs = {
         t.name: t.config for t in facts.topology.topics if COMPACTION_LAG_CONFIG in t.config

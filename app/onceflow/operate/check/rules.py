@@ -135,7 +135,11 @@ def compute_overall_result(findings: Iterable[Finding]) -> OverallCheckResult:
 
 
 _TXN_OFFSET_COMMIT, _OFFSET_FETCH, _END_TXN, _GROUP_HEARTBEAT = 28, 9, 26, 68
-"""Request types (API keys) of Kafka's protocol."""
+"""The API keys of four Kafka requests, each in the constant named after its request.
+
+For example, ``_END_TXN`` is the API key of EndTxn. ``_GROUP_HEARTBEAT`` is that of
+ConsumerGroupHeartbeat.
+"""
 
 _MIN_API_VERSIONS = {_TXN_OFFSET_COMMIT: 3, _OFFSET_FETCH: 7}
 """The minimum API version that the brokers must support, by request type."""
@@ -147,9 +151,9 @@ _SKEW_WARNING_S = 2.0
 A larger skew makes record ages and log timestamps misleading.
 """
 _SKEW_FAILURE_S = 1_800.0
-"""The clock skew between this machine and a broker above which the check fails.
+"""The clock skew between this machine and a broker above which ``onceflow check`` fails.
 
-The value is half of Kafka's default limit for future timestamps, which is one hour.
+By default, Kafka accepts timestamps up to one hour in the future. This value is half an hour.
 """
 
 INTERNAL_TOPICS = ("__transaction_state", CONSUMER_OFFSETS_TOPIC)
@@ -282,7 +286,11 @@ def _format_days(days: float) -> str:
 
 
 def check_poll_interval(settings: Settings) -> Finding:
-    """Check the maximum poll interval against the session and processing timeouts."""
+    """Check that ``max.poll.interval.ms`` is long enough.
+
+    It must exceed the timeout for processing one record. With the classic group protocol, it must
+    also be at least the session timeout.
+    """
     interval_ms, processing_timeout_ms = (
         settings.max_poll_interval_ms,
         round(settings.record_bound_s * 1000),
@@ -360,7 +368,11 @@ def _format_partitions(numbers: tuple[int, ...]) -> str:
 
 
 def report_test_transaction(outcome: TransactionProbeResult, id_prefix: str) -> Iterator[Finding]:
-    """Report the result of the test transaction."""
+    """Yield a finding that says whether the test transaction of ``onceflow check`` worked.
+
+    ``id_prefix`` is the prefix of the transactional ids. After a failure, the finding advises
+    granting ACLs on this prefix.
+    """
     report = CheckFindingFactory("transactions")
     if outcome.error is not None and outcome.failed_at is not None:
         message = (
@@ -711,7 +723,8 @@ def _check_acls(facts: AppKafkaState) -> Finding:
 def _format_missing_acls(facts: AppKafkaState, user: AclNeededBy) -> str:
     """Return a text that lists the missing ACLs, or "" if no ACL is missing.
 
-    ``user`` selects whose ACLs are checked: the workers' or the CLI commands'.
+    ``user`` selects which ACLs to check: those that workers need, or those that only CLI commands
+    need.
     """
     granted: dict[tuple[AclResourceType, str], frozenset[str] | None] = {
         (AclResourceType.TOPIC, name): frozenset()

@@ -151,7 +151,10 @@ def check_data_directory_disk(directory: Path, free_bytes: int, *, is_writable: 
 
 
 def check_open_file_limit(limit: int, stores_max: int) -> Finding:
-    """Check that the open-file limit suffices for a worker that owns every partition."""
+    """Check that the open-file limit suffices for a worker that owns every partition.
+
+    ``stores_max`` is the number of state stores that such a worker has.
+    """
     needed = min_open_file_limit(stores_max)
     report = CheckFindingFactory("open-files")
     if limit < needed:
@@ -184,7 +187,10 @@ def check_http_port(settings: Settings, *, is_free: bool) -> Finding:
 
 
 async def check_coordinator_health(settings: Settings, timeout_s: float) -> Finding:
-    """Check the coordinator cluster, which responds only if a majority of its nodes is running."""
+    """Check that onceflow's coordinator cluster responds, if a cluster is configured.
+
+    The cluster responds only if a majority of its nodes is running.
+    """
     options = options_from_settings(settings, timeout_s)
     if options is None:
         return CheckFindingFactory("coordinator").ok(
@@ -252,7 +258,8 @@ async def run_preflight_checks(
 ) -> CheckReport:
     """Check everything that a worker depends on, and return all findings.
 
-    ``timeout_s`` is the timeout of each request.
+    ``probes`` are the optional checks to include, which have side effects. ``timeout_s`` is the
+    timeout of each request.
     """
     topology = None if target.runtime is None else describe_topology(target.runtime)
     return await _PreflightCheckRunner(target, probes, timeout_s, topology).run()
@@ -409,9 +416,10 @@ class _PreflightCheckRunner:
         """Create the temporary topic for the test transaction.
 
         Returns:
-            A pair. The first item is the topic's name, or None if creation failed or the brokers do
-            not allow deleting topics. The second item says whether the broker sets the record
-            timestamps (``LogAppendTime``). Some brokers do not allow that setting.
+            A pair. The first item is the topic's name, or None if the topic was not created. It is
+            not created if the request fails, or if the brokers do not allow deleting topics. The
+            second item says whether the topic uses ``LogAppendTime``, which some brokers do not
+            allow.
         """
         may_delete = (cluster.settings or {}).get("delete.topic.enable") != "false"
         why = (

@@ -1,18 +1,19 @@
 """Reads an application's dead-letter queue, and predicts which replays would be late.
 
-A dead letter is a copy of a failed record, with extra headers that say where it came from and why
-it failed. A dead letter without these headers was written by another program. It is listed, but
-cannot be replayed.
+A *dead letter* is a copy of a failed record. onceflow adds headers that say where the record came
+from and why it failed. A dead letter without these headers was written by another program. Such a
+dead letter is listed, but cannot be replayed.
 
-When a dead letter is replayed, the same transaction writes a receipt to the compacted topic
-``<app>-dead-letter-replayed``. Receipts are kept forever. A receipt's key has the dead letter's
-topic id, partition and offset, so old receipts do not match a recreated topic. Committed offsets
-could not replace receipts: they cannot mark individual records, and they expire after a week in an
-empty group.
+To *replay* a dead letter is to send its record to the original topic again. The same transaction
+writes a *receipt*, which marks the dead letter as replayed. Receipts are kept forever in the
+compacted topic ``<app>-dead-letter-replayed``. A receipt's key has the dead letter's topic id,
+partition and offset, so old receipts do not match a recreated topic. Committed offsets could not
+replace receipts: they cannot mark individual records, and they expire after a week in an empty
+group.
 
-A replayed record is late if its windows have already closed. This is predicted from the watermarks
-that are stored with the committed offsets. Watermarks keep advancing on idle partitions, so the
-actual replay may have more late records.
+A replayed record is *late* if its windows have already closed. This module predicts that from the
+watermarks that are stored with the committed offsets. Watermarks keep advancing on idle partitions,
+so the actual replay may have more late records than predicted.
 """
 
 from __future__ import annotations
@@ -147,9 +148,9 @@ def parse_dead_letters(run: RecordRun) -> Iterator[DeadLetter]:
 def split_dead_letter_headers(headers: Headers) -> tuple[dict[str, str], Headers]:
     """Split a dead letter's headers into onceflow's headers and the record's original headers.
 
-    onceflow's headers are returned as a dict by name. A name can occur twice if the failed record
-    was itself a resent dead letter. In that case, only the last occurrence counts as added by
-    onceflow.
+    onceflow's headers are returned as a dict by name. A header name can occur twice, if a dead
+    letter was resent and then failed again. The last occurrence then goes into the dict, and the
+    earlier one counts as an original header.
     """
     own_headers: dict[str, str] = {}
     original: Headers = []
@@ -246,9 +247,10 @@ class RedriveVersionRouter:
         )
 
     def get_recipient_header_id(self, dead_letter: DeadLetter) -> str:
-        """Return the recipient id to write into the header of a replayed record.
+        """Return the id that addresses a replayed dead letter to one application version.
 
-        The id names the application version that must process the record.
+        The id is written into a header of the replayed record. It identifies the version that must
+        process the record.
         """
         if _is_marked_as_shadow_failure(dead_letter):
             return get_shadow_replay_id(self.owner, self.family.notes[self.owner])
@@ -263,14 +265,14 @@ class RedriveVersionRouter:
         return {name: find_known_topics(metadata) for name, metadata in self.family.notes.items()}
 
     def redirect_to_recipient(self, dead_letter: DeadLetter) -> DeadLetter:
-        """Return a copy of a dead letter that points to the recipient version's repartition topic.
+        """Redirect a dead letter to the repartition topic of the version that will process it.
 
         In a blue/green upgrade, each application version has separate repartition topics. A record
         that failed in the old version's topic must be replayed into the new version's equivalent
-        topic. So the copy has that topic as its origin.
+        topic. This method returns a copy of the dead letter with that topic as its ``origin``.
 
-        The dead letter is returned unchanged if it cannot be redirected. For example, a record may
-        have further onceflow headers, which are valid only in the original topic.
+        A dead letter that cannot be redirected is returned unchanged. One example is a record with
+        additional onceflow headers that are valid only in the original topic.
         """
         origin = dead_letter.origin
         topic = None if origin is None else self._repartition_topic_map.get(origin.topic)
@@ -288,12 +290,14 @@ class RedriveVersionRouter:
 
     @cached_property
     def _repartition_topic_map(self) -> dict[str, str]:
-        """Maps the repartition topics of the version ``owner`` to those of the active version.
+        """Maps an earlier app version's repartition topics to those of the active version.
 
-        The map is empty if the active version rebuilt a table by reprocessing the input. That
-        reprocessing included the failed record, so a replay would process the record twice. The
-        reprocessing could not skip the record, because a dead letter from a repartition topic does
-        not identify the original input record.
+        The earlier version is ``self.owner``, whose dead-letter queue is being replayed.
+
+        The map is empty if the active version rebuilt a table by reprocessing the input. The active
+        version has then already processed the failed records, so a replay would process them twice.
+        It could not skip them, because a dead letter from a repartition topic does not identify the
+        original input record.
         """
         active, metadata = self.family.active, self.family.notes
         plan = find_standby_plan(metadata[active])
@@ -474,7 +478,11 @@ class LateRedriveReport(NamedTuple):
 async def find_late_dead_letters(
     app: Any, dead_letters: Sequence[DeadLetter], time_ms: int | None = None
 ) -> LateRedriveReport:
-    """Determine the tables for which each dead letter would be late if it were replayed now."""
+    """Determine the tables for which each dead letter would be late if it were replayed now.
+
+    For example, a record is late if its window has already closed. If ``time_ms`` is given, it
+    replaces the event time of every record.
+    """
     runtime = get_runtime(app)
     sources = {
         str(each.name): each
@@ -617,7 +625,11 @@ class _LateRedriveChecker:
         return number if users and not is_repartitioned else None
 
     def _find_late_threshold_ms(self, name: str, number: int | None) -> float:
-        """Return the event time below which records are late for a table."""
+        """Return the event time below which records are late for the table ``name``.
+
+        ``number`` is the table's partition. If it is None, the partition with the highest watermark
+        is used.
+        """
         source = self.sources[name]
         count = self.counts.get(source.changelog_topic_name, 0)
         users = {e.start for e in self.ways if e.kind is EdgeKind.USES and e.end == f"table:{name}"}
@@ -636,7 +648,11 @@ class _LateRedriveChecker:
 
 
 def compute_late_threshold_ms(source: Any, watermark_ms: int) -> float:
-    """Return the event time below which a record is late for at least one of its windows."""
+    """Return the event time below which a record is late for the table ``source``.
+
+    For a windowed table, a record counts as late if at least one of its windows has closed.
+    ``source`` may also be a table with a TTL, or a set of timers.
+    """
     if isinstance(source, Timers):
         return watermark_ms
     if (ttl_ms := get_ttl_ms(source)) is not None:

@@ -69,7 +69,10 @@ class RedriveStatus(StrEnum):
     NO_PARTITION = "no_partition"
     """The topic or partition that the failed record came from no longer exists."""
     NO_READER = "no_reader"
-    """The record came from an internal topic that no agent reads any more, because of a rename."""
+    """The record came from an internal topic that no agent reads any more.
+
+    This happens after a rename in the application changes the name of the topic.
+    """
     RECORD_GONE = "record_gone"
     """The record was too large to copy to the DLQ, and its original topic no longer has it."""
     REPROCESSED = "reprocessed"
@@ -77,8 +80,8 @@ class RedriveStatus(StrEnum):
     SHADOW_MODE = "shadow_mode"
     """The record needs no replay, because another application version has emitted its output.
 
-    During a blue/green upgrade, the record failed in the standby version, which ran in shadow mode.
-    That version has since become active.
+    The record failed in the standby version of a blue/green upgrade, while the standby's output was
+    suppressed (shadow mode). The standby has since become the active version.
     """
 
 
@@ -208,7 +211,10 @@ def recover_original_record(config: ClientConfig, dead_letter: DeadLetter) -> Ou
 
 
 async def ensure_receipt_topic(app: Any, dlq: DeadLetterQueue) -> DeadLetterQueue:
-    """Create the topic that tracks replayed dead letters, if it does not exist."""
+    """Create the topic that tracks replayed dead letters, if it does not exist.
+
+    Return ``dlq``, or a copy of it that is updated to say that the topic exists.
+    """
     if dlq.has_notes:
         return dlq
     if not app.conf.topic_allow_declare:
@@ -237,9 +243,16 @@ def redrive_dead_letters(
 ) -> int:
     """Send dead letters back to their original topics, and return how many were sent.
 
-    A dead letter is skipped if another command has replayed it in the meantime. ``time_ms``
-    replaces the event times of the records. ``max_ages_ms`` is the result of
-    `fetch_max_record_ages_ms`. This call does blocking I/O.
+    A dead letter is skipped if another command has replayed it in the meantime. This call does
+    blocking I/O.
+
+    Args:
+        dlq: the dead-letter queue.
+        dead_letters: the dead letters to send.
+        receipt: says who replays the records, and when. It is stored for each dead letter.
+        on_progress: receives the numbers of sent and of remaining dead letters.
+        time_ms: if given, replaces the event time of every record.
+        max_ages_ms: how old a record's timestamp may be, by topic; see `fetch_max_record_ages_ms`.
 
     Raises:
         OutcomeUnknown, Unreachable: Kafka did not respond. A retry is safe, because it skips the
@@ -288,10 +301,13 @@ def _commit_redrive_unless_cutting_over(
     copies: Mapping[DeadLetterId, OutgoingRecord],
     receipt: RedriveReceipt,
 ) -> None:
-    """Commit replayed records and their receipts, or abort if a blue/green cutover has begun.
+    """Commit replayed dead letters, or abort and raise if a blue/green cutover has begun.
 
-    The order matters: the records are produced first, and the cutover is checked afterwards. So a
-    cutover that begins after the check sees the records. It cannot leave them unprocessed in a
+    ``copies`` has the record to send for each dead letter. The same transaction writes ``receipt``
+    for each dead letter, to mark it as replayed.
+
+    The order matters: this function first produces the records, and then checks for a cutover. So a
+    cutover that begins after the check sees the records, and cannot leave them unprocessed in a
     repartition topic.
     """
 

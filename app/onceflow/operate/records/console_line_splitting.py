@@ -18,9 +18,10 @@ _NULLS: Final = ("null", "NULL")
 """The strings that the console consumer and ``kcat -Z`` print for a null key or value."""
 
 _KEY_CHARACTERS_MAX: Final = 1024
-"""How many characters after an input line's key are searched for a second key separator.
+"""The maximum number of characters to search for a second separator in an input line.
 
-A second separator can make it unclear where the key ends. The limit keeps the search cheap.
+The search starts after the first separator, which normally ends the record's key. A second
+separator can make it unclear where the key ends. The limit keeps the search cheap.
 """
 
 _NO_HEADERS: Final = "NO_HEADERS"
@@ -137,8 +138,8 @@ class ConsoleLineSplitter:
     ) -> None:
         """Reject a line in which it is unclear where the key ends and the value begins.
 
-        This happens if the separator occurs several times. The first column may then be the
-        headers, or only the first part of the key.
+        This can happen if the separator occurs several times. The text in ``key`` may then really
+        be the record's headers, or only the first part of its key.
         """
         if self._separator not in value or is_json_text(value):
             return

@@ -66,8 +66,10 @@ class DecodedDeadLetter(NamedTuple):
 def decode_produced_record(
     topic: str, record: PendingRecord | Record, dead_letters: str
 ) -> DecodedOutputRecord | DecodedDeadLetter:
-    """Decode a record that the application produced into a `DecodedOutputRecord` or a
-    `DecodedDeadLetter`.
+    """Decode a record that the application produced, for display.
+
+    ``dead_letters`` is the name of the dead-letter topic. A record of that topic becomes a
+    `DecodedDeadLetter`, and any other record becomes a `DecodedOutputRecord`.
     """
     value = decode_for_display(record.value, is_json=True)
     if topic == dead_letters:

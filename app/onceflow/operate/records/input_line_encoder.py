@@ -35,10 +35,10 @@ _KEY_BEFORE_JSON: Final = re.compile(r"""[^{\["]*?([\t:;|,]) *[{\[]""")
 
 
 class LineFormat(NamedTuple):
-    """Describes how to turn a line of input into a record.
+    """The options for turning a line of input into a record.
 
-    ``fields`` extracts the key and timestamp from a JSON line. `InputColumnOptions` describes the
-    other attributes.
+    The attribute ``fields`` is the extractor for the key and timestamp of a JSON line. The other
+    attributes have the same meaning as in `InputColumnOptions`.
     """
 
     fields: KeyTimeExtractor

@@ -63,7 +63,10 @@ def encode_bytes_for_json(raw: bytes | None) -> dict[str, str] | None:
 def build_record_document(
     run: RecordRun, index: int, schemas: SchemaCache | None
 ) -> dict[str, Any]:
-    """Return the JSON document of a record. Its fields are a public interface."""
+    """Return one record as a JSON document, whose fields are a public interface.
+
+    ``run`` is a batch of polled records, and ``index`` is the record's position in the batch.
+    """
     headers = (run.headers[index] if run.headers is not None else None) or []
     key, exact_key = _format_key_or_value("key", run.keys[index], schemas)
     value, exact_value = _format_key_or_value("value", run.values[index], schemas)
@@ -84,8 +87,8 @@ def _format_key_or_value(
 ) -> tuple[Any, dict[str, str]]:
     """Convert a record's key or value to JSON, and return ``(json, extra_fields)``.
 
-    ``extra_fields`` is empty if the original bytes can be derived from the JSON. Otherwise it has
-    one field with the exact bytes, such as ``value_hex``.
+    ``name`` is ``"key"`` or ``"value"``. ``extra_fields`` is empty if the original bytes can be
+    derived from the JSON. Otherwise it has one field with the exact bytes, such as ``value_hex``.
     """
     if raw is None:
         return None, {}

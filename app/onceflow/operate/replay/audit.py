@@ -32,9 +32,10 @@ class AuditResult:
         from_ms, until_ms: the period that was audited.
         rows: the number of changed entries per table.
         differences: the entries whose stored value differs from the recomputed value.
-        unsteady: the tables that were excluded because they cannot be recomputed reliably. Their
-            entries may depend on the order of several inputs, or differ between runs. They may also
-            depend on a compacted topic, a wall-clock TTL, or an overdue callback.
+        unsteady: the tables whose differences are left out, because these tables cannot be
+            recomputed reliably. For example, their entries differ between runs, or depend on the
+            order of several inputs. Other causes are a compacted input topic, a wall-clock TTL, and
+            a callback that was due but had not yet run.
     """
 
     from_ms: int

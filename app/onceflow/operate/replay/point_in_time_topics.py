@@ -199,11 +199,11 @@ class ReplayLog(MemoryLog):
         self._offsets.update({p: OffsetAndMetadata(at, marker) for p, at in start.offsets.items()})
 
     def now_ms(self) -> int:
-        """Return the replay's simulated time, which is the original commit time."""
+        """Return the replay's simulated time: when the current input was originally committed."""
         return self.ahead_ms
 
     def drop_buffered_input(self) -> None:
-        """Discard the buffered input records, once their epoch has been committed."""
+        """Discard the buffered input records, after the replay has committed their transaction."""
         self._recorded.clear()
         self._arrived.clear()
 
@@ -233,9 +233,10 @@ class ReplayLog(MemoryLog):
     def read(
         self, partition: Partition, offset: int, records_max: int, fetch: int
     ) -> RecordRun | None:
-        """Return consecutive records of a partition, starting at ``offset``.
+        """Return up to ``records_max`` consecutive records of a partition, from ``offset`` on.
 
-        Return None if there are no such records.
+        Return None if there are no such records. The number ``fetch`` is only copied into the
+        result.
         """
         if partition not in self._ends:
             return super().read(partition, offset, records_max, fetch)
@@ -252,7 +253,8 @@ class ReplayLog(MemoryLog):
     ) -> list[tuple[int, int]]:
         """Append the records and offsets that the replayed application writes.
 
-        Changelog records are collected in ``changed``, and output records in ``sent``.
+        Changelog records are collected in ``self.changed``, and output records in ``self.sent``.
+        Return a (partition number, offset) pair for each record in ``entries``.
         """
         listed, positions = list(entries), list[tuple[int, int]]()
         changes: dict[Partition, tuple[list[bytes | None], list[bytes | None]]] = {}

@@ -118,7 +118,7 @@ class _ReplayTopologyDriver(TopologyDriver):
     def abort_replay_with_error(self, error: ConfigError) -> None:
         """Stop the replay, so that nothing more is committed.
 
-        The running call to this driver raises ``error``, and so does every later call.
+        Any call to this driver that is in progress raises ``error``, and so does every later call.
         """
         self._error = self._error or error
         self._on_worker_exit(error, error.exit_code)
@@ -129,11 +129,13 @@ class _ReplayTopologyDriver(TopologyDriver):
         super()._raise_if_failed()
 
     async def watch_for_stall(self, timeout_s: float) -> None:
-        """Fail the replay if the agents make no progress for ``timeout_s``.
+        """Fail the replay if the agents make no progress for ``timeout_s`` seconds.
 
         This applies only if the application has background tasks. A replay does not run these
-        tasks, so an agent could wait for them forever. The timeout is measured by counting checks,
-        so time spent paused in a debugger does not count.
+        tasks, so an agent could wait for them forever.
+
+        This method measures time by counting its periodic checks, not by reading a clock. So a
+        pause in a debugger does not cause a timeout.
         """
         runtime, checks, before = self._runtime, 0, None
         while checks * _STALL_CHECK_INTERVAL_S < timeout_s or not runtime.background.skipped:
@@ -300,7 +302,11 @@ class ReplayRunner:
         ) | frozenset(get_runtime(self._app).context.repartition_topics)
 
     async def _create_in_memory_topics(self, recomputed_topics: frozenset[str]) -> None:
-        """Create the application's topics in memory, with their real partitions and settings."""
+        """Create the application's topics in memory, with their real partitions and settings.
+
+        ``recomputed_topics`` are the topics that the replay fills with its own output, instead of
+        reading their original records from Kafka.
+        """
         wanted = {name for checkpoint in self._history.notes for name in checkpoint.topics} | {
             *self._sources
         }
@@ -355,11 +361,11 @@ class ReplayRunner:
         return {partition: first for partition, first in firsts.items() if first is not None}
 
     def _get_recorded_watermark_ms(self, task: TaskId, feeds: frozenset[str]) -> int | None:
-        """Return the watermark that a table had at this point of the original run.
+        """Return the watermark that a table had when the current input was originally processed.
 
-        ``feeds`` names the table's input topics, and ``task`` identifies the partition. If the
-        table had different input topics in the original run, return the lowest recorded watermark
-        of ``task``.
+        ``feeds`` is the set of the table's input topics, and ``task`` identifies the table's
+        partition. The table may have had different input topics originally. In that case, return
+        the lowest watermark that was recorded for ``task``.
         """
         known = self._watermarks.get(task, {})
         return known.get(feeds) if feeds in self._feeds else min(known.values(), default=None)
@@ -468,7 +474,9 @@ class ReplayRunner:
     ) -> list[DecodedOutputRecord | DecodedDeadLetter]:
         """Return the output records that were sent since the last call.
 
-        If the replay is restricted to a key, only the records for that key are returned.
+        If the user selected a key to replay, only the output with that key is returned. Pass
+        ``is_of_key=True`` if the output came from an input record with the selected key. The output
+        is then not filtered by key.
         """
         dead_letters = get_runtime(self._app).context.dead_letter_topic
         sent, self.log.sent = self.log.sent, []

@@ -211,8 +211,8 @@ def _compute_entry_expiry_cutoff_ms(
 ) -> int | None:
     """Return the time up to which a table's windows have closed or its timers have fired.
 
-    ``number`` is the table's partition. Pass the result to `is_entry_window_expired` as
-    ``closed_ms``.
+    ``number`` is the table's partition, and ``until_ms`` is the time at which the replay ends. Pass
+    the result to `is_entry_window_expired` as ``closed_ms``.
     """
     task = runtime.tasks.open.get(TaskId(table.partition_count, number))
     time_source = table.kind.time_source if isinstance(table, StoredTable) else None
@@ -249,11 +249,11 @@ def find_duplicates_in_wrong_partition(app: Any, replay: ReplayRunner) -> Iterat
     """Yield the table entries that have a second copy in the wrong partition.
 
     A partition is wrong if the entry's key does not hash to it. Comparing replayed and stored
-    values cannot reveal such a copy. Each partition updates its own copy, and the replay reproduces
-    both copies.
+    values cannot reveal such a copy, because the replay reproduces both copies: each partition
+    updates its own.
 
-    A table is checked only if all its changed entries are in the correct partitions. This call does
-    blocking I/O.
+    This function checks only the tables in which every entry that the replay changed is in the
+    correct partition. It does blocking I/O.
     """
     runtime = get_runtime(app)
     for table in runtime.state_registry.list_state_sources():

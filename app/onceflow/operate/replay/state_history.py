@@ -67,9 +67,10 @@ class HistoryStartLimit(NamedTuple):
     """A time before which the state history is unusable, and the reason.
 
     Attributes:
+        from_ms: the time from which the history is usable.
         reason: a clause for an error message. It completes the sentence "Before that, ...".
-        margin_ms: a safety margin, used if the limit moves forward as old history expires. A replay
-            "from the earliest possible time" starts this long after ``from_ms``.
+        margin_ms: a safety margin for a limit that moves forward as old history expires. If the
+            user asks for the earliest possible start, the replay starts at ``from_ms + margin_ms``.
     """
 
     from_ms: int
@@ -293,7 +294,8 @@ def _find_compacted_up_to_offsets(
 ) -> dict[Partition, IntactHistoryStart]:
     """Return the offset from which each changelog partition is unaffected by compaction.
 
-    Partitions with a complete history are omitted.
+    Partitions with a complete history are omitted. Only the changelog keys that pass the filter
+    ``is_wanted`` are considered.
 
     Raises:
         ConfigError: retention has deleted the beginning of a changelog.

@@ -131,8 +131,10 @@ ImportFunction = Callable[[str], Any]
 async def is_rescale_unfinished(app: Any) -> bool:
     """Return whether a rescale has begun to move table entries and has not finished.
 
-    The command may still be running, or may have been killed. If the result is True, no transaction
-    was in doubt when the rescale began, and no worker has started since then.
+    The ``onceflow rescale`` command may still be running, or may have been killed.
+
+    A result of True also implies that no sink transaction is in doubt (prepared but unresolved).
+    None was in doubt when the rescale began, and no worker has started since then.
     """
     config = get_runtime(app).clients.config
     async with open_admin_clients(config) as (admin, offsets):
@@ -311,7 +313,8 @@ def _determine_rescale_stage(
 ) -> RescaleStage:
     """Return the stage that a rescale has actually reached.
 
-    After a crash, the actual stage may differ from the stage that is stored in Kafka.
+    ``last`` is the rescale's state as stored in Kafka. After a crash, the actual stage may differ
+    from the stored stage.
     """
     if last.stage is RescaleStage.DONE and (
         is_rescale_in_progress(state.committed) or direction is RescaleDirection.BACK
@@ -595,8 +598,8 @@ class _RescaleExecutor:
     def _check_offsets_unchanged(self) -> None:
         """Raise if a worker has committed offsets since the rescale was planned.
 
-        The next step locks out workers by committing the planned offsets again. That would rewind
-        any newer offsets.
+        To lock out workers, the rescale next commits the planned offsets with metadata that no
+        worker accepts. That commit would overwrite any newer offsets.
         """
         known = self.facts.state.committed
         with closing(CommittedOffsetReader(self.config)) as offsets:
@@ -612,8 +615,8 @@ class _RescaleExecutor:
     def _build_reset_plan(self) -> ResetPlan:
         """Return a `ResetPlan` with the offsets at which workers resume after the rescale.
 
-        The rescale commits its offsets with the code of ``onceflow reset``. The plan keeps all
-        tables.
+        The rescale needs such a plan because it reuses the implementation of ``onceflow reset`` to
+        commit its offsets. The plan empties no tables.
         """
         moves: list[CommittedOffsetChange] = []
         preserved: dict[Partition, PreservedOffsetMetadata] = {}
@@ -661,8 +664,9 @@ class _RescaleExecutor:
     def _get_resume_offset(self, partition: Partition, committed: int) -> int:
         """Return the offset at which workers resume reading a partition after the rescale.
 
-        This is normally ``committed``. If the rescale has resent the partition's unread records,
-        the result is the offset after the originals.
+        This is normally the offset ``committed``. But the rescale may have resent the partition's
+        unread records to their new partitions. The result is then the offset after these records,
+        so that workers skip the originals.
         """
         copied = self.rescale.copied.get(partition)
         return committed if copied is None else copied.end
@@ -727,7 +731,10 @@ class _RescaleExecutor:
     def _resend_to_old_partitions(
         self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
     ) -> None:
-        """Resend unread records from the new partitions to the end of their old partitions."""
+        """Move unread records of internal topics back to the old partitions, to undo a rescale.
+
+        The records are read from the new partitions, and appended to the old partitions.
+        """
         before, count = self.plan.before, self.plan.count
         if not any(each.topic in self.facts.between for each in self.rescale.copied):
             return

@@ -34,9 +34,9 @@ from onceflow.operate.reset.planning import (
 )
 
 SAME_AS_RECORD_KEY = "same"
-"""The ``--record-key`` value by which a user declares that a table uses record keys.
+"""The ``--record-key`` value that declares a table's keys equal to Kafka record keys.
 
-That is, each entry has the same key as the Kafka record that wrote the entry.
+That is, each table entry has the same key as the Kafka record that wrote the entry.
 """
 
 
@@ -176,7 +176,16 @@ def select_topics_to_grow(
     counts: Mapping[str, int],
     found: Mapping[str, TopicDescription],
 ) -> dict[str, RescaledTopic]:
-    """Return the topics whose partition counts must be increased together."""
+    """Return the topics whose partition counts must be increased together.
+
+    These are the topic in ``request``, and all topics with the same partition count.
+
+    Args:
+        request: The user's options.
+        last: The stored state of the most recent rescale, or None.
+        counts: The number of partitions that the application uses in each topic.
+        found: Kafka's description of each topic.
+    """
     if request.way is RescaleDirection.BACK and (
         last is None or last.stage in (RescaleStage.SETTLING, RescaleStage.DONE)
     ):

@@ -2,13 +2,13 @@
 
 The checks run before any partition is added. There are three cases:
 
-- Workers process only the old partitions until all producers know the new partition count.
-  Meanwhile, records wait in the new partitions. A table could, for example, expire a window without
-  these records.
-- An outer join keeps a timer for each unmatched record. The timer's name contains an offset of the
-  old partition, so the record cannot be moved.
-- A producer may partition keys differently from `kafka.partitioner`. A rescale would then put a
-  key's records and the key's state in different partitions.
+- Records are delayed. Workers process only the old partitions until all producers know the new
+  partition count. Meanwhile, records wait in the new partitions. A table could, for example, expire
+  a window without these records.
+- A record cannot be moved. An outer join keeps a timer for each unmatched record, and the timer's
+  name contains an offset of the old partition.
+- A producer partitions keys differently from `kafka.partitioner`. A rescale would then put a key's
+  records and the key's state in different partitions.
 """
 
 from __future__ import annotations
@@ -41,9 +41,10 @@ def is_outer_join_timer_table(runtime: EngineRuntime, source: Any) -> bool:
 
 
 def explain_why_producers_must_stop(runtime: EngineRuntime, source: Any, settle_s: float) -> str:
-    """Return why this table can be rescaled only while the input producers are stopped.
+    """Return why the table ``source`` can be rescaled only while input producers are stopped.
 
-    Return "" if the producers may keep running.
+    Return "" if the producers may keep running. ``settle_s`` is how long producers may keep using
+    the old partition count after partitions are added.
     """
     if is_outer_join_timer_table(runtime, source):
         return "would still hold unmatched records of an outer join when the state is moved"

@@ -2,17 +2,18 @@
 
 A row belongs in the same partition as the input record that wrote it. So the move needs that
 record's key, but the changelog has only the table key. The two keys are usually equal, though the
-table key may be stored as JSON or as the record's raw bytes. `KeyPartitioningChecker` tests each
-encoding against the partitions that the rows are in now. This test also shows whether the table
-uses record keys at all.
+table key may be stored as JSON or as the record's raw bytes. To find the encoding,
+`KeyPartitioningChecker` tries each one and checks whether the keys hash to the rows' current
+partitions. This test also shows whether the table is keyed by record keys at all.
 
 All rows are copied first, chunk by chunk in changelog order. Only then are they deleted from their
 old partition. An earlier deletion could let Kafka compact away rows that are not yet copied. Memory
 use is limited to one chunk and a bounded cache of the keys to delete.
 
 If the copy of a partition was interrupted, the new partitions are emptied and the copy restarts.
-Resuming would be unsafe, because Kafka drops tombstones after ``delete.retention.ms``. A row could
-already be copied while its later tombstone is gone.
+Resuming would be unsafe, because Kafka drops tombstones after ``delete.retention.ms``. If a row was
+already copied and its later tombstone was dropped, the deleted row would survive in the new
+partition.
 """
 
 from __future__ import annotations
@@ -90,25 +91,25 @@ _WINDOWED_KEY_FORMS: Final[Mapping[str, KeyForm]] = {
     "json": _keep_json_keys,
 }
 _TEXT_ONLY_KEY_FORMS: Final[Mapping[str, KeyForm]] = {"only text": _unquote_text_keys}
-"""A conversion from a set table's keys to record keys that treats every key as text.
+"""A conversion from table keys to Kafka record keys that treats every key as text.
 
-A set table cannot distinguish the string ``"b'3'"`` from the bytes ``b'3'``. This conversion
-assumes that such a key is the string.
+It is used for tables whose values are sets (set tables). Such a table cannot distinguish the string
+key ``"b'3'"`` from the bytes key ``b'3'``. This conversion assumes the string.
 """
 
 
 def select_record_key_converters(
     decoder: RowDecoder, form: str, import_function: Callable[[str], Any], *, has_bytes: bool
 ) -> Mapping[str, KeyForm]:
-    """Return the functions that might convert this table's keys to Kafka record keys.
+    """Return the candidate functions for converting a table's keys to Kafka record keys.
 
     The result maps each function's name to the function.
 
     Args:
         decoder: The table's row layout.
-        form: Selects the functions. It is the name of a built-in conversion, or the user's
-            ``module:function``, which takes a table key. `SAME_AS_RECORD_KEY` selects all built-in
-            conversions.
+        form: Which functions to return. `SAME_AS_RECORD_KEY` selects all built-in conversions, and
+            the name of a built-in conversion selects only that one. Any other value is the
+            ``module:function`` of a user's function that takes a table key.
         import_function: Imports the object that ``module:name`` refers to.
         has_bytes: Whether the application reads keys as bytes.
     """
@@ -241,9 +242,10 @@ class RowPartitionMover:
     def iter_tombstones(
         self, number: int, end: int, known: MovedKeyCache
     ) -> Iterator[OutgoingPartitionBatch]:
-        """Yield tombstones that delete the copied rows from their old partition.
+        """Yield tombstones that delete the copied rows from the old partition ``number``.
 
-        ``end`` is the changelog offset up to which the partition was copied.
+        ``end`` is the changelog offset up to which the partition was copied. ``known`` is a cache
+        of the copied keys. Keys that did not fit into the cache are read from the changelog again.
         """
         for moved_keys in filter(None, known.rows):
             yield self.rows.build_records(number, moved_keys, [None] * len(moved_keys))
@@ -267,9 +269,10 @@ class RowPartitionMover:
     def iter_undo_writes(
         self, number: int, *, was_interrupted: bool
     ) -> Iterator[OutgoingPartitionBatch]:
-        """Yield the records that write the moved rows back to their original partition.
+        """Yield the records that write the moved rows back to their old partition ``number``.
 
-        This call does blocking I/O.
+        If ``was_interrupted`` is True, first yield tombstones for the rows in that partition whose
+        keys hash to new partitions. This call does blocking I/O.
         """
         if was_interrupted:
             yield from self._scan_for_tombstones(number)

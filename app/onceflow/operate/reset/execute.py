@@ -177,10 +177,10 @@ def find_store_directories(app: Any) -> list[Path]:
 
 
 RESET_WRITER_NAME = "reset"
-"""The name from which the transactional id of resets and rescales is built.
+"""The name that is used to build the transactional id of resets and rescales.
 
-All resets and rescales of an application share this id, so a later command fences an earlier
-command.
+All ``onceflow reset`` and ``onceflow rescale`` commands of an application share this id. So a later
+command fences an earlier command.
 """
 
 
@@ -231,8 +231,8 @@ def execute_reset(app: Any, plan: ResetPlan, report: PrintLine) -> dict[str, int
 class WorkerLockoutGuard:
     """Keeps workers from starting while a reset or rescale is in progress.
 
-    The guard commits offset metadata that no worker accepts. In every partition, that metadata
-    begins with ``text``.
+    The guard commits offset metadata that no worker accepts. The attribute ``text`` is the prefix
+    of that metadata, and is the same for all partitions.
     """
 
     config: ClientConfig
@@ -315,13 +315,15 @@ def _empty_changelogs(
 def build_offset_backup_records(
     plan: ResetPlan, metadata_of: Callable[[Partition], str]
 ) -> Iterator[OutgoingRecord]:
-    """Yield the records that a reset writes to the offset backup and checkpoint topics.
+    """Yield the records that a reset writes to onceflow's bookkeeping topics.
 
-    For the offset backup topic, these are the new offsets, and tombstones for the saved metadata
-    about topics. The tombstones make the next worker accept the topics as they are. The offsets are
-    omitted if the application has no offset backup topic.
+    These are:
 
-    If the application has a state history, a checkpoint marks the end of that history.
+    - A replay checkpoint that marks the end of the state history, if the application has one.
+    - Tombstones that delete the saved metadata about topics from the offset backup topic. The next
+      worker then accepts the topics as they are.
+    - A backup of each new offset, if the application has an offset backup topic. ``metadata_of``
+      returns the offset metadata to store for a partition.
     """
     if plan.has_past:
         yield OutgoingRecord(
@@ -345,7 +347,8 @@ def take_over_reset_transactional_id(
 ) -> None:
     """Acquire the transactional id that resets and rescales share, fencing earlier commands.
 
-    Raise `DataAtRisk` if a newer reset has replaced this command's lock on the offsets.
+    Raise `DataAtRisk` if a newer reset or rescale has overwritten ``guard``. The guard is the
+    offset metadata that this command committed to lock out workers.
     """
     # If another reset has set its guard, end here without fencing that reset.
     guard.check_still_held()

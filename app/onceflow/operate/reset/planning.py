@@ -63,9 +63,12 @@ RESET_GUARD = "unfinished onceflow reset: run it again with --execute"
 
 Workers reject offset metadata that they did not write, and show it in their error message.
 
-The prefix is followed by a unique id of the reset, in parentheses. If the reset empties the tables,
-`EMPTYING_SUFFIX` comes last. Otherwise the offset's original metadata comes last, so that a
-repeated reset can restore that metadata.
+The complete metadata has three parts:
+
+1. This prefix.
+2. A unique id of the reset, in parentheses.
+3. `EMPTYING_SUFFIX` if the reset empties the tables. Otherwise the offset's original metadata, so
+   that a repeated reset can restore it.
 """
 
 RESCALE_GUARD = "unfinished onceflow rescale: run it again with --execute"
@@ -75,7 +78,10 @@ See `RESET_GUARD` for the format.
 """
 
 EMPTYING_SUFFIX = "emptying tables"
-"""The suffix of the offset metadata during a reset that empties the tables."""
+"""The text that marks an unfinished reset as one that empties the tables.
+
+It ends the offset metadata that the reset commits to lock out workers; see `RESET_GUARD`.
+"""
 
 _OPEN_TRANSACTION_ADVICE = (
     "wait for the transaction to time out (30 s by default). If it stays open, it is a hanging "
@@ -90,7 +96,7 @@ class ResetStartPosition(StrEnum):
     LATEST = "latest"
     TIME = "time"
     KEPT = "kept"
-    """Resume at the committed offsets, or at the offset backup if they have expired."""
+    """Resume at the committed offsets, or at their backed-up copies if they have expired."""
 
 
 class TableResetMode(StrEnum):
@@ -307,7 +313,11 @@ def find_worker_instances_to_fence(state: StoppedAppState) -> list[Incarnation]:
 def _find_duplicated_outputs(
     moves: Sequence[CommittedOffsetChange], known: Mapping[Partition, int], state: StoppedAppState
 ) -> DuplicatedOutputs:
-    """Return the topics and sinks that would receive results twice after the reset."""
+    """Return the topics and sinks that would receive results twice after the reset.
+
+    ``moves`` are the planned changes of offsets. ``known`` has each partition's offset before the
+    reset.
+    """
     topology = state.topology
     if topology is None:
         return DuplicatedOutputs()
@@ -407,11 +417,14 @@ def _get_preserved_metadata(
 ) -> PreservedOffsetMetadata:
     """Return the metadata to keep for a partition when a reset does not empty the tables.
 
-    The result has the offset metadata (commit marker), and the table names from the offset backup.
+    The result has the metadata of the committed offset (commit marker), and the table names from
+    the offset backup topic.
 
-    The offset metadata is kept for two reasons. It has the watermark, without which closed windows
-    would reopen. It also names the partition's last owner, from which a table-table join detects
-    that the application ran without the join.
+    The offset metadata is kept for two reasons:
+
+    - It has the watermark. Without the watermark, closed windows would reopen.
+    - It identifies the worker that last owned the partition. A table-table join uses this to detect
+      that the application has run without the join.
 
     The list of two-phase-commit sinks is removed from the metadata, because the reset may rewind
     the offset.

@@ -205,7 +205,10 @@ def _create_attribute_bindings(owner: object, prefix: str) -> list[_VariableBind
 
 
 def _ignore_assignment(_: object) -> None:
-    """Do nothing. This is the setter for values that can only be modified in place."""
+    """Do nothing. This serves as the setter of a variable that cannot be reassigned.
+
+    The value of such a variable can only be modified in place.
+    """
 
 
 def _get_closure_cell_value(cell: CellType) -> object:
@@ -227,7 +230,10 @@ def _set_agent_local_variable(agent: Any, code: UserCodeDetector, name: str, val
 
 
 def _get_real_type(value: object) -> type[object]:
-    """Return the real class of a value. `isinstance` would evaluate the lazy proxies of Faust."""
+    """Return the class of a value, without evaluating it if it is a lazy Faust proxy.
+
+    `isinstance` would evaluate such a proxy.
+    """
     cls: type[object] = type(value)
     return cls
 

@@ -22,10 +22,11 @@ from onceflow.operate.simulation.sandbox_messages import (
 )
 
 SUSPECTS_MAX: Final = 12
-"""The maximum number of variables, clock reads or random draws to test one by one.
+"""The maximum number of possible causes of nondeterminism that are tested one by one.
 
-Each test checks whether the application's results depend on that variable or call. The limit
-applies separately to each of the three kinds.
+A possible cause (suspect) is a variable, a call that reads the clock, or a call that draws a random
+number. Each test checks whether the application's results depend on it. The limit applies
+separately to each of the three kinds.
 """
 
 _STAGGERED_SEEDS: Final = (1, 2, 3)
@@ -224,8 +225,9 @@ def _find_likely_origin(
 ) -> OperationOrigin:
     """Return the clock read or random draw that most likely caused a result to differ.
 
-    The best match happened in the same group of input records (step) as the result, and for the
-    same key.
+    ``reads`` are the candidates. The first preference is a candidate from the same group of input
+    records (step) as the result. The second preference is a candidate with the same key as the
+    result.
     """
     result = difference.expected or difference.actual
     if result is None:

@@ -81,10 +81,10 @@ class HttpCallRecorder:
     def _get_first_and_latest_attempts(
         self, event: RecordEvent, origin: OperationOrigin
     ) -> tuple[_AttemptHttpRequests, _AttemptHttpRequests]:
-        """Return this line's HTTP requests in the first and the current processing attempt.
+        """Return the HTTP requests of the first and the current attempt to process a record.
 
-        The attempts are those for the record of ``event``, and the line of code is given by
-        ``origin``. The current attempt is registered if it is new.
+        ``event`` identifies the record. Only the requests from the line of code in ``origin`` are
+        included. If the current attempt is new, this method starts to track it.
         """
         if isinstance(event, AheadEvent):
             records: object = tuple(event.offsets)
@@ -155,8 +155,8 @@ def _find_repeated_request(
 ) -> HttpRequest | None:
     """Return the earlier HTTP request that ``request`` repeats, or None.
 
-    ``first`` and ``current`` have the requests of the first and the current attempt to process a
-    record. The earlier request is taken from ``first``.
+    A record may be processed several times. ``first`` has the requests from the first attempt, and
+    the result is one of them. ``current`` has the requests from the current attempt.
     """
     key = _get_idempotency_key(request)
     for earlier in first.requests:  # concurrent requests may be made in another order

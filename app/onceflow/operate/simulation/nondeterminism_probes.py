@@ -135,11 +135,11 @@ class NondeterminismCallPatcher:
         _set_class_method(dt.date, today)
 
     def _get_random_generator(self, function: str) -> random.Random | None:
-        """Return the generator for one random draw by the application.
+        """Return the generator to use when the application calls the random function ``function``.
 
-        Return None if the caller is not the application. In a run without faults, the generator's
-        seed depends only on the current record. So the draw gives the same value however the input
-        is timed.
+        Return None if the caller is not the application. In a simulated run without faults, the
+        generator's seed is derived from the record being processed. So the application draws the
+        same values regardless of when its input arrives.
         """
         is_user, is_varied = self._record_clock_or_random_call(NondeterminismCause.RANDOM, function)
         if not is_user:
@@ -216,9 +216,11 @@ def _patch_module_functions(
 
 
 def _set_class_method(cls: type, function: Callable[..., object]) -> None:
-    """Replace a class method of a built-in type, which `setattr` does not allow.
+    """Replace a class method of a built-in type, such as ``datetime.now``, with ``function``.
 
-    A subclass in place of `datetime` would break the serializers that compare types by identity.
+    The method to replace has the same name as ``function``. `setattr` cannot modify a built-in
+    type. Substituting a subclass for `datetime` is not an option either, because some serializers
+    compare types by identity.
     """
     (attributes,) = gc.get_referents(vars(cls))
     attributes[function.__name__] = classmethod(function)

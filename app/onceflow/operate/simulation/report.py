@@ -24,7 +24,7 @@ class FindingKind(StrEnum):
 class RecordPosition:
     """The topic, partition and offset of a record in a simulation.
 
-    ``input`` names the input file and the line that the record came from. It is None if the
+    The attribute ``input`` is the file and line that the record came from. It is None if the
     application produced the record.
     """
 

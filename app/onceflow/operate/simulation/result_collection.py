@@ -37,7 +37,10 @@ _TIMED_METHODS: Final = frozenset(
     {"take", "take_events", "take_with_timestamp", "noack_take", "noack", "batches"}
     | {"group_by", "through", "ask", "lookup", "wait_for", "timeout"}
 )
-"""Names of methods whose results depend on timing, or on the order between partitions."""
+"""The names of the methods that make an application's results depend on timing.
+
+This includes a dependence on the order of records between partitions.
+"""
 
 
 class RunResultCollector:
@@ -62,7 +65,10 @@ class RunResultCollector:
     def collect(
         self, runtime: EngineRuntime, databases: Iterable[SimulatedDatabase], step: int
     ) -> None:
-        """Add the records and sink rows that have been committed since the last call."""
+        """Collect the records and sink rows that have been committed since the last call.
+
+        ``step`` is the number of the current group of input records. It is stored with each result.
+        """
         self._internal |= runtime.context.own_topics
         for topic in self._kafka.topics():
             records = self._kafka.records(topic)

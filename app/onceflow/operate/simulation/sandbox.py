@@ -41,7 +41,7 @@ _NETWORK_EVENTS: Final = {
     "socket.sendmsg": 1,
     "socket.sendto": 1,
 }
-"""Network audit events, each with the index of the argument that holds the address."""
+"""Maps each Python audit event for network access to the index of its address argument."""
 
 _PROGRAM_EVENTS: Final = ("os.exec", "os.posix_spawn", "os.spawn", "os.system", "subprocess.Popen")
 _AUDITED_EVENTS: Final = frozenset(
@@ -58,9 +58,9 @@ class Sandbox:
     Attributes:
         has_kernel_filter: Whether a seccomp filter blocks system calls, in addition to Python's
             audit hook.
-        on_attempt: Called with a description of each operation, just before the operation is
-            blocked. It is also called before a thread starts. The thread is blocked only if this
-            function raises, because the simulation itself needs threads.
+        on_attempt: A callback that receives a description of an operation just before the sandbox
+            blocks it. It is also called before a thread starts. Threads are allowed unless the
+            callback raises, because the simulation itself needs them.
     """
 
     def __init__(self) -> None:
@@ -131,8 +131,9 @@ _PR_SET_SECCOMP, _PR_SET_NO_NEW_PRIVS, _SECCOMP_MODE_FILTER = 22, 38, 2
 def _build_seccomp_program(architecture: _SeccompArchitecture) -> list[tuple[int, int, int, int]]:
     """Return the BPF instructions of the seccomp filter.
 
-    Opening a TCP socket raises SIGSYS, which ends the process with a traceback. The other calls
-    merely fail, because the C library tries them for harmless purposes, such as looking up a user.
+    Under the filter, opening a TCP socket raises SIGSYS, which ends the process with a traceback.
+    All other blocked system calls only return an error. They must not end the process, because the
+    C library makes them for harmless purposes, such as looking up a user.
     """
 
     def build_return_if_equal(value: int, action: int) -> list[tuple[int, int, int, int]]:

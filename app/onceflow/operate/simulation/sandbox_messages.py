@@ -41,7 +41,7 @@ class InputFile(Struct):
 class InputRecord(Struct, array_like=True):
     """An encoded Kafka record for the simulation's input.
 
-    ``source`` names the input file and the line that the record came from.
+    The attribute ``source`` is the input file and line that the record came from.
     """
 
     topic: str
@@ -75,7 +75,11 @@ class RunSchedule(StrEnum):
 
 
 class Inspect(Struct, tag=True):
-    """A task that imports the application, lists its input topics and encodes the input lines."""
+    """A request to the sandboxed process to inspect the application before it is simulated.
+
+    The process imports the application, lists its input topics, and encodes the input lines as
+    records.
+    """
 
     responses: list[StubResponse]
     files: list[InputFile] = field(default_factory=list[InputFile])
@@ -93,8 +97,9 @@ class SimulationWorkload(Struct):
 class Run(Struct, tag=True):
     """A request to the sandboxed process to simulate the application once.
 
-    If ``cause`` is set, the run is an experiment. It alters the variables, clock reads or random
-    draws that ``suspects`` lists, to test whether the results depend on them.
+    If ``cause`` is set, the run tests whether the results depend on one kind of nondeterminism:
+    variables, the clock or random numbers. The list ``suspects`` then has the names of the
+    variables or calls whose values the run alters.
     """
 
     workload: SimulationWorkload

@@ -49,8 +49,8 @@ _YEAR_S: Final = 365 * 86_400
 _DEFAULT_RECORD_AGE_S: Final = 86_400
 """The age that the simulation gives to input records that have no timestamp.
 
-Records of this age count as historical data, so the watermark does not follow the wall clock.
-Simulated downtime therefore does not close windows.
+The engine treats records of this age as historical data, and so does not advance the watermark with
+the wall clock. This keeps windows from closing during a simulated outage.
 """
 
 

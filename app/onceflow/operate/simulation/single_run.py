@@ -192,10 +192,11 @@ class SimulationScenario:
         self._simulation.scheduler.abort(error)
 
     def _watch_variables(self) -> VariableChangeTracer:
-        """Snapshot the application's variables after startup, and return a tracer of changes.
+        """Snapshot the application's variables, and return a tracer that detects their changes.
 
-        Only a reference run (one worker, no faults) takes the snapshot. The tracer is started only
-        if the run tests whether the results depend on variables.
+        This happens after the application has started. The snapshot is taken only in a run with one
+        worker and no faults (a reference run). The tracer is started only if the run tests whether
+        the results depend on variables.
         """
         run, worker, code = self._run, self._simulation.workers[0], self._origins.code
         if run.schedule is not RunSchedule.REFERENCE:

@@ -31,9 +31,10 @@ from onceflow.state.timer_codec import extract_table_key_json
 from onceflow.state.window_key_codec import from_changelog_key, to_changelog_key
 
 ChangedRows = Mapping[bytes, bytes | None]
-"""Maps the key of each changed row to its new value, or to None if it was deleted.
+"""Maps the key of each changed table row to its new value, or to None if it was deleted.
 
-The key is the changelog key. For a member of a set table, it is the state store key.
+The key is normally that of the changelog record. A table of sets has one row per set member, and
+such a row is identified by its state store key instead.
 """
 
 
@@ -111,7 +112,11 @@ class ChangelogRowAccessor:
     def build_records(
         self, number: int, rows: Keys, values: Sequence[bytes | None]
     ) -> OutgoingPartitionBatch:
-        """Return the records that write these rows to a changelog partition."""
+        """Return the records that write table rows to the changelog partition ``number``.
+
+        ``rows`` has the keys of the rows, and ``values`` has their values. A value of None deletes
+        its row.
+        """
         if self.layout not in SET_LAYOUTS:
             return OutgoingPartitionBatch(self.topic, number, rows, values)
         windowed = SET_LAYOUTS[self.layout]
@@ -126,9 +131,9 @@ class ChangelogRowAccessor:
     def read_partition_chunks(
         self, config: ClientConfig, number: int, start: int = LOG_START, end: int | None = None
     ) -> Iterator[LogChunk]:
-        """Yield the records of a changelog partition in chunks, and report progress to ``seen``.
+        """Yield the records of the changelog partition ``number`` in chunks of limited size.
 
-        See `read_log_chunks` for the chunks.
+        Progress is reported to the callback ``self.seen``. See also `read_log_chunks`.
         """
         records = 0
         for chunk in read_log_chunks(config, Partition(self.topic, number), start, end):

@@ -1,11 +1,15 @@
 """Decodes a table's stored rows into entries, so that two copies can be compared.
 
-Two correct copies of a table can have different rows, because rows depend on the timing of commits.
-The entries therefore omit the timer index, the division of sessions into pages, the timers of a
-join, and windows that are due but not yet closed.
+Two correct copies of a table can have different stored rows, because some rows depend on the timing
+of commits. The decoded entries therefore leave out:
 
-``onceflow audit`` compares such entries, and so does the check of a table that an upgrade has
-rebuilt.
+- The index of timers.
+- The way in which sessions are divided into storage pages.
+- The timers of a join.
+- Windows that are due to close, but have not closed yet.
+
+``onceflow audit`` compares such entries. A blue/green upgrade compares them too, to check a table
+that the new version has rebuilt.
 """
 
 from __future__ import annotations

@@ -1,14 +1,14 @@
 """Reads the committed state of a table from the workers or its changelog, for ``onceflow state``.
 
-A key's current value is its last committed changelog record. The changelog is read up to the end
-offsets at the start of the read. This works on any machine, and while workers run.
+A key's current value is its last committed changelog record. Reading stops at the end offsets that
+the changelog had when the command began to read. This works on any machine, and while workers run.
 
-Local stores are not read. A worker locks them, they may be one transaction behind, and they have
-only this machine's partitions.
+Local state stores are not used. A worker locks them, they may be one transaction behind, and they
+have only this machine's partitions.
 
-A key is searched in all partitions, because its partition cannot be computed. An entry is in the
-partition of the input record that wrote it. That record's key may differ from the table key, or may
-be encoded differently.
+A lookup searches all partitions, because the partition of a table key cannot be computed. An entry
+is in the partition of the input record that wrote it. That record's key may differ from the table
+key, or may be encoded differently.
 """
 
 from __future__ import annotations
@@ -85,11 +85,13 @@ def fold_changelog_to_rows(
 
 
 class TableChangelogSource(NamedTuple):
-    """Describes how to read a table or aggregate from its changelog.
+    """Describes how to read a table or aggregate from its changelog topic.
 
-    It has the topic, the row decoder (``shape``) and the partitions to read (``numbers``).
-    ``ttl_cutoffs_ms`` maps each partition to a time. Entries that were written at or before that
-    time have expired.
+    Fields:
+        shape: The decoder for the table's rows.
+        numbers: The partitions to read.
+        ttl_cutoffs_ms: For a table with a TTL, a cutoff time for each partition. Entries that were
+            written at or before that time have expired.
     """
 
     table: str

@@ -76,15 +76,19 @@ _POLL_S: Final = 0.2
 
 _CAUGHT_UP_S: Final = 2.0
 _CAUGHT_UP_COMMITS: Final = 3
-"""How many commits an upgrade's versions may need for their backlog, to count as caught up.
+"""The number of commits within which a backlog must clear before a cutover can start.
 
-A cutover pauses the output only if the backlog clears within this many commits, or within
-`_CAUGHT_UP_S`. Several commits are allowed because a record needs one commit for each topic that it
-passes through.
+A blue/green cutover pauses the output only once the old and the new version have caught up. They
+count as caught up if they process their backlog within this many commits, or within `_CAUGHT_UP_S`
+seconds. One commit is not enough, because a record needs one commit for each topic that it passes
+through.
 """
 
 _ROUND_S_MAX: Final = 10.0
-"""The timeout of one attempt to let the old and new version catch up before a cutover."""
+"""The longest that a cutover waits for the versions' current backlog in one attempt.
+
+The old and the new application version must both process their backlog before the cutover.
+"""
 
 _REPORT_INTERVAL_S: Final = 5.0
 """Interval at which a waiting cutover reports why it is waiting."""
@@ -311,8 +315,9 @@ class CutoverExecutor:
     async def _read_progress_while_paused(self, stability: OffsetReadConsistency) -> Progress:
         """Read the state of the active and standby versions, and return the upgrade's progress.
 
-        The two reads run concurrently, because the output is paused. ``stability`` controls how the
-        active version's committed offsets are read. The standby will take over at these offsets.
+        The cutover has paused the output, so the two versions are read concurrently to save time.
+        ``stability`` is the consistency level for reading the active version's committed offsets.
+        The standby will take over at these offsets.
         """
         versions = self._versions
         active = asyncio.ensure_future(
@@ -350,7 +355,8 @@ class CutoverExecutor:
         """Write the next upgrade stage of the active version and of the standby to Kafka.
 
         Each such change gets a new sequence number (the role number). Workers acknowledge the
-        change by repeating this number in their reports.
+        change by including this number in their status reports. ``metadata`` has additional records
+        to write with the change, by application id.
         """
         if self._writer is None or not self._writer.holds_transactional_id:
             raise Unreachable("the connection for changing the roles was lost")
@@ -380,8 +386,8 @@ class CutoverExecutor:
     async def _wait_for_catch_up(self, *, is_final: bool) -> Progress:
         """Wait until the standby has caught up with the active version.
 
-        With ``is_final``, also wait until the window boundaries of the two versions coincide,
-        unless the user passed ``--now``.
+        If ``is_final`` is True, also wait until the windows of the two versions end at the same
+        time. The option ``--now`` skips this second wait.
         """
         stall_detector = _WatermarkStallDetector()
         while True:
@@ -500,9 +506,10 @@ class CutoverExecutor:
             await asyncio.sleep(env.limit("cutover_poll_ms", _PAUSED_POLL_MS) / 1000)
 
     async def _build_handover_records(self, progress: Progress) -> dict[str, list[MetadataRecord]]:
-        """Return the metadata records to write when the standby becomes active.
+        """Return the metadata records to write when the standby becomes active, by version.
 
-        They include the changelog offsets from which a rollback would copy the tables back.
+        The records include the current end offsets of the changelogs of the tables that the standby
+        has copied. A later rollback copies these tables back, starting at these offsets.
         """
         admin, period = self._versions.runtime.clients.admin, self._role_number + 1
         plan = progress.standby.plan or StandbyPlan()
@@ -528,7 +535,7 @@ class CutoverExecutor:
 
 Switch = CutoverExecutor
 Place = VersionPairOffsets
-"""An alias that keeps an earlier class name of `onceflow.operate.succession` working."""
+"""The former name of `VersionPairOffsets`, kept for `onceflow.operate.succession`."""
 
 
 def _has_standby_become_active(standby: VersionSnapshot, active: VersionSnapshot) -> bool:
@@ -544,7 +551,11 @@ def _describe_unacked_workers(version: VersionSnapshot) -> Iterator[str]:
 def _clip_ranges_to_end_offsets(
     targets: Mapping[tuple[str, Partition], int], ranges: list[BacklogRange]
 ) -> list[BacklogRange]:
-    """Clip each range to its end offset in ``targets``, dropping records that arrived later."""
+    """Shorten backlog ranges, so that they exclude the records that arrived later.
+
+    ``targets`` has the end offsets that the ranges had earlier, keyed by each range's ``subject``
+    and ``partition``. No returned range ends after its target.
+    """
     return [
         each._replace(end=min(each.end, targets.get((each.subject, each.partition), 0)))
         for each in ranges
@@ -566,7 +577,8 @@ def _describe_unfinished_workers(progress: Progress) -> list[str]:
 def _describe_changing_versions(before: Progress, after: Progress) -> list[str]:
     """Describe each application version that is still changing, although it should be stopped.
 
-    ``before`` and ``after`` are two consecutive reads during a cutover.
+    For example, a version may still be committing offsets. ``before`` and ``after`` are two
+    consecutive snapshots of the upgrade during a cutover.
     """
     pairs = [(before.active, after.active)]
     if after.standby.role.stage is UpgradeStage.READY:

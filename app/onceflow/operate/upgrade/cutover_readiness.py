@@ -21,7 +21,10 @@ _NAMED_MAX: Final = 5
 
 
 class VersionPairOffsets(NamedTuple):
-    """The committed offsets of the active and the standby version in one input partition."""
+    """The offsets that an upgrade's two versions have committed in one input partition.
+
+    The two versions are the active version and the standby.
+    """
 
     partition: Partition
     active: int
@@ -83,8 +86,8 @@ class BacklogKind(Enum):
     UNASSIGNED_COPY = auto()
     """The standby must copy a table from the active version, but no worker can do so.
 
-    None of the standby's input topics has the table's partition count. The cutover can proceed only
-    if the table is empty or unchanged.
+    The reason is that none of the standby's input topics has the same partition count as the table.
+    The cutover can proceed only if the table is empty or unchanged.
     """
 
 
@@ -106,8 +109,9 @@ class BacklogRange(NamedTuple):
     """A range of offsets that must be processed before a cutover. ``end`` is exclusive.
 
     Attributes:
-        subject: For a changelog that is being copied, the table's name. For an internal topic, the
-            name of the application version that reads it. Otherwise "".
+        subject: The table's name, if the range is in a changelog that is being copied. The name of
+            the application version that reads the topic, if the range is in an internal topic.
+            Otherwise "".
     """
 
     work: BacklogKind

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
 
 _REPAIR_S_MAX: Final = 5.0
-"""Timeout for a standby to process the records that were just replayed from the DLQ."""
+"""How long to wait for an upgrade's standby to process records replayed from the DLQ."""
 
 _REPAIR_POLL_S: Final = 0.1
 
@@ -76,10 +76,13 @@ async def _read_redrive_receipts(
 
 
 async def count_shadow_failures(runtime: EngineRuntime, standby: str) -> int:
-    """Count the records that the standby's state lacks because they failed in shadow mode.
+    """Count the records that failed in an upgrade's standby, and are missing from its state.
 
-    A record that was replayed from the DLQ still counts until the standby has processed it. If the
-    standby became active first, it would drop the replayed record.
+    ``standby`` is the id of the standby version, which processes input with its output suppressed
+    (shadow mode).
+
+    A record that was replayed from the DLQ counts as missing until the standby has processed the
+    replayed copy. The standby would drop that copy if it became active first.
     """
     failures = await DeadLetterReader(runtime.clients, standby).read_new_dead_letters()
     if not failures:
@@ -170,11 +173,12 @@ async def add_version_effects_to_reset_plan(
 def _build_lineage_reset_records(
     metadata: MetadataRecords, tables: TableResetMode
 ) -> Iterator[tuple[bytes, bytes | None]]:
-    """Yield tombstones for the upgrade metadata that a reset makes obsolete.
+    """Yield tombstones for the blue/green upgrade metadata that a reset makes obsolete.
 
-    This metadata says where the application's state came from: the first input offsets that were
-    read, manual edits, and a standby's progress. If the reset empties a standby's tables, a record
-    that notes the reset is also yielded.
+    This metadata says where the application's state came from. It has the first input offsets that
+    the application read, the manual table edits, and a standby version's progress.
+
+    If the reset empties the tables of a standby version, also yield a record that says so.
     """
     outdated = [*iter_first_offset_keys(metadata)]
     if tables is TableResetMode.EMPTIED:

@@ -1,9 +1,11 @@
 """Finishes an upgrade: deletes old versions' topics, consumer groups and sink bookkeeping.
 
-First, one transaction marks the old versions as retired, in their offset backup topics and in the
-active version's offset backup topic. The transaction also copies the metadata that later versions
-need to the active version's topic. From then on, workers of a retired version do not start, and no
-cutover can activate that version.
+Each application version keeps its metadata in its offset backup topic.
+
+First, one transaction marks the old versions as *retired*, both in their own metadata and in the
+active version's metadata. From then on, workers of a retired version do not start, and no cutover
+can activate that version. Later versions still need some metadata of the old versions, so the
+transaction copies it to the active version.
 
 All further steps only delete resources. A version's offset backup topic is deleted last, because it
 lists the version's other topics. So a killed command can always be run again.
@@ -497,10 +499,11 @@ async def _fence_workers(
 async def _build_retirement_records(
     runtime: EngineRuntime, family: AppVersionFamily, versions: Sequence[str]
 ) -> list[OutgoingRecord]:
-    """Return the metadata records that mark application versions as retired.
+    """Return the metadata records that mark ``versions`` as retired, so they never run again.
 
-    The records also copy the metadata that later versions need to the active version. They must be
-    written in one transaction.
+    Later versions still need some metadata of the retired versions. The result therefore also
+    copies that metadata to the active version. The caller must write all records in one
+    transaction.
     """
     active, role = family.active, family.get_role(family.active)
     recorded = find_former_versions(family.notes[active]).keys() | {active}

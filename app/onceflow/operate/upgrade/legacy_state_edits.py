@@ -3,9 +3,11 @@
 In the changelog, such an edit looks like any other write. But it can be recognized by its
 timestamp, because it was made while all workers were stopped.
 
-The offset backup topic shows when the workers were stopped, with two limits. Compaction removes
-this information after four hours or more. And the topic does not show a downtime that began because
-a worker was killed.
+The topic in which the application backs up its offsets shows when the workers were stopped. This
+approach has two limitations:
+
+- Compaction can remove this information once it is four hours old.
+- The topic does not show a downtime that began because a worker was killed.
 """
 
 from __future__ import annotations
@@ -33,7 +35,10 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
 
 _SKEW_MS: Final = 250
-"""Tolerated clock skew between workers and brokers. A manual edit takes longer than this."""
+"""The clock skew between workers and brokers that is tolerated when detecting manual edits.
+
+Stopping the workers and editing a table entry takes longer than this.
+"""
 
 
 class AppDowntime(NamedTuple):

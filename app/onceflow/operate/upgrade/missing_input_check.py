@@ -37,7 +37,10 @@ _UNBOUNDED: Final = frozenset({"table", "set", "timers", "wall-clock timers", "v
 
 
 def has_windows(table: StandbyTablePlan) -> bool:
-    """Return whether each entry of a table depends on a limited period of event time."""
+    """Return whether a table is windowed, so that old input cannot affect its newer entries.
+
+    Here, a table counts as windowed if each entry depends only on a limited period of event time.
+    """
     return table.definition.traits["kind"] not in _UNBOUNDED
 
 
@@ -72,7 +75,9 @@ class RebuildInputChecker:
     ) -> None:
         """Fetch the log start offsets and the configurations of the input topics.
 
-        If ``is_paused`` is True, a cutover has paused the output, and this method reads no records.
+        For a compacted topic, this method normally also reads records, to look for gaps in the
+        offsets. It skips that step if ``is_paused`` is True, which means that a cutover has paused
+        the output.
         """
         self._active, self._standby, admin = active, standby, self._clients.admin
         partitions = sorted(each for each in active.committed if each.topic in topics)
@@ -184,9 +189,10 @@ class RebuildInputChecker:
         closed: WindowClosingProgress | None,
         comparison: RebuiltTableComparator | None,
     ) -> bool:
-        """Return whether all open windows of a table begin after the missing records.
+        """Return whether all open windows of a table begin after the missing input records.
 
-        This call does blocking I/O.
+        If so, the missing records do not affect the table. ``ranges`` has their offsets. ``closed``
+        has the watermarks that the standby has reported for the table. This call does blocking I/O.
         """
         if not self._first_times_ms.keys() >= ranges.keys():
             return False

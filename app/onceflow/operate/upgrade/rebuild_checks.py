@@ -67,9 +67,10 @@ if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
 
 _CATCH_UP_S: Final = 10.0
-"""How long a table comparison waits for the active and standby versions to catch up.
+"""How long a table comparison waits for an upgrade's two versions to catch up.
 
-Each version must reach the offsets that the other version had.
+The active version and the standby must each reach the input offsets that the other one had when the
+wait began.
 """
 
 _POLL_S: Final = 0.1
@@ -148,8 +149,8 @@ class _RebuiltTableCheckState:
     def may_close_more_entries(self) -> bool:
         """Whether the standby has yet to close windows that the active version has closed.
 
-        The value is always True for the timer table of an outer join, because that table is not
-        compared.
+        The value is always True for the table that holds an outer join's timers. That table is not
+        compared between the versions, so the answer is unknown.
         """
         definition = self.plan.definition
         # An outer join emits its unmatched records through timers, which are not compared.
@@ -385,7 +386,7 @@ class RebuiltTableChecker:
         return None if source is None else source.ttl, table.plan.definition.ttl
 
     def _has_on_expire(self, table: _RebuiltTableCheckState) -> bool:
-        """Return whether a table has ``on_expire`` in the active version and in the standby."""
+        """Return whether both the active version and the standby set a table's ``on_expire``."""
         return all(each is not None and each.has_callback for each in self._get_ttls(table))
 
     def _get_reported_watermarks(
@@ -594,9 +595,11 @@ def _compute_ttl_cutoffs_ms(
     now_ms: int,
     number: int,
 ) -> tuple[int | None, int | None]:
-    """Return a partition's TTL cutoff in the active version and in the standby.
+    """Return the TTL cutoffs of partition ``number`` in the active version and the standby.
 
-    An entry has expired if it was last written at or before the cutoff.
+    An entry has expired if it was last written at or before the cutoff. ``ttls`` has the table's
+    TTL in the two versions. ``get_watermarks_ms`` takes a partition number, and returns the two
+    versions' watermarks.
     """
 
     def compute_cutoff_ms(ttl: TtlDefinition | None, watermark_ms: int | None) -> int | None:
@@ -614,11 +617,11 @@ def _compute_due_times_ms(
     least_ms: int | None,
     number: int,
 ) -> tuple[int | None, int | None]:
-    """Return the times up to which a partition's windows or timers count as closed.
+    """Return the times up to which windows or timers count as closed in partition ``number``.
 
-    The first time is for the active version, and the second is for the standby. Both times are
-    derived from the active version's stream time, because the standby will close the same entries.
-    The stream time is assumed to be at least ``least_ms``.
+    The first time is for the upgrade's active version, and the second is for the standby. Both are
+    derived from the active version's watermark, because the standby will eventually close the same
+    entries. If that watermark is unknown or below ``least_ms``, then ``least_ms`` is used instead.
     """
     active, standby = active or standby, standby or active
     if active is None or standby is None:

@@ -284,7 +284,7 @@ def report_accepted_blockers(blockers: Iterable[str], report: Callable[[str], No
 
 
 class TableUpgradeStatus(NamedTuple):
-    """The status of one table in a blue/green upgrade: how it is filled, and how far.
+    """The status of one table in a blue/green upgrade: how the standby fills it, and progress.
 
     Attributes:
         treatment: How the standby fills the table, as a `TableTreatment` value. "dropped" if the
@@ -294,7 +294,8 @@ class TableUpgradeStatus(NamedTuple):
             offsets that remain to be copied.
         is_read_in_shadow_mode: Whether the standby's agents read this table while it is still being
             copied from the active version.
-        report: For a rebuilt table, the result of comparing it with the active version's table.
+        report: For a table that is rebuilt from the input, the result of comparing it with the
+            active version's table.
     """
 
     name: str

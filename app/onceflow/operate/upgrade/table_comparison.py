@@ -43,9 +43,9 @@ from onceflow.state.ttl_codec import is_row_expired, strip_write_time
 from onceflow.text_sanitizing import format_timestamp
 
 _ROW_BYTES_MAX: Final = 128
-"""The size above which the comparison keeps only a value's digest and first bytes.
+"""The size above which a table value is shortened for a comparison, to save memory.
 
-This limits the memory that the compared tables need.
+Only a digest and the first bytes of a larger value are kept.
 """
 
 _EXAMPLE_BYTES: Final = 60
@@ -114,10 +114,11 @@ def is_user_timer_table(table: StandbyTablePlan) -> bool:
 
 
 def get_window_lookback_ms(table: StandbyTablePlan) -> int:
-    """Return the `WindowType.lookback_ms` of a table's windows, or 0 if it has none.
+    """Return how far into the past a read of a windowed table needs entries, or 0.
 
-    The value is read from the table definition that is published in Kafka, so the application's
-    code is not needed.
+    For example, a sliding window looks back by its size; see `WindowType.lookback_ms`. The value is
+    read from the table definition that is published in Kafka, so the application's code is not
+    needed.
     """
     window_type = WINDOW_TYPES.get(table.definition.traits["kind"])
     return 0 if window_type is None else get_table_duration_ms(table, window_type.lookback_trait)
@@ -152,10 +153,11 @@ class RowLocation(NamedTuple):
 
 
 class VersionEntryDifference(NamedTuple):
-    """A table entry whose value differs between the active version and the standby.
+    """A table entry whose value differs between an upgrade's active version and its standby.
 
-    The value is None for a version that lacks the entry. For a timer, the value is a (window,
-    value) pair. The window starts at the time for which the timer is set.
+    ``active`` and ``standby`` are the two values. A value is None if that version lacks the entry.
+    For a timer, each value is a pair: a window that starts at the timer's due time, and the timer's
+    value.
     """
 
     key: EntryKey
@@ -271,12 +273,12 @@ class RebuiltTableComparator:
         Return None if the rows cannot be decoded. This call blocks.
 
         Args:
-            closed_ms: Takes a partition number, and returns an expiry time for the active version
-                and for the standby. Entries that have expired by that time are ignored; see
-                `is_entry_window_expired`. With a TTL, the time is compared with an entry's last
-                write.
-            is_paused: Whether the two changelogs reflect exactly the same input. If so, recently
-                written rows are not skipped.
+            closed_ms: A function from a partition number to two cutoff times: one for the active
+                version, and one for the standby. Entries that have expired by their version's
+                cutoff are ignored; see `is_entry_window_expired`. In a table with a TTL, an entry
+                has expired if its last write was no later than the cutoff.
+            is_paused: Whether the cutover has stopped both versions at exactly the same input. If
+                so, recently written rows are compared too, instead of being skipped.
         """
         changing = set[RowLocation]().union(*(() if is_paused else self._changing.values()))
         self._changing = {}
@@ -324,7 +326,11 @@ class RebuiltTableComparator:
     def _get_open_entries(
         self, rows: dict[bytes, bytes], store_keys: Collection[bytes], closed_ms: int | None
     ) -> tuple[dict[EntryKey, Any], int]:
-        """Return the unexpired entries for these store keys, and a count of the expired ones."""
+        """Decode the ``rows`` with these store keys, and return the entries that are unexpired.
+
+        Also return the number of expired entries. ``closed_ms`` is the cutoff time for the expiry
+        of windows and TTLs.
+        """
         stored = {key: rows[key] for key in store_keys if key in rows}
         if self._has_simple_rows and self._decoder.layout is StoreKeyLayout.PLAIN:
             live = [each for each in stored.items() if not is_row_expired(each[1], 0, closed_ms)]

@@ -184,10 +184,11 @@ class _VersionStateReader:
                 raise OffsetsPending(self._name, frozenset({self._partition}), OFFSETS_S_MAX)
 
     async def read_snapshot(self, stability: OffsetReadConsistency) -> VersionSnapshot:
-        """Return the current state of the version.
+        """Read the current state of this application version from Kafka.
 
-        The workers' reports are read before the committed offsets. So the offsets are at least as
-        recent as the reports.
+        ``stability`` is the consistency level for reading the committed offsets. The workers'
+        status reports are read before the offsets, so the offsets are at least as recent as the
+        reports.
         """
         admin = self._clients.admin
         group = await self._clients.factories.describe_group(admin, self._name)
@@ -314,9 +315,10 @@ class VersionPairReader:
         )
 
     async def _find_active_version(self, version: VersionSnapshot) -> str:
-        """Return the id of the active application version, starting from an inactive version.
+        """Return the id of the active application version, starting from an inactive ``version``.
 
-        Each inactive version's role names another version. This method follows that chain.
+        The upgrade metadata of each inactive version points to another version. This method follows
+        these links until it reaches the active version.
         """
         name, role, seen = version.name, version.role, set[str]()
         while role.stage in SHADOW_STAGES and name not in seen:

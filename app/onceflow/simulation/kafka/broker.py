@@ -156,6 +156,9 @@ class Broker:
         """Return a consumer group, and create it if it does not exist.
 
         A group without members may switch to another group protocol.
+
+        ``protocol`` is the class that implements the wanted group protocol. Raise ``BrokerError``
+        if the group has members and uses another protocol.
         """
         group = self.groups.get(group_id)
         if isinstance(group, protocol):

@@ -188,11 +188,11 @@ class ClassicConsumerGroup(ConsumerGroup[_BrokerSideClassicMember]):
     def _add_static_member(
         self, member_id: str, subscription: MemberSubscription
     ) -> tuple[_BrokerSideClassicMember, bool]:
-        """Add a static member, and return it with a flag for whether to skip the rebalance.
+        """Add a static member to the group, and return ``(member, skip the rebalance)``.
 
-        The new member replaces any earlier member with the same instance id. If it replaces a
-        member of a stable group, no rebalance is needed. The new member then inherits the earlier
-        member's partitions, even if its subscription differs.
+        The new member replaces any earlier member with the same instance id, and inherits that
+        member's partitions even if the subscriptions differ. The rebalance can be skipped if a
+        member was replaced and the group is stable.
         """
         member = _BrokerSideClassicMember(member_id, subscription)
         former = self._find_static_member(subscription.instance_id)

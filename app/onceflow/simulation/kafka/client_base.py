@@ -90,7 +90,7 @@ class SimulatedClientCore:
         self._waiters: list[tuple[Callable[[], object], SimulatedEvent]] = []
 
     def get_setting_seconds(self, setting: str, default_ms: float) -> float:
-        """Return a millisecond setting, converted to seconds."""
+        """Read a client setting that is given in milliseconds, and return it in seconds."""
         return float(self.settings.get(setting, default_ms)) / 1000
 
     def close(self) -> None:
@@ -151,7 +151,12 @@ class SimulatedClientCore:
         handle: Callable[[ReplyHandle[T]], None],
         timeout_s: float | None,
     ) -> T:
-        """Send a request and block until its response arrives."""
+        """Send a request to the simulated broker, wait for the response, and return it.
+
+        ``name`` is the request's API name, such as ``Metadata``. ``handle`` is the function that
+        processes the request on the broker. Raise ``KafkaException`` if the request fails or times
+        out.
+        """
         outcome = PendingResponse[T](self)
         request = connection.send(Request(name, handle, outcome.succeed, outcome.fail))
         if not self.wait(outcome.is_done, self.compute_deadline(timeout_s)):

@@ -150,7 +150,10 @@ class ClientSideMembership(ABC):
 
     @abstractmethod
     def _on_max_poll_interval_exceeded(self) -> None:
-        """React to an application that has exceeded ``max.poll.interval.ms``."""
+        """Update the membership when the application has not polled in time.
+
+        The time limit is ``max.poll.interval.ms``.
+        """
 
     @abstractmethod
     def _leave_group(self) -> None:
@@ -197,9 +200,11 @@ class ClientSideMembership(ABC):
         on_response: Callable[[Any], None],
         on_error: Callable[[int], None],
     ) -> None:
-        """Send a request to the group coordinator.
+        """Send a request to the group coordinator, cancelling any request still pending.
 
-        If the member's previous request is still pending, that request is cancelled.
+        ``name`` is the request's API name. ``handle`` processes the request on the broker.
+        ``on_response`` receives the response, and ``on_error`` receives the code of a non-fatal
+        error.
         """
 
         def handle_response(response: object) -> None:
@@ -223,7 +228,8 @@ class ClientSideMembership(ABC):
     def _send_leave_request(self, leave: Callable[[], None]) -> None:
         """Send a request to leave the group, without waiting for the response.
 
-        As in librdkafka, nothing is sent if the client is disconnected.
+        ``leave`` is the function that processes the request on the broker. As in librdkafka,
+        nothing is sent if the client is disconnected.
         """
         if self._client.coordinator.is_up:
 

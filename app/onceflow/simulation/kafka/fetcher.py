@@ -219,7 +219,7 @@ class Fetcher:
         self._last_response_s: float | None = None
 
     def add_partitions(self, offsets: Mapping[Partition, int]) -> None:
-        """Start fetching partitions."""
+        """Start fetching each of these partitions at its given offset."""
         if not offsets.keys().isdisjoint(self.cursors):
             raise KafkaException(KafkaError(KafkaError._CONFLICT, "Partition is already assigned"))
         self.cursors |= {

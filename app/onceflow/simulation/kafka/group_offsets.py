@@ -20,11 +20,11 @@ Offsets = dict[Partition, OffsetAndMetadata]
 
 
 class _OffsetCommitRecord(NamedTuple):
-    """One offset commit for a partition, as a record in the ``__consumer_offsets`` topic.
+    """A record in the ``__consumer_offsets`` topic, which commits one partition's offset.
 
-    ``position`` is the record's position in that topic. If a partition has several such records,
-    the record that was written last wins. The order in which their transactions commit does not
-    matter.
+    ``position`` is the record's position in ``__consumer_offsets``. If several records commit an
+    offset for the same partition, the record that was written last wins. The order in which their
+    transactions commit does not matter.
     """
 
     position: int

@@ -90,7 +90,11 @@ class IncrementalConsumerGroup(ConsumerGroup[_BrokerSideIncrementalMember]):
         subscription: MemberSubscription,
         owned: frozenset[Partition],
     ) -> MemberAssignment:
-        """Handle ConsumerGroupHeartbeat. A member joins with epoch 0."""
+        """Handle a ConsumerGroupHeartbeat request, and return the member's assignment.
+
+        A consumer joins the group by sending ``member_epoch`` 0. ``owned`` has the partitions that
+        the consumer reports as its own.
+        """
         if member_epoch == 0:
             member = self._join_member(member_id, subscription)
         else:

@@ -108,13 +108,17 @@ class Network:
         self._isolated = [each for each in self._isolated if each is not process]
 
     def disturb_next(self, process: SimulatedProcess, request: str, fate: Fate) -> None:
-        """Apply a fault to a process's next request of this type, such as ``EndTxn``."""
+        """Apply the network fault ``fate`` to the next matching request of a process.
+
+        ``request`` is the API name to match, such as ``EndTxn``.
+        """
         self._fates.setdefault((process, request), []).append(fate)
 
     def disturb_all(self, process: SimulatedProcess, request: str, fate: Fate | None) -> None:
-        """Apply a fault to every request of this type that a process sends.
+        """Apply the network fault ``fate`` to every matching request of a process.
 
-        Pass None as the fault to stop this.
+        ``request`` is the API name to match, such as ``EndTxn``. Pass ``fate=None`` to end the
+        fault.
         """
         self._permanent_fates[process, request] = fate
 
@@ -240,7 +244,7 @@ class Connection:
             self._pending_requests.pop(request, None)
 
     def has_pending_request(self, *names: str) -> bool:
-        """Return whether a request with one of these names waits for its response."""
+        """Return whether a request with one of these API names is still unanswered."""
         return any(request.name in names for request in self._pending_requests)
 
     def close(self) -> None:
@@ -265,7 +269,11 @@ class Connection:
         return reply.socket == self._socket and reply.request in self._pending_requests
 
     def respond(self, reply: ReplyHandle[Any], callback: Callable[[T], object], value: T) -> None:
-        """Send the broker's response to the client."""
+        """Send the broker's response ``value`` to the client, where ``callback`` receives it.
+
+        ``reply`` identifies the request. Nothing is sent if the client no longer waits for the
+        response.
+        """
         if not self.is_awaiting_reply(reply):
             return
         if reply.fate is Fate.RESPONSE_LOST:

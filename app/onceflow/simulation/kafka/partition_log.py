@@ -161,7 +161,7 @@ class Topic:
         return self.config["message.timestamp.type"] == "LogAppendTime"
 
     def grow(self, partition_count: int) -> None:
-        """Add partitions up to this count."""
+        """Add partitions until the topic has ``partition_count`` of them."""
         self.logs += [
             PartitionLog(self, number) for number in range(len(self.logs), partition_count)
         ]

@@ -33,7 +33,10 @@ As in librdkafka, the wait lets one request cover several new partitions.
 """
 
 _FRAMING_BYTES: Final = 27
-"""The overhead that librdkafka adds to a record's size to check ``message.max.bytes``."""
+"""The bytes that librdkafka adds to a record's size before it checks the size limit.
+
+The limit is ``message.max.bytes``.
+"""
 
 _FENCED: Final = (KafkaError.PRODUCER_FENCED, KafkaError.INVALID_PRODUCER_EPOCH)
 _FATAL: Final = (KafkaError.INVALID_TXN_STATE, KafkaError.INVALID_TRANSACTION_TIMEOUT)
@@ -469,8 +472,9 @@ class Producer:
     ) -> None:
         """Wait until a commit, an abort or an initialization has finished in the background.
 
-        Raise if the operation failed or timed out. Otherwise the producer becomes ready for the
-        next transaction.
+        ``during`` is the producer's state while the operation runs, and ``after`` is its state on
+        success. Raise an error if the operation fails, or is still running at ``deadline_s``. On
+        success, the producer becomes ready for the next transaction.
         """
         manager = self._transaction_manager
         if not self._client.wait(lambda: manager.state is not during, deadline_s):

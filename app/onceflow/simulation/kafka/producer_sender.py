@@ -143,7 +143,7 @@ class RecordSender:
                     self._drain_queue(queue)
 
     def purge_queued(self, code: int) -> None:
-        """Fail the records that have not been sent."""
+        """Drop the unsent records, and report each one as failed with the error ``code``."""
         unpartitioned, self._unpartitioned = self._unpartitioned, {}
         for topic, records in unpartitioned.items():
             self._queue_delivery_report(Partition(topic, -1), records, code)
@@ -151,7 +151,10 @@ class RecordSender:
             self._fail_unsent_records(queue, code)
 
     def purge_in_flight(self, code: int) -> None:
-        """Fail the records that are not acknowledged. The broker may still append them."""
+        """Report each sent but unacknowledged record as failed with the error ``code``.
+
+        The broker may still append these records.
+        """
         for queue in self._queues.values():
             self._fail_in_flight_records(queue, code)
 
@@ -307,7 +310,10 @@ class RecordSender:
 def _build_delivery_message(
     partition: Partition, record: Record, index: int, result: ProduceResponse | int
 ) -> Message:
-    """Build the delivery report for the record at ``index`` of a batch."""
+    """Build the delivery report for the record at ``index`` of a batch.
+
+    ``result`` is the broker's response to the batch, or an error code if the batch failed.
+    """
     timestamp = TIMESTAMP_CREATE_TIME, record.timestamp_ms
     if isinstance(result, int):
         error = KafkaError(result)

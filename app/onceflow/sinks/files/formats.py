@@ -90,7 +90,10 @@ class SerializedDirectoryRows:
 
 
 def encode_buffer_file(kind: str, parts: Mapping[str, SerializedDirectoryRows]) -> Sequence[bytes]:
-    """Encode the rows of one sink transaction as the contents of a buffer file (segment).
+    """Encode the rows of one sink transaction as the contents of a buffer file.
+
+    A buffer file (segment) holds the rows until they are written to output files. ``kind``
+    identifies the row format, such as ``json``. ``parts`` maps each output directory to its rows.
 
     The result is a list of byte chunks. The list is empty if there are no rows.
     """
@@ -139,7 +142,11 @@ def locate_buffer_file_sections(footer: BufferFileFooter) -> Iterator[BufferFile
 
 
 def read_section(path: Path, location: BufferFileSectionLocation) -> bytes:
-    """Read the serialized rows of one output directory from a buffer file."""
+    """Read the serialized rows of one output directory from a buffer file.
+
+    ``path`` is the buffer file, which holds the rows of one sink transaction. ``location`` says
+    where in that file the directory's rows are.
+    """
     section = location.section
     with path.open("rb") as file:
         file.seek(location.start_bytes)

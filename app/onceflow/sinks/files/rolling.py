@@ -27,8 +27,8 @@ unresponsive file server. That buffer file is not in the manifest, so it is move
 ``waiting``.
 
 An output file's name starts with the sink's name, which is unique within the directory. The
-incarnation and commit epoch of the file's first rows follow. The incarnation cannot come first: it
-may begin with an underscore, and readers skip such files.
+incarnation and commit epoch of the file's first rows follow. The incarnation cannot come first,
+because it may begin with an underscore. Readers skip files whose names begin with an underscore.
 """
 
 from __future__ import annotations
@@ -79,7 +79,10 @@ class _NewOutputFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _OutputFileManifest(msgspec.Struct, frozen=True):
-    """Lists a set of new output files, and the buffer files that they were written from."""
+    """Lists a set of new output files, and the buffer files that they were written from.
+
+    A buffer file holds the committed rows of one transaction until they are in an output file.
+    """
 
     segments: list[str]
     files: list[_NewOutputFile]
@@ -212,10 +215,11 @@ class FileRoller:
             self._finish_output_files(self._rolling / name)
 
     def _select_own_buffer_files(self, segments: set[str]) -> set[str]:
-        """Return the buffer files that this worker is responsible for writing to output files.
+        """Return the buffer files whose rows this worker must write to output files.
 
-        These are the files that this worker created or has taken over. This call also takes over
-        the files of fenced worker instances.
+        ``segments`` has the names of the buffer files to choose from. Each file holds the rows of
+        one transaction. The result has the files that this worker created or has taken over. This
+        call also takes over the files of fenced worker instances.
         """
         ended = {
             _parse_buffer_file_name_or_raise(name).incarnation for name in segments
@@ -232,12 +236,15 @@ class FileRoller:
     ) -> None:
         """Record how old each buffer file is, and how long each work directory has been idle.
 
-        A work directory holds the output files that a worker is still writing. It counts as idle
-        since its modification time was last seen to change. A buffer file's age counts from when
-        the file was written.
+        Names that no longer exist on disk are removed from both sets.
 
-        ``rolls`` names the work directories, and ``segments`` names the buffer files. Names that no
-        longer exist are removed from these sets.
+        Args:
+            rolls: The names of the work directories. Each holds output files that a worker is still
+                writing. A directory counts as idle since this worker last saw its modification time
+                change.
+            segments: The names of the buffer files. Each holds the rows of one transaction. A
+                file's age counts from when it was written.
+            now_s: The current time.
         """
         touched_ns = self._read_work_directory_mtimes(rolls)
         rolls.intersection_update(touched_ns)
@@ -329,9 +336,10 @@ class FileRoller:
         self._finish_output_files(roll_dir)
 
     def _finish_output_files(self, roll_dir: Path) -> None:
-        """Run the remaining steps of writing and publishing a set of output files.
+        """Finish writing the output files in ``roll_dir``, publish them, and clean up.
 
-        Stop without an error if another worker has taken over the work.
+        ``roll_dir`` is the hidden directory in which the files are written. Stop without an error
+        if another worker has taken over that directory.
         """
         try:
             self._write_publish_and_clean_up(roll_dir)
@@ -372,6 +380,8 @@ class FileRoller:
         """Write the output files in ``roll_dir``, and then a manifest file that lists them.
 
         The manifest marks the output files as complete. If it already exists, nothing is written.
+
+        ``names`` lists the buffer files in ``roll_dir`` that hold the rows to write.
         """
         # The roll's last worker may have been about to rename its temporary manifest. With that
         # file removed it cannot, and without a manifest its output files are not needed.
@@ -386,9 +396,10 @@ class FileRoller:
         replace_durably(roll_dir / _MANIFEST, msgspec.json.encode(manifest))
 
     def _write_output_files(self, roll_dir: Path, names: list[str]) -> list[_NewOutputFile]:
-        """Write the rows of these buffer files to output files in the work directory.
+        """Write buffered rows to new output files in ``roll_dir``, and describe these files.
 
-        On return, the output files are complete and synced to disk.
+        ``names`` lists the buffer files in ``roll_dir`` that hold the rows. On return, the output
+        files are complete and synced to disk.
         """
         # Each footer is read once: with many directories, footers are most of the data.
         files: dict[tuple[str, str], list[tuple[str, BufferFileSectionLocation]]] = {}

@@ -264,7 +264,8 @@ class Files(Participant):
     def _translate_os_errors(self, action: str) -> Generator[None]:
         """Convert an OSError in the ``with`` block to `ParticipantUnavailable`.
 
-        ``action`` names the failed operation in the error message, for example ``"fenced"``.
+        ``action`` is a past participle, such as ``"fenced"`` or ``"cleaned up"``. The error message
+        uses it to say which operation failed.
         """
         try:
             yield

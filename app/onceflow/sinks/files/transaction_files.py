@@ -30,10 +30,12 @@ failure.
 
 When a worker dies, another worker finishes its transactions, and must see the same directory. The
 user declares the directory as ``shared`` or ``local``, and a file in the directory records this
-choice. A local directory is bound to the first host that uses it. One worker cannot detect whether
-other hosts see the same directory, so the directory has an ``identity`` that workers compare. If
-two hosts had different directories, the new worker would find neither the transaction nor the
-marker file of the old worker. The new worker would then stop before it processes anything.
+choice. A local directory is bound to the first host that uses it.
+
+A worker cannot detect on its own whether other hosts see the same directory. So the directory has
+an id (``identity``), which the workers compare. Suppose that a worker takes over from a worker with
+a different directory. It would find neither the old worker's transaction nor its marker file, and
+would stop before it processes anything.
 """
 
 from __future__ import annotations
@@ -191,7 +193,10 @@ def verify_sink_directory(directory: Path, location: Location, host: str) -> Sin
 
 
 def _probe_file_system(hidden: Path) -> None:
-    """Check that the file system can sync a file and rename a directory."""
+    """Check that the file system can sync a file and rename a directory.
+
+    The test uses temporary files in ``hidden``, the sink's internal directory.
+    """
     token = token_hex(8)
     before, after = hidden / f"probe.{token}", hidden / f"probe.{token}.moved"
     before.mkdir()
@@ -213,7 +218,11 @@ def _probe_file_system(hidden: Path) -> None:
 
 
 def _load_or_create_directory_info(path: Path, ours: SinkDirectoryInfo) -> SinkDirectoryInfo:
-    """Read the info file of a sink's directory. If it is missing, create it from ``ours``."""
+    """Return the id, host and sharing mode that are stored for a sink's directory.
+
+    They are read from the file ``path``. If that file is missing, it is first created with the
+    values in ``ours``.
+    """
     temporary = path.with_name(f".{path.name}.{ours.identity}")
     replace_durably(temporary, msgspec.json.encode(ours))
     try:
@@ -263,7 +272,12 @@ class PreparedTransactionFiles:
             create_directory_durably(path)
 
     def prepare(self, branch: BranchId, segment: Sequence[bytes]) -> None:
-        """Store the rows of a sink transaction durably, but keep them invisible to readers."""
+        """Store the rows of a sink transaction durably, but keep them invisible to readers.
+
+        ``branch`` identifies the transaction. ``segment`` has the encoded rows, as the byte chunks
+        of one file. Raise `Superseded` if the worker instance is fenced, or has already committed
+        this epoch or a later epoch.
+        """
         directory = self._prepared / branch.incarnation
         marker = self._read_marker_epoch(branch.incarnation)
         if marker is not None and marker >= branch.commit_epoch:
@@ -356,7 +370,7 @@ class PreparedTransactionFiles:
         return MarkerRow(CommitEpoch(commit_epoch), Standing.ACTIVE)
 
     def is_fenced(self, incarnation: Incarnation) -> bool:
-        """Return whether a worker instance is fenced, that is, may not prepare transactions."""
+        """Return whether a worker instance is fenced, so that it cannot prepare transactions."""
         return (self._prepared / incarnation).is_file()
 
     def fence(self, incarnation: Incarnation) -> None:

@@ -258,10 +258,10 @@ class StatementColumns:
 
 
 DELETION = StatementColumns(())
-"""The placeholder that an encoded deletion has instead of a list of columns.
+"""The value that marks an encoded row as a deletion.
 
-An encoded row is a pair of its columns and its SQL text. For a deletion, the text is the WHERE
-condition that finds the row.
+An encoded row is a pair of its column names and its SQL text. A deletion has this value in place of
+the column names. Its text is the WHERE condition that finds the row to delete.
 """
 
 EncodedRow: TypeAlias = tuple[StatementColumns, str]

@@ -9,9 +9,9 @@ and kill that connection, so that none of its requests can arrive late.
 
 In MariaDB, a prepared transaction stays attached to its connection until the connection closes.
 Until then, XA RECOVER lists the transaction, but other connections get the error that it does not
-exist (XAER_NOTA). So this error never counts as success. If the transaction is listed, its
-connection must be killed first. If the transaction is not listed, the marker row shows whether it
-was committed.
+exist (XAER_NOTA). So this error never counts as success. If XA RECOVER lists the transaction, its
+connection must be killed before the transaction can be finished. If the transaction is not listed,
+the marker row shows whether it was committed.
 """
 
 from __future__ import annotations
@@ -313,9 +313,10 @@ class MySQL(Participant):
         return None
 
     def _finish_xa_transaction(self, verb: str, branch: BranchId) -> MySQLError | None:
-        """Commit or roll back a prepared XA transaction.
+        """Commit or roll back the prepared XA transaction ``branch``.
 
-        If the server does not know the transaction, return its error instead of raising it.
+        ``verb`` is ``COMMIT`` or ``ROLLBACK``. Return None on success. If the server does not know
+        the transaction, return the server's error (XAER_NOTA). All other errors are raised.
         """
         statement = f"XA {verb} {self._format_xid(branch)}"
         try:
@@ -354,10 +355,11 @@ class MySQL(Participant):
     def _call_with_retries(
         self, attempt: Callable[[], _T], incarnation: Incarnation | None = None
     ) -> _T:
-        """Call ``attempt``, and retry it until it succeeds or the timeout expires.
+        """Call ``attempt``, and retry it after a lost connection until the timeout expires.
 
-        ``incarnation`` optionally names a worker instance. If that instance's connection blocks the
-        call, the connection is killed.
+        ``incarnation`` is the id of a worker instance whose connection may block the call. If it is
+        given, a lock timeout or an unknown-transaction error (XAER_NOTA) is retried too. The
+        instance's connection is killed before such a retry.
         """
 
         def should_retry(error: MySQLError) -> bool:

@@ -70,7 +70,10 @@ def check_server_supports_xa(session: MySQLSession) -> None:
 
 
 def check_server_settings(where: str, version: str, settings: Mapping[str, str]) -> None:
-    """Raise an error if a server's version or settings are unsuitable for two-phase commit."""
+    """Raise an error if a server's version or settings are unsuitable for two-phase commit.
+
+    ``where`` identifies the server in the error message.
+    """
     is_mariadb = "mariadb" in version.lower()
     least = _MARIADB_MIN if is_mariadb else _MYSQL_MIN
     if tuple(map(int, version.split("-", maxsplit=1)[0].split(".")[:2])) < least:
@@ -255,6 +258,9 @@ class MySQLTableValidator:
 
         The key must have a unique index, and rows must not be able to violate any other unique
         index. Return the names of the auto-increment columns that rows must omit.
+
+        ``names`` has the names of the table's columns. ``auto_increment`` has the names of its
+        auto-increment columns.
         """
         if not self._key:
             return set()

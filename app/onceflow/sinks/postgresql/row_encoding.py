@@ -62,10 +62,10 @@ class RowEncodingPlan:
     template: str
     """A ``%`` template that formats a row as a line of COPY's text format, without escaping."""
     nulls: int
-    """The number of None values in the row.
+    """The number of None values in each row that this plan formats.
 
-    COPY's text format writes each None with one backslash. If a line has more backslashes than
-    that, a value needs escaping.
+    COPY's text format writes None as a backslash and an ``N``. If a formatted line has more
+    backslashes than this number, one of its values contains a backslash and needs escaping.
     """
     conversions: tuple[tuple[int, Callable[[Any], str]], ...]
     """The (index, converter) pairs for the values in a row that ``str()`` cannot format."""
@@ -102,7 +102,10 @@ class ValidatedArrowTable:
 def cache_encoding_plan(
     shapes: dict[Any, RowEncodingPlan], cache_key: Any, shape: RowEncodingPlan
 ) -> None:
-    """Add a row encoding plan to a cache. A full cache is cleared first."""
+    """Store the row encoding plan ``shape`` under ``cache_key`` in the cache ``shapes``.
+
+    If the cache is full, it is cleared first.
+    """
     if len(shapes) >= ROW_SHAPES_MAX:
         shapes.clear()
     shapes[cache_key] = shape
@@ -170,7 +173,10 @@ class PostgreSQLRowEncoder:
         )
 
     def _is_formatted_by_arrow(self, name: str, python: type) -> bool:
-        """Return whether Arrow formats values of this type as the column expects."""
+        """Return whether Arrow converts values to text that the column ``name`` accepts.
+
+        ``python`` is the Python type of the values.
+        """
         kind = self._columns[name].kind
         # Arrow's instants are in UTC already, and its times have no zone.
         return can_format_with_str(kind, python) or (kind, python) in _FORMATTED_BY_ARROW
@@ -259,9 +265,10 @@ class PostgreSQLRowEncoder:
 def build_text_row(
     columns: tuple[str, ...], texts: tuple[str | None, ...], *, is_delete: bool
 ) -> ShapedRow:
-    """Pair a row of already formatted strings with its encoding plan.
+    """Return ``(encoding plan, texts)`` for a row whose values are already strings.
 
-    A value of None means NULL.
+    The plan describes how rows with these columns are formatted for PostgreSQL. None in ``texts``
+    means NULL.
     """
     return _get_text_row_plan(columns, tuple([text is None for text in texts]), is_delete), texts
 
@@ -287,7 +294,8 @@ def arrow_to_text_rows(columns: tuple[str, ...], table: ArrowTable) -> list[Shap
 def format_copy_text(rows: Sequence[ShapedRow]) -> str:
     """Format rows with the same columns in COPY's text format.
 
-    Every line ends with a newline. Otherwise a last row that is one empty string would be lost.
+    Every line ends with a newline. Without the final newline, the last row would be lost if its
+    only value were an empty string.
     """
     lines = [shape.template % row for shape, row in rows]
     text = "\n".join([*lines, ""])

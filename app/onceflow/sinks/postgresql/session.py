@@ -3,7 +3,7 @@
 libpq has a timeout only for connecting. A stalled server would block a thread forever, so each wait
 checks a deadline. An unresponsive connection is closed, and reopened for the next call.
 
-Only the modules of this sink import psycopg. Must never import Faust.
+Only the modules of this sink import psycopg. This module must never import Faust.
 """
 
 from __future__ import annotations
@@ -80,8 +80,9 @@ _CONNECT_REJECTIONS: Final = (
 )
 """Fragments of the messages with which a server permanently rejects a connection.
 
-The text is matched because libpq reports no SQLSTATE for these errors. A server that sends its
-messages in another language is treated as unreachable. That changes only the worker's exit code.
+The text is matched because libpq reports no SQLSTATE for these errors. The fragments are in
+English. If a server rejects a connection in another language, the server is treated as unreachable.
+The only effect is that the worker exits with a different code.
 """
 
 _PORTS: Final = re.compile(r"[\d,\s]*")
@@ -149,7 +150,8 @@ def parse_dsn(dsn: str) -> dict[str, Any]:
 def _get_default_sslmode(params: dict[str, Any]) -> dict[str, str]:
     """Return ``sslmode=verify-ca`` if a CA certificate is configured and no mode was chosen.
 
-    In libpq's default mode, a server that fails verification is contacted again without TLS.
+    Otherwise return an empty dict. libpq's default mode is unsafe with a CA certificate: if the
+    server fails verification, libpq connects again without TLS.
     """
     known = {each.keyword.decode(): each for each in pq.Conninfo.get_defaults()}
     ca_file = params.get("sslrootcert") or (known["sslrootcert"].val or b"").decode()

@@ -358,7 +358,11 @@ class PostgreSQL(Participant):
         return True
 
     def _terminate_sessions(self, condition: str, value: str) -> None:
-        """Terminate the other sessions that match a condition, and wait until they are gone."""
+        """Terminate the other sessions that match a condition, and wait until they are gone.
+
+        ``condition`` is an SQL condition on ``pg_stat_activity``, such as ``application_name =
+        %s``. ``value`` fills its placeholder.
+        """
         statement = (
             "SELECT pg_terminate_backend(pid), pg_sleep(0.02) FROM pg_stat_activity"
             " WHERE datname = current_database() AND pid <> pg_backend_pid()"

@@ -297,7 +297,7 @@ class _TableValidator:
             )
 
     def _exclude_identity_columns(self, found: Sequence[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
-        """Return the columns without the GENERATED ALWAYS identity columns.
+        """Return the columns in ``found``, except for GENERATED ALWAYS identity columns.
 
         Only COPY can set an identity column of this kind, so upserts must omit it. Raise
         `ConfigError` if such a column is part of the sink's key.

@@ -8,8 +8,8 @@ Strings for date and time columns need extra checks, because PostgreSQL silently
 that a column cannot store. A ``timestamp`` column drops the time zone, and a ``date`` column drops
 the time of day.
 
-- Strings in ISO 8601 or RFC 3339 form are parsed here. The extra part is removed if no information
-  is lost. Otherwise the string is rejected.
+- Strings in ISO 8601 or RFC 3339 form are parsed here. The part that the column cannot store is
+  removed if no information is lost. Otherwise the string is rejected.
 - Other strings are sent to the server with a time zone or a time of day appended. If the string
   already had that part, it now has the part twice, so the server rejects the string.
 
@@ -57,7 +57,8 @@ _DATED: Final = re.compile(r"\s*\d+[-/.]\d+[-/.]\d+[\sT]", re.ASCII | re.IGNOREC
 _SPECIAL_TIME_WORDS: Final = frozenset({"now", "allballs"})
 """The words that PostgreSQL accepts as special time values, such as ``now``.
 
-No time zone or time of day may be appended to these words.
+The sink appends a time zone or a time of day to other strings that it cannot parse. It must send
+these words unchanged.
 """
 
 
@@ -229,7 +230,7 @@ def classify_column_type(base_type: str, category: str) -> ColumnTypeCategory:
 
 _DOUBLE_MAX: Final = 2**53
 _SINGLE_MAX: Final = 2**24
-"""A 32-bit float represents every integer up to this magnitude exactly.
+"""The magnitude up to which a 32-bit float represents every integer exactly.
 
 ``_DOUBLE_MAX`` is the corresponding limit for a 64-bit float.
 """

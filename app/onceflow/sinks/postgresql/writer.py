@@ -4,9 +4,9 @@ If the sink has no key, the rows are loaded with COPY. If the sink has a key, th
 one array per column, and the server unnests the arrays. The last row of each key then replaces or
 deletes the stored row.
 
-The alternative for upserts would be a staging table that COPY fills. But prepared transactions
-cannot use temporary tables. A permanent staging table leaves one dead row for each written row.
-Creating and dropping a table takes 3 ms per transaction.
+Upserts do not use COPY with a staging table, for three reasons. First, prepared transactions cannot
+use temporary tables. Second, a permanent staging table leaves one dead row for each written row.
+Third, creating and dropping a table takes 3 ms per transaction.
 
 These are the microseconds per row, measured on PostgreSQL 15 with ten columns::
 
@@ -64,9 +64,9 @@ server's settings do not affect how values are parsed.
 _TEXT_ARRAY_KINDS: Final = frozenset({ColumnTypeCategory.ARRAY, ColumnTypeCategory.OTHER})
 """The column kinds whose values are sent as ``text[]`` in an upsert or delete.
 
-These statements send one array per column, and the server unnests it. With a typed array, unnest
-would also split nested arrays and composite values. Some types also use a delimiter other than a
-comma.
+These statements send one array per column, and the server unnests it. These kinds cannot be sent as
+an array of the column's own type. ``unnest`` would also split their nested arrays and composite
+values, and some types separate array elements with a character other than a comma.
 """
 
 _COPY_LINE_NUMBER: Final = re.compile(r"^COPY \S.*?, \w+ (\d+)")
@@ -206,9 +206,11 @@ class TableWriter:
         )
 
     def _upsert(self, columns: Sequence[str], literals: list[str], delete_flags: list[str]) -> None:
-        """Upsert the last row of each key.
+        """Upsert a batch of rows. If several rows have the same key, only the last one counts.
 
-        A key is skipped if its last row is a deletion.
+        ``literals`` has one PostgreSQL array literal for each of the ``columns``. ``delete_flags``
+        says for each row whether it is a deletion, and may be empty. Nothing is written for a key
+        whose last row is a deletion.
         """
         names = ", ".join(map(_quote_for_query, columns))
         key = ", ".join(map(_quote_for_query, self._key))
@@ -272,10 +274,10 @@ class RowDataError(Exception):
 def find_rejected_rows(
     writer: TableWriter, rows: Sequence[EncodedRows], session: PostgreSQLSession
 ) -> dict[int | None, psycopg.Error]:
-    """Find the yielded values that PostgreSQL rejects, by writing them on trial.
+    """Find the values that PostgreSQL rejects, with trial writes that are rolled back.
 
-    The result maps the index of each rejected value to its error. The search stops at the session's
-    deadline.
+    Each item of ``rows`` holds the rows of one value that an agent yielded. The result maps the
+    index of each rejected value to its error. The search stops at the session's deadline.
 
     The first pass ignores deferred constraints, because later rows may satisfy them. If that pass
     finds nothing, a second pass checks these constraints too.

@@ -80,9 +80,9 @@ class EngineInvariantChecker:
 
     The checks cover logs, terms (ballot numbers in Paxos) and quorums.
 
-    ``disks`` maps each replica's id to its disk. It includes destroyed disks with their last
-    content, because that data did count as durable. If ``trace`` is given, the replicas write their
-    state traces to it.
+    ``disks`` maps each replica's id to its disk. A destroyed disk stays in this mapping with its
+    last content, because the cluster counted that data as durable before the disk was destroyed. If
+    ``trace`` is given, the replicas write their state traces to it.
     """
 
     def __init__(
@@ -239,7 +239,11 @@ class EngineInvariantChecker:
     def _check_cannot_be_elected(
         self, peer_id: PeerId, configuration: MembershipConfiguration, index: LogIndex
     ) -> None:
-        """Check that a replica that lacks a committed entry would not be elected."""
+        """Check that ``peer_id``, which lacks the committed entry ``index``, cannot be elected.
+
+        Raise ``SafetyViolation`` if its log on disk is at least as up to date as the logs of a
+        quorum of ``configuration``.
+        """
         ranks = {
             voter: _get_log_rank(self._disks[voter].log)
             for voter in configuration.voters.peer_ids

@@ -174,7 +174,10 @@ _SCENARIOS = {
         _adjust_setup_for_slow_disks,
     ),
 }
-"""The predefined scenarios. A seed selects one with ``seed % _SCENARIO_PERIOD``."""
+"""The predefined mixes of faults and settings, keyed by ``seed % _SCENARIO_PERIOD``.
+
+A seed without an entry uses the default scenario.
+"""
 
 Action = tuple[ActionKind, int]
 """One step of a simulation plan: its kind, and the seed for its random choices."""

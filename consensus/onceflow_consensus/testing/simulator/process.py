@@ -30,7 +30,10 @@ _IN_ORDER_SHARE = 0.5
 
 
 class ProcessState(Enum):
-    """The state of a process. LOST is final: its disk is gone or corrupt."""
+    """Whether a simulated process is running, paused, down or lost.
+
+    A LOST process never restarts, because its disk is gone or corrupt.
+    """
 
     RUNNING = "running"
     PAUSED = "paused"
@@ -107,7 +110,12 @@ class SimulatedProcess:
         """Process all work that is currently pending."""
 
     def tick(self, incarnation: int) -> SimulatedProcess | None:
-        """Tick the engine unless the process is paused, and schedule the next tick."""
+        """Tick the engine unless the process is paused, and schedule the next tick.
+
+        ``incarnation`` is the process's crash count when this tick was scheduled. Do nothing if the
+        process has crashed since then. Return the process if the engine was ticked, and None
+        otherwise.
+        """
         if incarnation != self.incarnation:
             return None
         self.environment.schedule(self.tick_ms, self.tick, incarnation)
@@ -146,7 +154,12 @@ class SimulatedProcess:
         self.environment.rules.check_replica(self.peer_id)
 
     def resume(self, incarnation: int) -> SimulatedProcess | None:
-        """Resume a paused process, and deliver the messages and events that it missed."""
+        """Resume a paused process, and deliver the messages and events that it missed.
+
+        ``incarnation`` is the process's crash count when this call was scheduled. Return None, and
+        do nothing, if the process has crashed since then or is not paused. Otherwise return the
+        process.
+        """
         if incarnation != self.incarnation or self.life is not ProcessState.PAUSED:
             return None
         self.life = ProcessState.RUNNING
@@ -161,7 +174,10 @@ class SimulatedProcess:
         return self
 
     def crash(self, requests: list[WriteRequest] | None = None) -> None:
-        """Crash the process. Any part of the writes in progress may survive."""
+        """Crash the process. Any part of the writes in progress may survive.
+
+        ``requests`` has those writes. By default, they are the process's unsynced writes.
+        """
         requests = self.unsynced if requests is None else requests
         environment = self.environment
         self.life = ProcessState.DOWN
@@ -182,8 +198,8 @@ class SimulatedProcess:
     def restart(self, incarnation: int) -> SimulatedProcess | None:
         """Restart the crashed process from its disk, and return the process.
 
-        Return None, and do nothing, if the process is not down or ``incarnation`` belongs to an
-        earlier crash.
+        ``incarnation`` is the process's crash count when this call was scheduled. Return None, and
+        do nothing, if the process has crashed again since then or is not down.
         """
         if incarnation != self.incarnation or self.life is not ProcessState.DOWN:
             return None

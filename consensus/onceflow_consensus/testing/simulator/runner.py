@@ -127,7 +127,11 @@ def _stop_removed_voters(world: SimulatedCluster) -> None:
 
 
 def _submit_probe_write_and_read(world: SimulatedCluster, marker: bytes, request: bytes) -> bool:
-    """Send a test write and a read to the leader, and return whether it accepted both."""
+    """Send a test write and a read to the leader, and return whether it accepted both.
+
+    ``marker`` is the data to write, and ``request`` is the id of the read. Return False if there is
+    no leader.
+    """
     replica = world.get_leader()
     if replica is None:
         return False
@@ -147,9 +151,9 @@ def _has_converged(world: SimulatedCluster, marker: bytes, absent: PeerId) -> bo
 
     Three conditions must hold:
 
-    - The test write ``marker`` is committed.
-    - Every member has applied all committed entries, except for ``absent`` and members with lost
-      disks.
+    - The test write, whose data is ``marker``, is committed.
+    - Every member has applied all committed entries, except for the member ``absent`` and members
+      with lost disks.
     - No membership change waits for the leader to complete it automatically.
     """
     highest = world.ledger.highest_index
@@ -177,10 +181,11 @@ def _check_acknowledged_writes_kept(world: SimulatedCluster) -> None:
 
 
 def _is_quorum_in_all_configurations(world: SimulatedCluster, alive: dict[PeerId, int]) -> bool:
-    """Return whether the replicas in ``alive`` form a quorum in every replica's view.
+    """Return whether the replicas in ``alive`` form a quorum in every known membership.
 
-    During a membership change, the running replicas may have different lists of members. The newest
-    applied list is checked too.
+    During a membership change, replicas may disagree on who the members are. The check covers the
+    membership that each running replica uses, and the newest membership that any replica has
+    applied. ``alive`` maps each replica's id to 1.
     """
     configurations = {item.node.status.configuration for item in world.running}
     configurations.add(world.members)
@@ -215,7 +220,12 @@ def run_plan(
     on_action: Callable[[int, SimulatedCluster], None] | None = None,
     write_trace: Callable[[str], object] | None = None,
 ) -> SimulationRunResult:
-    """Run a plan. The same plan always has the same result."""
+    """Run one simulation from a plan, which lists the cluster's setup and the actions.
+
+    The same plan always has the same result. ``on_action`` is called after each action, with the
+    action's number and the cluster. ``write_trace`` receives the lines of the replicas' state
+    traces.
+    """
     steps = 0
     world = SimulatedCluster(plan, write_trace)
     violation: SafetyViolation | None = None
@@ -313,7 +323,10 @@ class SeedSweepResult:
 
 
 def run_seeds_in_this_process(engine: str, steps: int, seeds: Iterable[int]) -> SeedSweepResult:
-    """Run seeds in this process, until ``MAX_FAILURES`` of them have failed."""
+    """Run one simulation per seed in this process, until ``MAX_FAILURES`` seeds have failed.
+
+    ``steps`` is the number of actions per simulation.
+    """
     result = SeedSweepResult()
     gc.collect()
     for seed in seeds:
@@ -337,7 +350,11 @@ def run_seeds_in_parallel(
     mutation: str | None = None,
     on_progress: Callable[[SeedSweepResult], None] | None = None,
 ) -> SeedSweepResult:
-    """Run seeds on all processors, until ``MAX_FAILURES`` of them have failed."""
+    """Run one simulation per seed on all processors, until ``MAX_FAILURES`` seeds have failed.
+
+    ``steps`` is the number of actions per simulation. ``mutation`` is the name of a known bug to
+    inject. ``on_progress`` receives the results so far after each group of seeds.
+    """
     result = SeedSweepResult()
     pieces = [seeds[start : start + _SEEDS_AT_A_TIME] for start in range(0, len(seeds), 25)]
     with _create_process_pool(os.cpu_count() or 1, mutation) as pool:
@@ -429,7 +446,11 @@ def parse_number_ranges(text: str) -> list[int]:
 
 
 def format_repro_command(plan: SimulationPlan, steps: int, mutation: str | None) -> str:
-    """Return the command line that reproduces a plan."""
+    """Return the command line that repeats a simulation plan.
+
+    ``steps`` is the number of actions before the plan was shrunk. ``mutation`` is the name of the
+    injected bug, if any.
+    """
     parts = [PROGRAM, f"--engine {plan.engine} --seed {plan.seed} --steps {steps}"]
     if len(plan.actions) < steps:
         parts.append(f"--only {format_number_ranges(plan.numbers)}")

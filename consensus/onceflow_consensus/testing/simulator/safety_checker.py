@@ -8,9 +8,10 @@ The properties are those of figure 3 in the Raft paper, and apply to Paxos too.
 The votes and match indices of leaders and candidates are checked against the disks of all replicas.
 Votes are counted independently here, so that a counting bug in an engine cannot hide itself.
 
-``ChecksumStateMachine`` keeps a checksum of all applied entries. Equal checksums at equal indices
-mean equal histories, whatever was replayed, skipped or restored from a snapshot. Like a real state
-machine, it requires entries in order and exactly once.
+``ChecksumStateMachine`` keeps a checksum of all applied entries. If two replicas have the same
+checksum at the same index, their states come from the same entries. This holds even if entries were
+replayed, skipped or restored from a snapshot. Like a real state machine, this class requires
+entries in order and exactly once.
 """
 
 from __future__ import annotations
@@ -180,7 +181,11 @@ class SafetyPropertyChecker:
     def record_applied_state(
         self, peer_id: PeerId, index: LogIndex, chain: int, configuration: MembershipConfiguration
     ) -> None:
-        """Record a replica's state at an index, and check that all replicas agree on it."""
+        """Record a replica's state at an index, and check that all replicas agree on it.
+
+        The state consists of the cluster membership and ``chain``, the checksum of all entries up
+        to ``index``.
+        """
         known = self._machines.setdefault(index, (chain, configuration))
         if index > self._applied_index:
             self._applied_index = index
@@ -205,7 +210,11 @@ class SafetyPropertyChecker:
             self.acknowledged[entry.data] = entry.index
 
     def check_read_index(self, peer_id: PeerId, context: bytes, index: LogIndex) -> None:
-        """Check that a read index covers all entries committed before the read began."""
+        """Check that a read reflects all entries that were committed before the read began.
+
+        ``context`` is the id of the read. ``index`` is the log index at which the replica may serve
+        it.
+        """
         if index < self.read_floors[context]:
             raise SafetyViolation(
                 CheckedProperty.READ,
@@ -246,6 +255,7 @@ def check_match_indices(
 ) -> None:
     """Check that followers have on disk the entries that the leader counts as replicated.
 
+    ``state`` and ``term`` belong to the leader. ``counted`` has the ids of the followers to check.
     A follower that has since moved to a later term is skipped, because it may have truncated those
     entries.
     """
