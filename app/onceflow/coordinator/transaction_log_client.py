@@ -146,6 +146,8 @@ class CoordinatorClient:
         Args:
             of: the application's name or unique id (scope).
             standing: the category: open, heuristic (a sink may disagree with Kafka) or ended.
+            consistency: how current the coordinator's answer must be.
+            rows_max: the maximum number of transactions to return.
         """
         rows: list[TransactionRow] = []
         after = ("", 0)

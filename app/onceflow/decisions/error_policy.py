@@ -291,10 +291,14 @@ class _FailingOffsetRange(Struct):
     Each failure resets this flag.
     """
     seen_attempts: int = 0
-    """The attempt count that was stored in the partition's offset metadata at the last commit.
+    """The attempt count in the partition's offset metadata, as of the last commit.
 
-    An attempt on a record that may crash the process is counted in advance, by a commit. So if a
-    later commit stores a higher count, the next attempt is already counted.
+    It is kept to detect when a retry may start. A record that may crash the process is retried in
+    three steps, so that the attempt is counted even if the process crashes:
+
+    1. The worker commits a higher attempt count.
+    2. The policy sees that the committed count exceeds ``seen_attempts``, and sets ``recorded``.
+    3. The worker processes the record.
     """
     first: Offset | None = None
     """The offset of the first record that exists in the range.

@@ -59,10 +59,12 @@ class ResumeRecordDelivery(Struct, frozen=True):
 
     A ``PauseAndDrainRecords`` effect during the delay cancels the request.
 
-    ``attempt_id`` identifies the current attempt to process records, and changes after an abort or
-    a rebalance. All further work belongs to this attempt, including the running agents and the
-    batches that they have not read yet. The records of earlier attempts are already finished or
-    discarded.
+    ``attempt_id`` is a pair of counters that changes after each abort or rebalance. The engine
+    labels work with this id, so that it can reject work left over from before such a change.
+
+    When delivery resumes, all remaining work gets this id, including the running agents and the
+    batches that they have not read yet. This is safe because the records that were being processed
+    under an earlier id are already finished or discarded.
     """
 
     attempt_id: AttemptId

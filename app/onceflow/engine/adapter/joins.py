@@ -84,11 +84,13 @@ class JoinInputTopics(Topic):
 def find_declared_topic(app: AppT, name: str) -> Topic:
     """Return the app's `Topic` object for the Kafka topic ``name``.
 
-    The app may have several objects for one topic. Prefer an object that the app reads from, then
-    any other object that the app declared. If there is no such object, declare a new topic.
+    The app may have several objects for one Kafka topic. The order of preference is:
 
-    An agent's input topic always counts as read. A topic that a stream outside an agent reads
-    counts as read only while that stream runs.
+    1. An object that is an agent's input, whether or not the agent is running.
+    2. An object that is the input of a stream outside an agent, if that stream is running now.
+    3. Any other object that the app has declared.
+
+    If the app has no object for ``name``, declare a new topic.
     """
     agents = [each.channel for each in app.agents.values()]
     topics = [each for each in (*agents, *app.topics) if isinstance(each, Topic)]

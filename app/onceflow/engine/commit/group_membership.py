@@ -372,9 +372,13 @@ class GroupMembership:
     async def revoke(self, partitions: frozenset[Partition], timeout_s: float) -> None:
         """Commit the open transaction, and release ``partitions`` for reassignment.
 
-        If the commit takes longer than ``timeout_s``, the transaction is aborted instead. Several
-        calls may be waiting at the same time, because the poll thread stops waiting for a call
-        after its own timeout.
+        This method queues a request for the commit state machine, and returns once the request has
+        been handled. If the commit takes longer than ``timeout_s``, the transaction is aborted
+        instead.
+
+        Several requests can be pending at the same time. The poll thread, which triggers this call
+        during a rebalance, has its own timeout. When that timeout expires, the thread cancels the
+        call and resumes polling, but the request remains. The next rebalance can then add another.
         """
         inbox = self.inbox
         if inbox.stopped.is_set():

@@ -135,11 +135,15 @@ class StandbyEpochListener(EpochListener):
         }
 
     def on_drained(self, offsets: MutableMapping[Partition, Offset]) -> None:
-        """Finalize the offsets and watermarks to commit, once agents have finished their records.
+        """Prepare a commit's offsets and watermarks, once agents have finished their records.
 
-        ``offsets`` is updated in place. If a standby version skips an input partition, the
-        partition gets the active version's offset. This method also decides whether the commit
-        includes a progress report.
+        In a blue/green upgrade, the standby version skips the input topics that it does not need
+        for building its state, for example because it copies the tables from the active version.
+        For these topics, it commits the active version's offsets, so that it can continue from
+        there after the cutover. This method writes those offsets into ``offsets``, in place.
+
+        The method also decides whether the commit includes a progress report. The report shows
+        the other version whether this worker is ready for the cutover.
         """
         upgrade = self._upgrade
         offsets.update(self._get_skip_offsets(offsets))

@@ -78,15 +78,15 @@ def start_lockstep_slice(at: InputPartition, piece: RecordRun) -> None:
 
 
 def finish_lockstep_slice(at: InputPartition, run: RecordRun, last_s: float) -> bool:
-    """Mark a partition's current slice as read, and choose the size of the next slice.
+    """Mark ``run`` as read if it is the current slice of the partition ``at``.
 
-    A slice is a group of records that all agents must finish before any of them gets more. Return
-    True if ``run`` is the current slice of the partition ``at``. Otherwise do nothing and return
-    False.
+    A slice is a group of records that all agents must finish before any of them gets more. If
+    ``run`` is not the current slice, do nothing and return False. Otherwise, also adjust the
+    partition's slice size according to how long ``run`` took, and return True.
 
-    The next size depends on how long this slice took. ``last_s`` is the time at which the agents
-    finished their previous slice, in any partition. The time before ``last_s`` is not counted,
-    because this slice was only waiting then.
+    ``last_s`` is the time at which the agents last finished a slice in any partition of this topic.
+    Until then, ``run`` was only waiting for its turn. Its duration is therefore measured from its
+    delivery or from ``last_s``, whichever is later.
     """
     if at.piece is None or at.piece[0] is not run:
         return False

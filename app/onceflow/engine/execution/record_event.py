@@ -320,10 +320,13 @@ def check_send_or_write_allowed(event: object, action: str) -> None:
 class CurrentRecordWeakRef(ref[Event]):
     """A weak reference to the record being processed, stored in a context variable.
 
-    An asyncio task that an agent starts inherits this reference, and may outlive the record. The
-    reference is then dead, but its class still shows that the task was started for a record. The
-    engine uses this to distinguish the task's sends from sends that belong to no record, such as a
-    timer's.
+    This subclass adds no behaviour. It exists so that the engine can check a reference's type, and
+    recognize that the reference pointed to a record even after that record has been freed.
+
+    An asyncio task that an agent starts inherits the reference, and may outlive the record. If the
+    task then makes an exactly-once send, the engine finds a dead reference of this type and raises
+    `OutsideRecord`. Without the subclass, that send would look like a valid send that belongs to no
+    record, such as a timer's.
     """
 
     __slots__ = ()

@@ -168,10 +168,14 @@ class PoisonPillIsolator:
                 self.gate.restrict_reading(None)
 
     def _update_isolation_time(self) -> None:
-        """Update ``lost_s``, the time for which failing records have blocked other partitions.
+        """Update ``lost_s``, a running balance of the time lost to failing records.
 
-        The value increases if the last transaction was aborted, or only served to isolate a
-        suspected poison pill. Otherwise the value decreases.
+        If the last transaction was aborted, or only served to isolate a suspected poison pill, it
+        blocked the other partitions, so its duration is added. Otherwise its duration divided by
+        `BACKOFF_FACTOR` is subtracted. The balance is capped, and never falls below zero.
+
+        While the balance exceeds `_LOST_S_MAX`, `_choose_plan` postpones retries in favour of the
+        other partitions.
         """
         before_s, self._opened_s = self._opened_s, env.monotonic()
         passed_s = self._opened_s - before_s

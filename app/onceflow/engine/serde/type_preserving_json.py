@@ -215,9 +215,15 @@ def _get_flat_record_encoder(cls: type[Any]) -> FlatRecordEncoder | None:
 
 
 def _write_with_round_trip(value: Any, given: type[Any] | None) -> tuple[bytes, Any]:
-    """Encode a table value as JSON, and add type hints if decoding would change it.
+    """Encode a table value as JSON, and decode the JSON again to check that nothing was lost.
 
-    Return the bytes and an optional copy of the value, like `encode_typed_value`.
+    If JSON alone cannot restore the value (a tuple would become a list, for example), append a
+    *type hint*: a note that names the lost types. This is not a Python annotation; see the module
+    docstring.
+
+    Return the bytes and the decoded copy that the check created, so that the caller need not
+    decode the bytes again. None replaces the copy if the value is a string or a float, contains
+    or is a Faust model, or needs a hint.
     """
     cls = value.__class__
     is_model = cls not in _BUILT_IN and isinstance(value, ModelT)

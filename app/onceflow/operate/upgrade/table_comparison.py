@@ -270,13 +270,15 @@ class RebuiltTableComparator:
     ) -> RebuildComparisonResult | None:
         """Compare the standby's rebuilt table with the active version's table.
 
+        Expired entries are ignored. Each version has a cutoff time per partition, which determines
+        the entries that have expired. In a table with a TTL, these are the entries last written at
+        or before the cutoff. For windowed tables, see `is_entry_window_expired`.
+
         Return None if the rows cannot be decoded. This call blocks.
 
         Args:
-            closed_ms: A function from a partition number to two cutoff times: one for the active
-                version, and one for the standby. Entries that have expired by their version's
-                cutoff are ignored; see `is_entry_window_expired`. In a table with a TTL, an entry
-                has expired if its last write was no later than the cutoff.
+            closed_ms: A function that takes a partition number, and returns the pair (active
+                version's cutoff, standby's cutoff). If a cutoff is None, nothing has expired.
             is_paused: Whether the cutover has stopped both versions at exactly the same input. If
                 so, recently written rows are compared too, instead of being skipped.
         """
