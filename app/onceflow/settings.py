@@ -220,7 +220,7 @@ class Settings(BaseModel):
     """Whether a worker releases its partitions on a graceful shutdown. "leave" leaves the consumer
     group, so that they are reassigned immediately. "stay" reserves them for session_timeout_ms, so
     that a restart causes no rebalance. The default is "stay" if worker_id is set, otherwise
-    "leave". With group_protocol=consumer, only worker_id decides."""
+    "leave". With group_protocol=consumer, this setting is ignored and the default applies."""
 
     upgrade_from: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,200}$")] | None = None
     """Blue/green upgrade: the id of the application that this version replaces. Until the cutover,
@@ -304,11 +304,12 @@ class Settings(BaseModel):
 
     in_flight_records: Annotated[int, Field(ge=1)] = 200_000
     """Backpressure limit: partitions are paused when this many records have been fetched but not
-    yet processed."""
+    yet processed. A partition whose own records are all processed is still read, so each partition
+    can exceed the limit by one poll."""
 
     in_flight_bytes: Annotated[ByteSize, Field(ge=_MIB)] = ByteSize(128 * _MIB)
     """Backpressure limit: partitions are paused when this many bytes have been fetched but not yet
-    processed."""
+    processed. As with in_flight_records, each partition can exceed the limit by one poll."""
 
     run_records: Annotated[int, Field(ge=1)] = 2_000
     """Maximum batch size: the number of consecutive records of one partition that are passed to an

@@ -33,7 +33,6 @@ LOOP_ROOTS: dict[str, str] = {
     "onceflow.engine.adapter.stream:Stream.processed": "a processor raised; likewise",
     "onceflow.engine.adapter.stream:Stream._passive_drainer": "what it forwards fails; likewise",
     "onceflow.engine.adapter.repartition:Repartitioner.rekey_records": "likewise, when it is met once more",
-    "onceflow.engine.adapter.repartition:Repartitioner._encode_key_fields": "likewise",
     "onceflow.operate.records.input_line_encoder:LineToRecordEncoder._encode_with_schema": "a schema refuses; the line is named",
     "onceflow.engine.adapter.worker:import_app": "the application's module raised; it is named",
     "onceflow.engine.adapter.stream_take:TakeBuffer._build_event": "a user's codec raised; the record is to blame",

@@ -111,8 +111,24 @@ class Custom(faust.Record):
     second: int = 0
 
 
+class Patched(faust.Record):
+    first: str
+
+
+Patched.asdict = lambda record: {"first": 1}
+
+
+class Generated(faust.Record):
+    first: str
+
+    @classmethod
+    def _BUILD_asdict_field(cls, name, field):
+        return f"[self.{name}]"
+
+
 FLAT = [Named, Anonymous, Nullable, Derived]
 OTHERS = [Renamed, Excluded, Prepared, Represented, Coerced, Converted, Dated, Tagged, Custom]
+OTHERS += [Patched, Generated]
 
 UNUSUAL = [
     *(None, True, False, 0, 2**63, 2**64, -(2**63) - 1, 10**30, Level.LOW),
@@ -159,6 +175,13 @@ def test_tables_and_topics_get_the_bytes_of_the_general_encoder(model, seed):
             assert outcome(type_preserving_json.encode_typed_value, record, given) == outcome(
                 type_preserving_json._write_with_round_trip, record, given
             )
+
+
+def test_a_string_that_looks_like_metadata_does_not_replace_the_type_hint():
+    record = Anonymous("__faust", 10**30)
+    assert type_preserving_json.encode_typed_value(
+        record
+    ) == type_preserving_json._write_with_round_trip(record, None)
 
 
 def describe(record):

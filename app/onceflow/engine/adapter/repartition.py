@@ -17,7 +17,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple, cast
 
 from faust.exceptions import KeyDecodeError, Skip
-from faust.models import FieldDescriptor, Record
+from faust.models import FieldDescriptor
 from faust.types import ModelT
 from faust.types.models import FieldDescriptorT
 from mode.utils.futures import maybe_async
@@ -37,7 +37,7 @@ from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.output.unsendable_record_errors import wrap_encoding_error
 from onceflow.engine.runtime.repartition_topic_names import get_group_by_topic_prefixes
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.serde.json_codec import is_json_serializer, is_record_without_conversions
+from onceflow.engine.serde.json_codec import is_json_serializer
 from onceflow.engine.serde.key_codecs import RAW, build_key_header
 from onceflow.engine.serde.key_equality import check_key_lossless, encode_canonical_key
 from onceflow.engine.serde.schema_codec import check_forwarding_serializers, get_schema_aware_codec
@@ -215,29 +215,6 @@ class Repartitioner:
         is_own = str(target) in get_runtime(target.app).context.repartition_topics
         return _RepartitionKeyEncoder(target) if is_own else None
 
-    @cached_property
-    def _needs_events(self) -> bool:
-        """Whether each record needs an event object while its new key is computed.
-
-        The event is needed if user code may run, because that code may call ``current_event()``. No
-        user code runs if the key is a field of a `faust.Record` without conversions, and only
-        built-in codecs are used.
-        """
-        source, field, new_keys = self._stream.channel, self._declared_key, self._key_encoder
-        model, serializer = source.schema.value_type, source.schema.value_serializer
-        return not (
-            _is_stock_field(field)
-            and field.model is model
-            and isinstance(model, type)
-            and issubclass(model, Record)
-            and is_record_without_conversions(model)
-            and field.parent is None
-            and not field.lazy_coercion
-            and is_json_serializer(serializer or source.app.serializers.value_serializer)
-            and new_keys is not None
-            and new_keys.has_stock_codec
-        )
-
     async def forward(self, event: Any, value: Any) -> None:
         """Forward one record to the target topic under its new key.
 
@@ -285,8 +262,8 @@ class Repartitioner:
         source = cast("Topic", stream.channel)
         decode, (encode, known) = source.read_only_decoder, self._create_key_encoders()
         stop = min(start + _RECORDS_PER_TURN, len(run.values))
-        keys = [] if self._needs_events else self._encode_key_fields(run.values[start:stop])
-        for index in range(start + len(keys), stop):
+        keys: list[bytes | None] = []
+        for index in range(start, stop):
             # The key function may read the current event.
             event = stream.current_event = RecordEvent(source, batch, index, None)
             current_event_ref.set(CurrentRecordWeakRef(event))
@@ -328,27 +305,6 @@ class Repartitioner:
             encode = self.target.codecs.encode_key
             return encode, _EncodedKeyCache(encode)
         return new_keys.encode_without_header, _EncodedKeyCache(new_keys.string_encoder)
-
-    def _encode_key_fields(self, values: list[bytes | None]) -> list[bytes | None]:
-        """Decode each of ``values``, and return the encoded field that becomes its new key.
-
-        This fast path creates no event objects. It stops at the first value that raises an error,
-        or whose key needs a header to describe its type. So the result may be shorter than
-        ``values``.
-        """
-        decode, get_field = self._stream.channel.read_only_decoder, self._key
-        encode, known = self._create_key_encoders()
-        keys: list[bytes | None] = []
-        for value in values:
-            try:
-                new = get_field(decode(value))
-                key = known[new] if new.__class__ is str else encode(new)
-            except Exception:  # noqa: BLE001 - it fails again when the record has its event
-                break
-            if key.__class__ is not bytes and key is not None:
-                break
-            keys.append(key)
-        return keys
 
     def _discard_key_result(self, key: Any) -> None:
         """Discard a result of the key function, because the key will be computed again.

@@ -7,6 +7,7 @@ other record, and the caller then uses the general encoder. Both write the same 
 from __future__ import annotations
 
 from collections.abc import Callable
+from inspect import getattr_static
 from typing import Any, TypeAlias
 
 import orjson
@@ -22,7 +23,10 @@ A record is flat if its fields hold only strings, numbers and None. The function
 record needs the general encoder.
 """
 
-_ENCODING_ATTRIBUTES = ("to_representation", "_prepare_dict", "_blessed_key", "__getattribute__")
+_ENCODING_ATTRIBUTES = (
+    *("to_representation", "_prepare_dict", "_blessed_key", "__getattribute__"),
+    *("_BUILD_asdict", "_BUILD_asdict_field"),
+)
 """The attributes that a record class can override to change its JSON."""
 
 
@@ -78,7 +82,11 @@ def _writes_fields_unchanged(model: type[Any]) -> bool:
     return (
         issubclass(model, Record)
         and not model.__is_abstract__
-        and all(getattr(model, name) is getattr(Record, name) for name in _ENCODING_ATTRIBUTES)
+        and hasattr(model.asdict, "faust_generated")
+        and all(
+            getattr_static(model, name) is getattr_static(Record, name)
+            for name in _ENCODING_ATTRIBUTES
+        )
         and all(
             getattr(model, name) is field and _is_written_unchanged(field)
             for name, field in get_faust_model_options(model).descriptors.items()

@@ -147,7 +147,7 @@ def with_json_fast_path(
     return encode
 
 
-@cache
+@lru_cache(CLASSES_CACHED_MAX)
 def _get_flat_record_encoder(cls: type[Any]) -> FlatRecordEncoder | None:
     return build_flat_record_encoder(cls) if _is_default_json_record(cls) else None
 

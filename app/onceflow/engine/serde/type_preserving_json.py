@@ -50,6 +50,7 @@ from onceflow.columns.json_parsing import (
     parse_iso_time,
     read_json,
 )
+from onceflow.columns.type_inspection import CLASSES_CACHED_MAX
 from onceflow.engine.serde.flat_records import FlatRecordEncoder, build_flat_record_encoder
 from onceflow.engine.serde.json_codec import (
     format_json_key,
@@ -198,12 +199,15 @@ def encode_typed_value(value: Any, given: type[Any] | None = None) -> tuple[byte
             return _write_with_hints(value, given), None
     encode_flat = None if cls in _BUILT_IN else _get_flat_record_encoder(cls)
     row = None if encode_flat is None else encode_flat(value)
-    if row is not None and (cls is given or (given is None and row.count(_MODEL_BYTES) == 1)):
+    if row is not None and (
+        cls is given
+        or (given is None and _includes_class_metadata(value) and row.count(_MODEL_BYTES) == 1)
+    ):
         return row, None
     return _write_with_round_trip(value, given)
 
 
-@cache
+@lru_cache(CLASSES_CACHED_MAX)
 def _get_flat_record_encoder(cls: type[Any]) -> FlatRecordEncoder | None:
     """Return the fast encoder for flat instances of a Faust record class, or None.
 

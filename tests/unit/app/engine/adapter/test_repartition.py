@@ -190,12 +190,33 @@ async def grouped_visits(key, key_type, seed, directory):
 
 @pytest.mark.parametrize(("seed", "key_type"), [*enumerate([None, str, bytes, int])])
 async def test_a_field_gives_the_same_records_and_failures_as_a_function(seed, key_type, tmp_path):
-    """Only the function gets an event for each record."""
     records, letters = await grouped_visits(Visit.page, key_type, seed, tmp_path / "field")
     wanted = await grouped_visits(lambda visit: visit.page, key_type, seed, tmp_path / "function")
     assert (records, letters) == wanted
     assert letters
     assert len(records) + len(letters) == 600
+
+
+class Tracked(faust.Record, include_metadata=False):
+    page: str
+
+    def __getattribute__(self, name):
+        if name == "page":
+            return faust.current_event().key
+        return super().__getattribute__(name)
+
+
+async def test_code_behind_a_key_field_sees_the_event_of_its_own_record(tmp_path):
+    app = onceflow.App("regrouping", topic_partitions=1)
+    source = app.topic("in", key_type=str, value_type=Tracked)
+    grouped = app.group_by(source, Tracked.page, name="page")
+    keys = [b"k%d" % number for number in range(12)]
+    async with TopologyDriver(app, tmp_path) as driver:
+        for some in (keys[:4], keys[4:]):  # The first records create the topic one by one.
+            for key in some:
+                await driver.feed("in", b'{"page": ""}', key=key)
+            await driver.settle()
+        assert [each.key for each in driver.outputs(str(grouped))] == keys
 
 
 class Seller(faust.Record):
