@@ -143,8 +143,7 @@ class Environment:
     def limit(self, name: str, default: int) -> int:
         """Return ``default``, unless a simulation test overrides the limit called ``name``.
 
-        For example, the simulation may lower the amount of work per transaction. Small test inputs
-        then exercise the code that spreads work over several transactions.
+        With lower limits, small test inputs exercise the code for large workloads.
         """
         del name
         return default
@@ -159,17 +158,10 @@ class Environment:
 
 
 def _create_oauth_client(kind: Any, settings: dict[str, Any]) -> Any:
-    """Create a Kafka client that uses OAuth, avoiding a one-second startup delay.
+    """Create an OAuth Kafka client of class ``kind``, avoiding a one-second startup delay.
 
-    ``kind`` is the client class. confluent-kafka's constructors end by waiting for a token
-    (``wait_for_oauth_token_set``), and check for it once a second. The first check always fails,
-    because the token callback needs the GIL and cannot run until the constructor sleeps. The client
-    is already usable during that sleep. This function therefore runs the constructor on another
-    thread, and returns as soon as the client has requested its token.
-
-    The token callback must return a valid token. Otherwise the constructor destroys the client ten
-    seconds later. The constructor's thread is not a daemon, so that the client is released before
-    Python shuts down.
+    The token callback must return a valid token. Otherwise the client's constructor destroys the
+    client ten seconds later.
     """
     client, callback = kind.__new__(kind), settings["oauth_cb"]
     has_token: Future[None] = Future()
@@ -180,9 +172,13 @@ def _create_oauth_client(kind: Any, settings: dict[str, Any]) -> Any:
             has_token.set_result(None)
         return token
 
+    # The constructor ends by checking for a token once a second (`wait_for_oauth_token_set`). Its
+    # first check always fails, because the token callback needs the GIL.
     pool = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="onceflow-client")
+    # The thread is not a daemon, so that the client is released before Python shuts down.
     constructed = pool.submit(client.__init__, settings | {"oauth_cb": oauth_cb})
     pool.shutdown(wait=False)
+    # The client is usable once it has its token, although the constructor is still sleeping.
     concurrent.futures.wait([has_token, constructed], None, concurrent.futures.FIRST_COMPLETED)
     if constructed.done():
         constructed.result()

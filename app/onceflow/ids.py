@@ -118,9 +118,8 @@ class Partition(NamedTuple):
 class TaskId(NamedTuple):
     """Identifies a task: one partition number across all co-partitioned topics and tables.
 
-    For example, ``TaskId(8, 3)`` covers partition 3 of every input topic and table that has 8
-    partitions. The count is part of the id because only topics with equal partition counts can be
-    assigned together.
+    ``TaskId(8, 3)`` covers partition 3 of every input topic and table with 8 partitions. Only
+    topics with equal partition counts can be assigned together.
     """
 
     partition_count: int

@@ -13,10 +13,10 @@ Kafka allows 4,096 bytes; 256 keeps commits small.
 """
 
 METRIC_SERIES_MAX = 5_000
-"""Maximum number of time series (label combinations) per Prometheus metric.
+"""Maximum number of time series per Prometheus metric.
 
-This is enough for five topics of 1,000 partitions, and keeps a scrape under a second. Measurements
-for further label combinations are counted, and share one series labelled ``other``.
+This covers five topics of 1,000 partitions, and keeps a scrape under a second. Further label
+combinations share one series, labelled ``other``.
 """
 
 GATE_WINDOW_S = 10.0
@@ -120,52 +120,45 @@ nothing, because they recover their logs at the next start.
 """
 
 WINDOW_CODES_MAX = 65_536
-"""Maximum number of time windows whose byte encoding and decoded form are cached.
+"""Maximum number of cached window encodings, at about 200 bytes each.
 
-Each window takes about 200 bytes. Far fewer windows are usually open, and a cache miss costs only 1
-us.
+Far fewer windows are usually open, and a cache miss costs only 1 us.
 """
 
 STORE_FLUSH_MS = 20_000
 """How long a state store's changes may stay in memory before they are flushed to disk.
 
-This limits how much a killed worker must restore. The memtable size also limits the restore, to
-about a second of work.
+This limits how much a killed worker must restore. The memtable size also limits that, to about a
+second of work.
 
-More frequent flushes create small files that RocksDB must merge with large files. With an interval
-of 5 s, a change costs 9 us of CPU time instead of 6 us (10 million entries, 8,000 changes a
-second).
+Frequent flushes make RocksDB merge more files: at 5 s, a change costs 9 us of CPU instead of 6 us
+(10 million entries, 8,000 changes a second).
 """
 
 STORE_CLOSE_S_MAX = 5.0
-"""Timeout for flushing a state store to disk when the store is closed.
+"""Timeout for flushing a closing state store. Its 10 MB take a second on a slow disk.
 
-The flush writes about 10 MB, which takes a second on a slow disk. After the timeout, the RocksDB
-binding (rocksdict) flushes the tables one by one instead of together. That is a problem only if the
-process is killed when just some of the tables are flushed.
+After the timeout, rocksdict flushes the tables one by one. That is a problem only if the process is
+killed between two tables.
 """
 
 STORE_CLOCK_SKEW_MS = 300_000
-"""The maximum time by which a state store's last write may appear to be in the future.
+"""How far in the future a state store's last write may appear to be.
 
-A later timestamp means that a clock was wrong. The store's age is then unknown, so the store is
-rebuilt.
+Beyond this, the store's age is unknown, so the store is rebuilt.
 """
 
 STORE_STALL_S_MAX = 1.0
-"""Maximum time that a state store write waits for RocksDB to free memtable memory.
+"""How long a state store write waits for the memtables to fit their memory budget.
 
-A write waits while the memtables exceed their share of the memory budget. After this time, the
-write proceeds anyway. With a disk that is too slow, memory use then grows by one transaction's
+The write then proceeds anyway. So a disk that is too slow lets memory grow by one transaction's
 changes per second.
 """
 
 STORE_OPEN_FILES_MIN = 64
-"""Each RocksDB state store may keep at least this many SST files open.
+"""How many SST files a state store may keep open, however low the descriptor limit is.
 
-This minimum applies even if the process has a low file descriptor limit. If a store has more files
-than it may keep open, nearly every lookup has to open a file. For comparison, a store of 0.9 GB had
-84 files.
+With too few, nearly every lookup has to open a file. A store of 0.9 GB had 84 files.
 """
 
 STORE_OPEN_FILES_MAX = 4_096
@@ -181,8 +174,9 @@ With less memory, every write causes a flush and every read misses the cache.
 """
 
 RESTORE_CHUNK_BYTES = 1_000_000
-"""Maximum bytes per write while restoring a store. RocksDB's write holds the GIL, so this limits
-how long the event loop is blocked: 10,000 records of 60 bytes take some 8 ms.
+"""Maximum bytes per RocksDB write while a state store is restored.
+
+A write holds the GIL, and so blocks the event loop: about 8 ms for 10,000 records of 60 bytes.
 """
 
 RESTORE_CHUNK_RECORDS = 10_000
@@ -215,8 +209,8 @@ That many failures take about a minute. The worker then stops, so that operators
 REFUSED_BACKOFF_S = 1.0
 """How long a worker waits after the broker has rejected its offset commit.
 
-The rejection means that the worker's group membership is out of date. Only the next heartbeat
-updates the membership, so a transaction that starts earlier would also be aborted.
+Until the next heartbeat updates the worker's group membership, a new transaction would be aborted
+too.
 """
 
 RUN_RECORDS_MAX = 2_000
@@ -260,34 +254,28 @@ It limits memory use if records are large.
 HOLD_S = 5.0
 """How long the poll thread waits for slow agents to catch up before it pauses partitions.
 
-Pausing is expensive: librdkafka discards its prefetched records and must fetch them again. There
-can be as many of them as the limit on unprocessed records allows. The wait is long enough for an
-agent at 40,000 records a second to work off half of that limit.
+Pausing is expensive, because librdkafka discards its prefetched records, up to a full backlog. In
+this time, an agent at 40,000 records a second clears half of a full backlog.
 """
 
 HOLD_OTHERS_S = 0.5
-"""How long the poll thread waits under backpressure if only some partitions are congested.
+"""Replaces ``HOLD_S`` if only some partitions are congested, so the others do not starve.
 
-This shorter wait replaces ``HOLD_S``, so that the congested partitions do not starve the others.
-After the wait, the congested partitions are paused. The others are polled until the unprocessed
-records exceed their limit by 50 %. With this value, an agent at 200,000 records a second loses no
-throughput.
+After the wait, the other partitions are polled until the backlog exceeds its limit by 50 %. With
+this value, an agent at 200,000 records a second loses no throughput.
 """
 
 HOLD_POLL_INTERVAL_S = 0.1
 """Interval between consumer polls while the poll thread waits under backpressure.
 
-These polls are needed to run rebalance callbacks, so a revocation is delayed by up to this long.
-Each poll also fetches one record. During the whole wait (``HOLD_S``), that adds fifty records
-beyond the limit on unprocessed records.
+Rebalance callbacks run only in a poll, so this is their maximum delay. Each poll adds one record to
+the backlog: fifty during ``HOLD_S``.
 """
 
 REVOKE_S_MAX = 10.0
-"""Hard timeout for handling a partition revocation during a rebalance.
+"""Hard timeout for a partition revocation. The engine's own timeout of 5 s comes first.
 
-It is rarely reached, because the engine has its own timeout of 5 s for a revocation. After the hard
-timeout, the partitions are dropped without a clean handover, and the broker rejects any later
-commit.
+The partitions are then dropped without a clean handover, and the broker rejects any later commit.
 """
 
 LOST_S_MAX = 1.0
@@ -332,10 +320,9 @@ It is slightly below Kafka's default limit for topics.
 """
 
 WATCHED_EPOCHS = 16
-"""For how many commits a worker tracks each send, after a broker has rejected a record.
+"""For how many commits a worker tracks each send, to identify a record that Kafka rejected.
 
-The tracking serves to identify the rejected record. The aborted input is reprocessed, so the record
-is sent and rejected again within the first few of these commits.
+The aborted input is reprocessed, so the record is rejected again within a few commits.
 """
 
 ABORT_STEP_S = 1.0
@@ -359,18 +346,16 @@ ADMIN_S_MAX = 30.0
 """Timeout of one administrative request, retries included."""
 
 ADMIN_ATTEMPT_S = 6.0
-"""Time after which an unresponsive admin client is replaced.
+"""Time after which an admin request is retried with a new client.
 
-The request is then retried with new clients until its own timeout expires. This is needed because
-librdkafka 2.16 can wait forever for a restarted broker (librdkafka issues 5301 and 5511). The time
-is long enough for a leader election to finish.
+librdkafka 2.16 can wait forever for a restarted broker (librdkafka #5301, #5511). The time is long
+enough for a leader election.
 """
 
 ADMIN_LATE_S = 1.0
-"""Extra time to wait for an admin request after its timeout has expired.
+"""Extra time for librdkafka to end an admin request after the request's timeout.
 
-In this time, librdkafka normally ends the request with its own timeout error. Without the wait, the
-admin client could be replaced while the request is still in flight.
+This avoids replacing the admin client while the request is still in flight.
 """
 
 ADMIN_RETRY_S = 0.1
@@ -388,8 +373,7 @@ At about 1 kB each, they take 100 MB. A larger backlog means that commits are st
 WATCHED_KEYS_MAX = 10_000
 """Maximum keys per table that are tracked to detect writes from several partitions.
 
-For each key, the worker remembers which partition wrote it. This takes about 1 MB per table. A
-frequently written key that was forgotten is soon tracked again.
+They take about 1 MB. A frequently written key that was forgotten is soon tracked again.
 """
 
 TIMESTAMP_AHEAD_MAX_MS = 59 * 60 * 1000
@@ -402,8 +386,7 @@ for clock skew.
 RESTART_BACKOFF_S = 0.5
 """The base delay before the supervisor restarts a worker that keeps exiting.
 
-The actual delay is this value times 2**n, where n counts the worker's earlier restarts within
-``RESTART_WINDOW_S``.
+It doubles with each restart within ``RESTART_WINDOW_S``.
 """
 
 RESTART_STEADY_S = 10.0
@@ -413,10 +396,9 @@ RESTART_BACKOFF_S_MAX = 16.0
 """Maximum restart delay, so that a worker returns soon after the cause is fixed."""
 
 RESTARTS_MAX = 6
-"""Maximum restarts of one worker within ``RESTART_WINDOW_S``.
+"""How often the supervisor may restart one worker within ``RESTART_WINDOW_S``.
 
-At the limit, the supervisor stops restarting the worker. A crash loop reaches the limit in half a
-minute. Occasional kills never reach it.
+A crash loop reaches this limit in half a minute. Occasional kills never do.
 """
 
 RESTART_WINDOW_S = 60.0
@@ -440,11 +422,8 @@ about 32 bytes plus its key, or 150 bytes in small batches.
 FEW_RECORDS_MAX = 400
 """Up to this many records, a columnar aggregation uses plain Python instead of Arrow.
 
-Records are counted per partition and transaction. If each record falls into several windows, the
-limit is divided by that number of windows.
-
-Arrow costs 0.4 ms per call and little per record. Python takes about 0.08 ms for 50 records, and
-0.4 ms for 400 records with distinct keys.
+Records are counted per partition and transaction, once for each window that they fall into. Arrow
+costs 0.4 ms per call, which is what Python needs for 400 records with distinct keys.
 """
 
 CACHED_WINDOW_ROWS_MAX = 250_000
@@ -496,26 +475,23 @@ No record is processed during these callbacks. Later transactions close the rema
 """
 
 CLOSING_SHARE = 0.2
-"""The fraction of its time budget for closing windows that a busy transaction uses.
+"""The fraction of ``CLOSING_S_MAX`` that a transaction spends closing windows if input waits.
 
-The full budget is ``CLOSING_S_MAX``. After this fraction, a transaction stops closing windows if
-two conditions hold. Input records are waiting, and the transaction has closed at least as many
-windows as it changed. The second condition keeps agents from opening windows faster than they are
-closed.
+It may use the rest to close as many windows as it changed. Otherwise agents could open windows
+faster than they are closed.
 """
 
 CLOSING_TIMES_BOUNDED = 16
-"""Multiplies the time budget for closing windows (``CLOSING_S_MAX``) in a bounded run.
+"""Multiplies ``CLOSING_S_MAX``, the time for closing windows, in a run with ``--until-end``.
 
-In a bounded run (``--until-end``), no new records are waiting. Fewer transactions also save time,
-because each can take seconds on a busy machine.
+Such a run has no new records to delay, and each extra transaction can take seconds on a busy
+machine.
 """
 
 EXPIRED_ROWS_PER_EPOCH = 2_000
-"""Maximum expired windows that one transaction deletes per partition.
+"""Maximum expired windows that one transaction deletes per partition, in about 4 ms.
 
-Deleting them takes about 4 ms. At the default commit interval, this allows 20,000 deletions a
-second. That is enough, because an application cannot keep creating windows at that rate.
+At the default commit interval, that is 20,000 a second: more than an application can keep creating.
 """
 
 POLL_ALIVE_S = 5.0
@@ -532,8 +508,8 @@ A read that takes longer is assumed to be blocked by an open transaction.
 OFFSETS_ATTEMPT_S = 0.2
 """Timeout of the first attempt to read committed offsets. It doubles with each retry.
 
-The timeout is short because an attempt can hang: librdkafka may wait forever for a broker event,
-even after it has found the group coordinator (as in librdkafka #5456).
+It is short because librdkafka can hang even after it has found the group coordinator (as in
+librdkafka #5456).
 """
 
 OFFSETS_RETRY_S = 0.02
@@ -588,26 +564,23 @@ The entries stay cached until the worker's copy of the table changes.
 """
 
 STORE_HEARTBEAT_S = 3_600.0
-"""How often an idle state store writes a timestamp to show that it is still up to date.
+"""How often an idle state store writes a timestamp, to avoid a needless rebuild.
 
-Without this write, an idle store would be rebuilt needlessly. A store is rebuilt if its last write
-is older than half of the changelog's ``delete.retention.ms``. By default, that half is 12 hours.
+A store is rebuilt if its last write is older than half of the changelog's ``delete.retention.ms``:
+12 hours by default.
 """
 
 CAREFUL_RECORDS_MAX = 1_024
-"""Maximum records per transaction while a worker searches for a poison pill.
+"""Maximum records per transaction while a worker searches for a record that crashes it.
 
-A poison pill is a record that crashes the worker. After repeated crashes, the worker starts with
-small transactions, and makes them larger as they succeed. Once they pass this size, the limit is
-lifted, and transactions have about 10,000 records again. The search isolates a poison pill after
-about 20 crashes.
+The search starts with small transactions, and ends when they outgrow this size. Isolating such a
+record (a poison pill) takes about 20 crashes.
 """
 
 CAREFUL_GROWTH = 4
 """Growth factor of the transaction size while a worker searches for a poison pill.
 
-The size grows from 1 to 1,024 records (1, 4, 16, ...). A larger factor would need more restarts to
-isolate the poison pill. A smaller factor would delay the return to full speed.
+A larger factor would need more restarts. A smaller factor would delay the return to full speed.
 """
 
 REPLY_TOPICS_KEPT = 1_000
@@ -628,8 +601,7 @@ TOPICS_FINAL_CHECK_S = 5.0
 OUTAGE_AT_STOP_S = 4.0
 """A stopping worker skips its clean shutdown if Kafka has not responded for this long.
 
-The worker does not wait to commit, to release its partitions or to leave the consumer group. The
-partitions' next owner then fences the worker, as after a crash.
+The next owner of its partitions then fences the worker, as after a crash.
 """
 
 STOP_IN_OUTAGE_S = 1.0
@@ -658,11 +630,9 @@ RESTORE_PROGRESS_S = 1.0
 """How often the progress of a restore is reported."""
 
 WATCH_S = 2.0
-"""How soon after a pause for a commit a record must start, to be blamed for a timeout.
+"""How late a record may start and still be blamed when agents do not finish for a commit.
 
-Before a commit, the worker pauses its input and waits for the agents to finish. If that wait times
-out, the record being processed may be the cause. That record counts as the cause only if its
-processing began at most this long after the pause began.
+The time counts from the moment at which the worker pauses its input for the commit.
 """
 
 PIECE_RECORDS_FIRST = 128
@@ -672,10 +642,9 @@ The agents get the records in chunks, so that they stay in step.
 """
 
 PIECE_RECORDS_MAX = 2_048
-"""Maximum chunk size in records, for a partition that several agents read.
+"""Maximum records per chunk, for a partition that several agents read.
 
-The agents get the records in chunks, so that they stay in step. This size does not slow fast
-agents, and still synchronizes the agents often enough.
+Chunks of this size keep the agents in step without slowing fast agents.
 """
 
 PIECE_S_LONG = 1.0
@@ -699,8 +668,9 @@ https://www.postgresql.org/docs/current/runtime-config-logging.html#GUC-APPLICAT
 """
 
 PREPARE_S_MAX = 8.0
-"""Timeout for writing and preparing one sink transaction, including lock waits. This step, sending
-the offsets and the commit must together fit into Kafka's transaction timeout of 30 s.
+"""Timeout for writing and preparing one sink transaction, including lock waits.
+
+Preparing, sending the offsets and committing must fit into Kafka's transaction timeout of 30 s.
 """
 
 FINISH_S_MAX = 10.0
@@ -735,8 +705,7 @@ prepared, and a database needs a few seconds to write them.
 FILES_MOVES_MAX = 100
 """Maximum attempts of a files sink to access a transaction's files while they are moving.
 
-An attempt fails if the files are moved at the same moment. The sink itself moves the files of a
-prepared transaction only twice. More failures than that mean that another program is interfering.
+The sink itself moves them only twice, so more failures mean that another program is interfering.
 """
 
 FILES_DIRECTORY_BYTES_MAX = 200
@@ -756,13 +725,12 @@ is safe; it only wastes that worker's effort on the file.
 """
 
 RELEASE_S_MAX = 2.5
-"""Extra time for a clean handover of partitions after a revocation or stop has timed out.
+"""Extra time to abort and release the partitions after a revocation or stop has timed out.
 
-In this time, the worker aborts its transaction and releases the partitions. That takes
-milliseconds, or a second if the coordinator has changed.
+That takes milliseconds, or a second if the coordinator has changed.
 
 If the release fails, the next owner must fence this worker. A worker with two-phase sinks then also
-needs a new instance id (incarnation).
+needs a new instance id.
 """
 
 SCAN_INTERVAL_S = 60.0
@@ -773,8 +741,7 @@ transactions hold locks in the sink, but do not block the stream.
 AWAIT_BRANCHES_S_MAX = 5.0
 """How long a commit waits for an earlier prepared sink transaction to finish.
 
-After the timeout, the current transaction's input is reprocessed. A longer wait is not possible,
-because the open Kafka transaction must end within 30 s.
+The open Kafka transaction must end within 30 s. After the timeout, its input is reprocessed.
 """
 
 PARTICIPANT_LOCK_S_MAX = 3.0
@@ -854,18 +821,22 @@ If they do not arrive, the coordinator still notices the stop when the worker's 
 """
 
 MYSQL_RESPONSE_S_MAX = 5.0
-"""Timeout of one MySQL response. Statements have at most MYSQL_STATEMENT_BYTES_MAX and locks time
-out after 3 s, so a longer wait means that the server or the network is down.
+"""Timeout of one MySQL response. A longer wait means that the server is unreachable.
+
+Statements are limited to ``MYSQL_STATEMENT_BYTES_MAX``, and lock waits to 3 s.
 """
 
 MYSQL_DELETIONS_MAX = 200
-"""Maximum keys per DELETE statement. MariaDB takes 20 µs per key for 200 keys, 60 µs for 1,000 and
-150 µs for 2,000. Beyond 16,000 values it scans the whole table instead of using the index.
+"""Maximum keys per DELETE statement, because longer statements are slower per key.
+
+MariaDB takes 20 µs per key for 200 keys, and 150 µs for 2,000. Beyond 16,000 values, it scans the
+whole table.
 """
 
 MYSQL_STATEMENT_BYTES_MAX = 1_000_000
-"""Maximum length of a multi-row INSERT: about 10,000 rows, which take a tenth of a second. Longer
-statements gain nothing, and the server's ``max_allowed_packet`` is 16 MiB by default.
+"""Maximum length of a multi-row INSERT: about 10,000 rows, which take 0.1 s.
+
+Longer statements gain nothing, and ``max_allowed_packet`` is 16 MiB by default.
 """
 
 COORDINATOR_HOST_STOP_S = 5.0
@@ -875,10 +846,9 @@ The node needs only milliseconds to finish its pending writes.
 """
 
 OUTBOX_MESSAGE_BYTES_MAX = 256 * 1024
-"""Approximate maximum size of a Kafka message that carries rows for an outbox sink.
+"""Approximate size at which an outbox sink's rows are split into several Kafka messages.
 
-It is a quarter of the brokers' default limit. If an agent yields more rows than fit, they are split
-into several messages. This also limits the size of a polled batch of messages.
+It is a quarter of the brokers' default limit. It also limits the size of a polled batch.
 """
 
 OUTBOX_POLL_RECORDS = 2_000
@@ -979,9 +949,8 @@ TOMBSTONES_MAX = 100_000
 RESCALE_SAMPLE_RECORDS = 1_000
 """How many recent records per partition a rescale samples to check their partitioning.
 
-The sample shows how the topic's producers map keys to partitions. Suppose that a topic has two
-partitions, and that a producer with a different partitioner wrote 1 % of the records. The sample
-then detects that producer in 99 % of cases.
+With two partitions, the sample has a 99 % chance to detect a different partitioner that wrote 1 %
+of the records.
 """
 
 RESCALE_PIECE_RECORDS = 200_000
@@ -994,17 +963,15 @@ In Python, these records take about three times this much memory.
 """
 
 RESCALE_MEMORY_BYTES = 200_000_000
-"""Memory budget of a rescale for remembering the keys that it has moved.
+"""Memory for the moved keys that a rescale must still delete from their old partition.
 
-These keys must later be deleted from their old partition. The budget holds about three million
-keys. If it is exceeded, the keys are read from Kafka again.
+It holds about three million keys. Further keys are read from Kafka again.
 """
 
 LEFT_TASKS_S = 1.0
-"""How long shutdown waits for the application's remaining asyncio tasks.
+"""How long shutdown waits for leftover asyncio tasks, both before and after cancelling them.
 
-Shutdown waits this long before it cancels the tasks, and this long again afterwards. Faust uses the
-same value.
+Faust uses the same value.
 """
 
 YOUNG_OBJECTS_MAX = 100_000
@@ -1030,8 +997,7 @@ limit, a few bytes could declare billions of items. Decoding takes a millisecond
 AVRO_DEFAULTS_MAX = 10_000
 """Maximum number of values that the field defaults of one Avro record may expand to.
 
-The limit is needed because the number can double with each nesting level of a schema. Encoding this
-many values takes a few milliseconds.
+The number can double with each nesting level of a schema. Encoding this many takes milliseconds.
 """
 
 AVRO_DECIMAL_BYTES_MAX = 4_096

@@ -39,10 +39,9 @@ class _PatchingLoader(SourceFileLoader):
 
 
 class _PatchedAttribute(NamedTuple):
-    """Records a monkey-patched attribute of a module or class, so that it can be restored.
+    """A monkey-patched attribute of a module or class, kept so that it can be restored.
 
-    ``owner`` is the module or class. ``original`` is None if the class only inherited the
-    attribute.
+    ``original`` is None if the class only inherited the attribute.
     """
 
     owner: object

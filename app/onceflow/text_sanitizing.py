@@ -33,8 +33,7 @@ The limit leaves room for several lines, because the actual cause is not always 
 _FRAMES_MAX: Final = 20
 """The number of frames that are kept at each end of a long traceback.
 
-The limit saves time. A recursion can have a thousand frames, and the time to find a frame's source
-line grows with the length of its function.
+Looking up the source lines of a deep recursion would be slow.
 """
 
 _WHOLE: Final = slice(None)
@@ -62,13 +61,9 @@ _UNITS_MS: Final = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 
 def encode_utf8(text: str, part: slice = _WHOLE) -> bytes:
-    """Encode text as UTF-8, without raising for characters that cannot be encoded.
+    """Encode text as UTF-8, with lone surrogates as backslash escapes.
 
-    A lone surrogate becomes a backslash escape. Lone surrogates arise, for example, when JavaScript
-    cuts an emoji in two.
-
-    ``part`` selects a slice of the encoded bytes. If the slice splits a character, that character
-    is dropped.
+    ``part`` selects a slice of the bytes. A character that the slice splits is dropped.
     """
     whole = text.encode(errors="backslashreplace")
     return whole if part is _WHOLE else whole[part].decode(errors="ignore").encode()
@@ -183,8 +178,7 @@ class ErrorText(NamedTuple):
 def format_error(error: BaseException, clean: Callable[[str], str] = str) -> ErrorText:
     """Return the reason and traceback of an error, even if the error's own methods raise.
 
-    ``clean`` is a function that removes secrets from the text. The text is cleaned before it is
-    truncated, because a truncated secret would not be recognised.
+    ``clean`` removes secrets from the text.
     """
     reason = stack = ""
     for read in (_format_error_cached, _format_error_uncached):
@@ -193,6 +187,7 @@ def format_error(error: BaseException, clean: Callable[[str], str] = str) -> Err
             break
         except Exception:  # noqa: BLE001 - too deeply nested, or malformed
             reason = stack = f"{type(error).__qualname__}: <unprintable exception>"
+    # Clean before truncating, because a truncated secret would not be recognized.
     reason, stack = clean(reason), clean(stack)
     return ErrorText(
         encode_utf8(reason, slice(REASON_BYTES_MAX)).decode(), encode_utf8(stack).decode()

@@ -198,8 +198,7 @@ class InvariantViolation(Exception):  # noqa: N818 - see above
 def invariant(condition: object, message: str, **numbers: object) -> None:
     """Raise ``InvariantViolation``, which stops the replica, if ``condition`` is false.
 
-    ``message`` begins with the invariant's id, such as ``INV-RAFT-2: ...``. The keyword arguments
-    are appended to the message.
+    ``message`` begins with the invariant's id, such as ``INV-RAFT-2: ...``.
     """
     if not condition:
         details = ", ".join(f"{name}={value!r}" for name, value in numbers.items())

@@ -75,10 +75,8 @@ class Get(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
 class PrefixScanQuery(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
     """A query for one page of the keys that begin with ``prefix``, in sorted order.
 
-    Only keys greater than ``after`` are returned. Leave ``after`` empty for the first page. For
-    each further page, set it to the last key of the previous page.
-
-    A page has at most ``max_entries`` entries. It has fewer if a page size limit is reached.
+    ``after`` is the last key of the previous page, or empty. Page size limits may cut a page short
+    of ``max_entries``.
     """
 
     prefix: bytes
@@ -346,12 +344,9 @@ def _encode_snapshot_chunks(
 
 
 class _SortedKeys:
-    """A sorted set of keys, stored as several short lists.
+    """A sorted set of keys, stored as short lists so that a change moves few keys.
 
-    Short lists mean that an insertion or removal moves few keys.
-
-    Invariant: each list is sorted and not empty, and its keys are greater than all keys in the
-    lists before it.
+    Invariant: no list is empty, and the concatenated lists are sorted.
     """
 
     def __init__(self, ordered: Sequence[bytes]) -> None:

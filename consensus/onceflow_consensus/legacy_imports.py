@@ -47,10 +47,9 @@ def install(package: str) -> None:
 
 
 def legacy_names(module: str) -> dict[str, tuple[str, str]] | None:
-    """Return ``{old name: (current module, current name)}`` for the objects of ``module``.
+    """Map the names that ``module`` had in earlier releases to (current module, current name).
 
-    The old names are those that ``module`` had in earlier releases. Return None if
-    ``legacy_names.txt`` does not list the module.
+    Return None if ``legacy_names.txt`` does not list the module.
     """
     section = _read_legacy_name_table(module.partition(".")[0]).get(module)
     if section is None:
@@ -121,11 +120,7 @@ class _RemovedModuleLoader(_LegacyNamesSourceLoader):
 
 
 class _LegacyModuleFinder:
-    """An import hook that adds the old module paths and old names to one package.
-
-    Existing modules are found as usual. Modules that no longer exist are found in the table of
-    legacy names.
-    """
+    """An import hook that adds the old module paths and old names to one package."""
 
     def __init__(self, package: str) -> None:
         self._package = package

@@ -5,22 +5,19 @@ from __future__ import annotations
 MAX_MESSAGE_BYTES = 1024 * 1024
 """The maximum bytes of log entries that a leader sends to a follower in one message.
 
-Much smaller messages would waste round trips. Much larger messages would be expensive to resend,
-and would need a larger frame limit at the receiver.
+The size balances round trips against the cost of resending, and must fit the frame limit.
 """
 
 MAX_INFLIGHT_MESSAGES = 256
 """The maximum number of unacknowledged append messages per follower.
 
-Sending many messages without waiting hides the round-trip time. A higher limit would only fill the
-follower's queue and increase commit latency.
+This is enough to hide the round-trip time. More would only increase commit latency.
 """
 
 MAX_INFLIGHT_BYTES = 16 * 1024 * 1024
 """The maximum number of unacknowledged bytes per follower.
 
-The limit is large enough to keep the network link busy (it exceeds the bandwidth-delay product). It
-is small enough for a leader to buffer that much for each follower.
+This exceeds the bandwidth-delay product, but is small enough to buffer for each follower.
 """
 
 MAX_UNCOMMITTED_BYTES = 64 * 1024 * 1024
@@ -81,11 +78,10 @@ Besides the newest snapshot, an older snapshot is kept because a peer may still 
 """
 
 MAX_SESSIONS = 16 * 1024
-"""The maximum number of open client sessions. Further registrations are rejected.
+"""The maximum number of open client sessions, at half a kilobyte each. Further ones are rejected.
 
-A session takes half a kilobyte. All replicas must use the same limit, or their states would
-diverge. Changing this limit therefore counts as a format change. The same is true for every other
-limit on sessions and keys.
+Changing any limit on sessions or keys is a format change, because replicas with different limits
+would diverge.
 """
 
 MIN_SESSION_TIMEOUT_MS = 1_000
@@ -104,17 +100,15 @@ It is measured with the timestamps of log entries, not with a node's clock.
 """
 
 MAX_UNANSWERED_COMMANDS = 4 * 1024
-"""The maximum number of command results that the cluster stores per client session.
+"""The maximum number of command results that the cluster stores per session, for retries.
 
-The results are stored in case the client retries. A client cannot have more commands than this in
-flight.
+It also limits a client's commands in flight.
 """
 
 MAX_KEPT_OUTCOMES = 256 * 1024
 """The maximum number of command results that are stored for retries, over all sessions.
 
-The limit can be exceeded by a single batch of commands. It bounds the memory for the results, and
-the time that a snapshot needs to copy them.
+It bounds memory and snapshot time. A single batch of commands can exceed it.
 """
 
 MAX_RESPONSE_BYTES = 4 * 1024
@@ -163,8 +157,7 @@ MAX_COMMAND_BYTES = 1024 * 1024
 MAX_BATCH_ENTRY_BYTES = 128 * 1024
 """The size up to which client commands are combined into one log entry.
 
-The first request in an entry may exceed the limit. An entry is replicated and applied as a whole,
-so a larger entry would only delay the entries after it.
+An entry's first request may exceed it. A larger entry would only delay the entries after it.
 """
 
 MAX_PIPELINED_ENTRIES = 4
@@ -180,8 +173,7 @@ MAX_CLIENTS = 1024
 MAX_CONNECTIONS = 2 * 1024
 """Maximum connections per listening address, including unfinished handshakes.
 
-At the limit, the oldest connection with an unfinished handshake is closed. If there is no such
-connection, the new connection is closed.
+At the limit, a new connection replaces the oldest unfinished handshake, or else is closed.
 """
 
 MAX_GREETING_BYTES = 16 * 1024
@@ -200,10 +192,9 @@ Further commands are rejected.
 """
 
 MAX_PEER_QUEUE_BYTES = 48 * 1024 * 1024
-"""The maximum bytes that are queued for one peer.
+"""The maximum bytes that are queued for one peer. Further messages are dropped.
 
-Further messages are dropped, as they would be on a broken network. The limit is higher than
-``MAX_INFLIGHT_BYTES``, so it is reached only if the peer has stopped reading.
+It exceeds ``MAX_INFLIGHT_BYTES``, so it is reached only if the peer has stopped reading.
 """
 
 MAX_CLIENT_QUEUE_BYTES = 16 * 1024 * 1024
@@ -226,11 +217,9 @@ The range widens after each election that produces no leader, so that candidates
 """
 
 DISK_STALL_MS = 3_000
-"""How long a disk write may take before the node stops sending messages.
+"""How long a disk write may take before the node stops sending, and so loses any leadership.
 
-If that node is the leader, the other nodes then elect a new leader. The value is longer than two
-consecutive syncs on a very busy disk, because waiting for such syncs costs less than a leader
-change.
+It allows for two syncs on a very busy disk, which cost less than a leader change.
 """
 
 STATE_SYNC_BYTES = 4 * 1024 * 1024
@@ -240,39 +229,30 @@ A single large sync at the end would delay the log's syncs on the same disk.
 """
 
 QUICK_WRITE_BYTES = 8 * 1024
-"""The maximum size of a log write that runs on the event loop, not on the writer thread.
+"""The maximum size of a log write that may run on the event loop, not on the writer thread.
 
-Syncing such a small write takes about as long as passing it to the thread and back. The event loop
-is used only if no other write is in flight.
+Syncing such a small write takes about as long as passing it to the thread and back.
 """
 
 SLOW_WRITE_MS = 4.0
 """The average write duration above which log writes move to the writer thread.
 
-When syncs are this slow, the overhead of the thread hardly matters. On the event loop, each slow
-sync would also block this node's reads.
+On the event loop, such slow syncs would block this node's reads.
 """
 
 SLOW_DISK_BACKOFF_MS = 150
 """How long log writes stay off the event loop after a slow disk sync.
 
-During this period, all writes use the writer thread. The period is short, because a busy machine
-has an occasional slow sync even with a fast disk. If the disk stays slow, that is detected again
-within one or two writes.
+The period is short, because even a fast disk has an occasional slow sync on a busy machine.
 """
 
 COMMIT_NOTICE_MS = 5
-"""How long the leader may delay a message that only announces a new commit index.
-
-If the leader sends new entries within this time, the commit index is sent with those entries
-instead.
-"""
+"""How long the leader may hold back a new commit index, to send it along with new entries."""
 
 SNAPSHOT_LOG_BYTES = 64 * 1024 * 1024
-"""The number of bytes by which the log must grow before a snapshot is taken.
+"""The minimum number of bytes by which the log must grow before a snapshot is taken.
 
-If the last snapshot was larger than this value, the log must grow by that snapshot's size.
-Snapshots therefore never write more bytes than the log does.
+The log must also grow by the last snapshot's size, so that snapshots never write more than the log.
 """
 
 KEPT_LOG_ENTRIES = 4096

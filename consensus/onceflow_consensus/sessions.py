@@ -47,8 +47,7 @@ from onceflow_consensus.state_machine import (
 RESTORED_SESSION_STRIDE = 1 << 32
 """The amount that is added to the next session id when a backup is restored.
 
-The old cluster may have issued more ids after the backup was taken. Skipping those ids ensures that
-a client never uses another client's session by mistake.
+This skips the ids that the old cluster may have issued after the backup.
 """
 
 
@@ -75,8 +74,7 @@ class CommandStatus(IntEnum):
     TOO_MANY_UNANSWERED = 5
     """The command was not applied, because too many earlier results are unacknowledged.
 
-    The cluster stores each result until the client acknowledges it. Wait for the responses to
-    earlier commands, and then retry.
+    Wait for the responses to earlier commands, and then retry.
     """
     TOO_MANY_SESSIONS = 6
     """The session was not registered, because too many sessions are open.

@@ -131,11 +131,7 @@ class AggregateSpec:
     def find_closed_windows_containing(
         self, at_ms: int, closed: ClosedWindowBounds
     ) -> list[tuple[float, float]]:
-        """Return the windows that contain the time ``at_ms`` but are already closed.
-
-        ``closed`` gives the boundary between closed and open windows. Each returned window is a
-        (start, end) pair in seconds. Both the start and the end are inclusive.
-        """
+        """Return the closed windows that contain ``at_ms``, as inclusive ranges in seconds."""
         first_end_ms = (at_ms // self.step_ms + 1) * self.step_ms
         stop_ms = min(at_ms + 1, closed.first_open_ms)
         starts = range(first_end_ms - self.size_ms, stop_ms, self.step_ms)

@@ -32,10 +32,9 @@ The codes of ``datetime64`` and ``timedelta64`` are not included.
 
 
 def to_builtin_scalar(value: Any) -> Any:
-    """Convert a value such as a numpy float or an enum member to a built-in Python type.
+    """Convert a scalar, such as a numpy float or an enum member, to a built-in Python type.
 
-    The result is a plain number, string or ``bytes``. A value that has no such equivalent is
-    returned unchanged.
+    A value without a built-in equivalent is returned unchanged.
     """
     cls: type[Any] = value.__class__
     if cls in _BUILTIN_TYPES:

@@ -78,9 +78,8 @@ def _normalize_column_types(table: ArrowTable) -> ArrowTable:
 def try_rows_to_table(rows: Sequence[object]) -> ArrowTable | None:
     """Convert a list of dicts to an Arrow table, or return None if that is not possible.
 
-    All dicts must have the same keys. The values must be 64-bit numbers, strings, booleans or None,
-    with one type per column. If the result is None, the caller encodes the rows one by one, which
-    is slower.
+    The dicts must have the same keys, and each column must have one simple type. The simple types
+    are 64-bit numbers, strings and booleans. Any value may be None.
     """
     if set(map(type, rows)) != {dict}:
         return None
@@ -132,9 +131,9 @@ def find_columns_with_nulls(table: ArrowTable) -> set[str]:
 def convert_columns_to_text(
     table: ArrowTable, converters: Mapping[str, Callable[[Any], str]]
 ) -> ArrowTable:
-    """Return the table with the columns that are named in ``converters`` converted to strings.
+    """Return the table with each column named in ``converters`` converted to strings.
 
-    ``converters`` maps a column name to the function that converts each value. Nulls stay null.
+    Nulls stay null.
     """
     for name, convert in converters.items():
         values = [None if each is None else convert(each) for each in table[name].to_pylist()]
@@ -166,10 +165,10 @@ def encode_csv(table: ArrowTable) -> bytes:
 
 
 def encode_array_literals(tables: Sequence[ArrowTable], bare: set[str]) -> list[str]:
-    """Encode each column as an SQL array literal, such as ``{1,NULL,3}``.
+    """Encode each column of the concatenated tables as an SQL array, such as ``{1,NULL,3}``.
 
-    All ``tables`` have the same columns, and their rows are concatenated. ``bare`` holds the names
-    of the columns whose values are written without quotes. All other values are quoted.
+    All tables must have the same columns. Values are quoted, except in the columns named in
+    ``bare``.
     """
     return [
         "{"

@@ -84,10 +84,9 @@ _read_exactly = msgspec.json.Decoder(float_hook=_parse_exact_float).decode
 
 
 def read_json_keeping_digits(text: bytes | str) -> Any:
-    """Parse a JSON document, and remember the original digits of its floats.
+    """Parse JSON like `read_json`, but keep the original digits of floats.
 
-    A number such as ``1.50``, whose digits a plain float would not keep, becomes a
-    `FloatWithSourceDigits`. In all other respects, this function works like `read_json`.
+    A number whose digits a float would lose, such as ``1.50``, becomes a `FloatWithSourceDigits`.
     """
     try:
         return _read_exactly(text)

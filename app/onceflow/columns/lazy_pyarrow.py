@@ -61,19 +61,12 @@ def is_columnar(value: object) -> bool:
 
 
 def preload_arrow_if_imported() -> None:
-    """Call `preload_arrow` if the application has already imported pyarrow.
-
-    Such an application will use pyarrow in its agents. Without preloading, pyarrow's remaining lazy
-    imports would delay the first records.
-    """
+    """Finish pyarrow's lazy imports if the app uses pyarrow, so that they delay no records."""
     if "pyarrow" in sys.modules:
         preload_arrow()
 
 
 def preload_arrow() -> None:
-    """Make pyarrow perform its lazy imports now, rather than while records are processed.
-
-    The imports take a second or more. Creating the first array imports pandas, if it is installed.
-    The first ``group_by`` imports pyarrow's file readers.
-    """
+    """Run pyarrow's lazy imports now, because they would stall records for a second or more."""
+    # The first array imports pandas, if installed. The first group_by imports the file readers.
     pa.table({"key": pa.array([0])}).group_by("key").aggregate([])

@@ -283,10 +283,9 @@ def _is_pydantic_compatible(kind: Any) -> bool:
 
 
 def _needs_constructor_call(kind: Any) -> bool:
-    """Return whether objects of a class must be built by calling the class's constructor.
+    """Return whether a class needs its constructor called, which msgspec would not do.
 
-    An example is an attrs class with converters. msgspec cannot decode such a class, because it
-    bypasses the constructor.
+    An example is an attrs class with converters.
     """
     cls = get_origin_class(kind)
     if is_attrs(cls):
@@ -296,11 +295,10 @@ def _needs_constructor_call(kind: Any) -> bool:
 
 
 class _ValueBuilderFactory:
-    """Creates the functions that build a typed value from parsed JSON.
+    """Creates functions that build a value from parsed JSON, for types that mix libraries.
 
-    The factory is needed if no single library can decode a type. An example is a dataclass with a
-    field that is a pydantic model. Each nested value is then decoded by the library that defines
-    its class.
+    An example is a dataclass that contains a pydantic model. Each nested value is decoded by the
+    library that defines its class.
     """
 
     def __init__(self) -> None:
@@ -430,10 +428,9 @@ def _build_mapping(
 
 
 def _build_enum_member(cls: type[Enum], members: Any) -> Any:
-    """Return the member of the enum ``cls`` that has the given JSON value.
+    """Return the member of the enum ``cls`` whose JSON value is ``members``.
 
-    Despite its name, the argument ``members`` is that one parsed JSON value. This function is used
-    for enums whose values are neither all strings nor all integers.
+    This is used for enums whose values are neither all strings nor all integers.
     """
     for each in cls:
         if members in (each, each.value) or members == msgspec.to_builtins(to_external(each.value)):

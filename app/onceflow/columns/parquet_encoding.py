@@ -133,10 +133,9 @@ class ParquetRowEncoder:
         """A checksum of the file schema that is the same in every process."""
 
     def extract_row_values(self, row: Mapping[str, Any]) -> RowValues:
-        """Validate a row against the schema, and return its values in the file's column order.
+        """Validate a row against the schema, and return a copy of its values in column order.
 
-        Mutable values are copied. The row is written only at the end of the transaction, and the
-        agent could change the values before then.
+        The ``partition_by`` column is left out.
         """
         if not self._names.issuperset(row):
             unknown = ", ".join(repr(name) for name in row if name not in self._names)
@@ -153,6 +152,7 @@ class ParquetRowEncoder:
             elif fits is None or not fits(value):
                 value = to_builtin_scalar(value)
                 _build_lossless_column([value], field)
+                # The agent could change the value before the transaction ends and writes it.
                 value = deepcopy(value)
             if name != self._partition_by:
                 values.append(value)
@@ -256,15 +256,7 @@ def _check_parquet_support(schema: ArrowSchema) -> None:
 
 
 def _to_parquet_storable_field(field: ArrowField) -> ArrowField:
-    """Return the Arrow field with the type in which Parquet files store it.
-
-    Two types are replaced:
-
-    - A dictionary type becomes the type of its values. The dictionary's index type could overflow
-      when two batches are combined, and Parquet builds its own dictionaries anyway.
-    - A timestamp in seconds becomes a timestamp in milliseconds. Parquet would make this conversion
-      when it writes the file, and a very large value would overflow only then.
-    """
+    """Return the Arrow field with the type in which Parquet files store it."""
     if any(pa.types.is_dictionary(inner.type) for inner in _iter_nested_fields(field)):
         raise ConfigError(
             f"column {field.name!r} has a nested dictionary type ({field.type}), which the file "
@@ -272,8 +264,11 @@ def _to_parquet_storable_field(field: ArrowField) -> ArrowField:
             "values"
         )
     if pa.types.is_dictionary(field.type):
+        # The index type could overflow when batches are combined, and Parquet builds its own
+        # dictionaries anyway.
         return field.with_type(field.type.value_type)
     if pa.types.is_timestamp(field.type) and field.type.unit == "s":
+        # Parquet would convert to ms itself, but a huge value would then overflow only on writing.
         return field.with_type(pa.timestamp("ms", field.type.tz))
     return field
 
@@ -337,8 +332,7 @@ def _iter_nested_fields(field: ArrowField) -> Iterator[ArrowField]:
 def _get_child_arrays(array: ArrowArray) -> list[ArrowArray]:
     """Return one array of values for each child field of a nested Arrow array.
 
-    Values inside a null struct, list or map are left out. If ``array`` is a slice of a larger
-    array, values outside the slice are left out too.
+    Values under a null parent are left out. A sliced array gives only the values in the slice.
     """
     if pa.types.is_struct(array.type):
         return array.drop_null().flatten()
@@ -349,10 +343,9 @@ def _get_child_arrays(array: ArrowArray) -> list[ArrowArray]:
 
 
 def _check_nested_nulls(array: ArrowArray, path: tuple[str, ...]) -> None:
-    """Raise an error if a nested field contains a null but is not nullable.
+    """Raise an error if a non-nullable nested field, at any depth, contains a null.
 
-    Fields at any depth are checked. Arrow builds such a column without an error, so the null would
-    otherwise be noticed only when the Parquet file is written.
+    Arrow accepts such a null, so it would otherwise fail only when the Parquet file is written.
     """
     if not pa.types.is_nested(array.type):
         return
@@ -386,12 +379,9 @@ def _create_exact_type_check(kind: type) -> Callable[[Any], bool]:
 
 
 def _create_fast_type_check(arrow_type: ArrowType) -> Callable[[Any], bool] | None:
-    """Return a function that quickly tests whether a Python value fits an Arrow type.
+    """Return a quick test of whether a value fits an Arrow type, or None if there is none.
 
-    If the function returns True, the value certainly fits. If it returns False, Arrow must check
-    the value.
-
-    Return None if the type has no quick test. Arrow must then check every value.
+    A value that passes the test certainly fits. Arrow must check all other values.
     """
     types = pa.types
     if types.is_integer(arrow_type):
@@ -419,13 +409,9 @@ def _create_fast_type_check(arrow_type: ArrowType) -> Callable[[Any], bool] | No
 
 
 def _check_column_type(column: Any, field: ArrowField) -> None:
-    """Raise an error if a column's values have the wrong type for a schema field.
-
-    The check takes the first non-null value as a Python object, and converts it to the field's
-    type. The values of single rows are checked in the same way. An Arrow cast of the column would
-    be too lenient, because it converts strings to numbers.
-    """
+    """Raise an error if a column's first non-null value does not fit the field's type."""
     try:
+        # Convert as for single rows. An Arrow cast is too lenient: it turns strings into numbers.
         pa.array(column.drop_null()[:1].to_pylist(), field.type)
     except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
         raise _type_mismatch_error(field, error) from error

@@ -304,11 +304,10 @@ def _reject_non_native(value: Any) -> None:
 
 
 def object_to_database_row(value: Any) -> dict[str, Any] | None:
-    """Convert an object to a database row: a dict from field name to value.
+    """Convert an object to a dict of column values, or return None if it has no fields.
 
-    Return None if the object has no fields. The fields of a pydantic object keep their Python
-    values, such as a ``Decimal`` or a ``datetime``. A pydantic field that holds other objects, such
-    as models or URLs, is converted to the JSON form that a topic would get.
+    Pydantic fields keep Python values such as ``Decimal`` and ``datetime``. Nested objects in these
+    fields, such as models and URLs, take the JSON form that a topic would get.
     """
     cls, attributes = value.__class__, get_field_values(value)
     if attributes is None or not (is_pydantic_class(cls) or is_pydantic_v1(cls)):
@@ -359,7 +358,7 @@ def _get_json_aliases(cls: Any) -> dict[str, str]:
 def get_declared_fields(kind: Any, required: object) -> dict[str, tuple[Any, Any]]:
     """Return the serialized fields of the class ``kind``, as ``{name: (annotation, default)}``.
 
-    If a field has no default, the sentinel object passed as ``required`` takes the default's place.
+    The sentinel ``required`` stands for a missing default.
     """
     if is_pydantic_v1(kind):
         return {

@@ -42,9 +42,7 @@ _MAY_CONTAIN_FLOATS: Final = (float, FloatWithSourceDigits, dict, list)
 _RAW_INPUT_VALIDATORS: Final = frozenset({"function-before", "function-wrap", "function-plain"})
 """The pydantic schema types of validator functions that receive the raw input.
 
-onceflow normally turns a JSON number for a ``Decimal`` field into a string, to keep all its digits.
-It skips that step if the field has such a validator, because the validator must see the original
-input.
+Such a validator must see the original JSON, so its ``Decimal`` numbers are not turned into strings.
 """
 
 _QUOTE_SAFE_TYPES: Final = frozenset(
@@ -52,9 +50,7 @@ _QUOTE_SAFE_TYPES: Final = frozenset(
 )
 """The pydantic schema types among which only ``decimal`` accepts a string like ``"1.5"``.
 
-onceflow turns a JSON number for a ``Decimal`` field into a string, to keep all its digits. If the
-field is a union, that is safe only if all the union's types are in this set. The string is then
-certain to be read as a ``Decimal``.
+For a union of these types, a JSON number can safely be turned into a string to keep its digits.
 """
 
 _UNTYPED: Final = frozenset({"any", "function-plain", "function-wrap", "is-instance"})
@@ -204,10 +200,9 @@ class PydanticReader:
         return [*found.values()] if is_list else found
 
     def _resolve_leaf_schemas(self, node: Schema, value: Any) -> Iterator[Schema]:
-        """Yield the innermost pydantic schemas under ``node`` that would validate ``value``.
+        """Yield the innermost pydantic schemas that would validate ``value``, starting at ``node``.
 
-        Some schemas, such as unions and references, only delegate to other schemas. This method
-        follows them recursively. If ``node`` does not delegate, it is yielded itself.
+        Schemas that only delegate, such as unions and references, are followed recursively.
         """
         inner: list[Any]
         match node["type"]:
@@ -270,10 +265,9 @@ def _iter_child_schemas(nodes: list[Schema], step: str | int) -> Iterator[Schema
 
 
 def _iter_field_paths(node: Schema) -> Iterator[tuple[list[Any], Schema]]:
-    """Yield a (JSON path, field schema) pair for each place where a field may appear in JSON.
+    """Yield (JSON path, field schema) for the fields of the pydantic schema ``node``.
 
-    ``node`` is the pydantic schema that contains the fields. Each field yields several paths: its
-    name, its position, and each of its aliases.
+    Each field yields a path for its name, for its position and for each alias.
     """
     if node["type"] == "path":
         yield node["path"], node["to"]
@@ -347,8 +341,7 @@ def _get_extra_fields_policy(node: Schema) -> Any:
 def _restore_non_finite_floats(dumped: Any, native: Any) -> Any:
     """Return ``dumped`` with the NaN and infinity values that pydantic replaced by None.
 
-    ``dumped`` is an object as pydantic serialized it in JSON mode. ``native`` is the same object
-    serialized in Python mode. It still has the original floats, so they are copied from there.
+    ``dumped`` and ``native`` are the same object, serialized in JSON mode and in Python mode.
     """
     if dumped is None:
         return native if isinstance(native, float) and not math.isfinite(native) else None

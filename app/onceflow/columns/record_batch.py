@@ -38,10 +38,9 @@ from onceflow.errors import ColumnDecodeError, ConfigError
 
 KEY_COLUMN, VALUE_COLUMN = "_key", "_value"
 OFFSET_COLUMN, TIMESTAMP_COLUMN = "_offset", "_timestamp"
-"""The names of the offset column and the timestamp column that ``to_arrow`` adds to a batch.
+"""The names of the offset and timestamp columns that ``to_arrow`` adds to a batch.
 
-``OFFSET_COLUMN`` is ``_offset``, and ``TIMESTAMP_COLUMN`` is ``_timestamp``. The leading underscore
-avoids clashes with the field names of the record values.
+The leading underscore avoids clashes with the records' own fields.
 """
 
 
@@ -246,11 +245,8 @@ class RecordBatch:
         """Decode the batch's values into one Arrow column per field of a `faust.Record` class.
 
         The columns hold the same values that an agent would see if it read one record at a time.
-
-        A fast path first decodes the fields directly by their types. It handles most values and is
-        ten times as fast. If the fast path fails, the class itself decodes the values, because the
-        class may accept more input. Any error message therefore comes from the class.
         """
+        # Decoding directly by type is ten times as fast, and handles most values.
         if record.is_plain:
             rows = (
                 JsonFieldDecoder(record.kinds, record.defaults)
@@ -263,6 +259,7 @@ class RecordBatch:
                     field.name: self._build_field_column(field, rows.get_column(documents, name))
                     for field, name in zip(record.schema, record.kinds, strict=True)
                 }
+        # The class may accept more input than the fast path, so only its errors are reported.
         objects = decode_column("value", self.values, record.read, self.blame)
         columns: dict[str, ArrowArray] = {}
         for field in record.schema:
@@ -317,10 +314,9 @@ class RecordBatch:
         return self._build_column("key", entries, keys)
 
     def _build_column(self, what: str, entries: Sequence[Any], arrow_type: ArrowType) -> ArrowArray:
-        """Build an Arrow column from ``entries``, which has one decoded value per record.
+        """Build an Arrow column from one decoded value per record.
 
-        If a value does not fit ``arrow_type``, raise an error that identifies its record. ``what``
-        is the column's description for the error message.
+        A value that does not fit raises an error that names its record and the column ``what``.
         """
         try:
             return pa.array(entries, arrow_type)

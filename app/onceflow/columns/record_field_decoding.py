@@ -107,13 +107,11 @@ def decode_column(
     decode: Callable[[Any], Any],
     blame: Blame,
 ) -> list[Any]:
-    """Apply ``decode`` to each item of a column, and return the results.
-
-    Each item belongs to one record. If an item is invalid, ``blame`` creates the error. ``what``
-    names the column in the error message, for example "key".
+    """Apply ``decode`` to each record's item in a column, and return the results.
 
     Raises:
-        ColumnDecodeError: an item cannot be decoded. The error identifies the first such record.
+        ColumnDecodeError: an item cannot be decoded. The error names the first such record and the
+            column ``what``.
     """
     try:
         return list(map(decode, column))

@@ -65,11 +65,9 @@ The same store holds the timers that close sessions. All timer keys sort before 
 """
 
 INDEX_VALUE_PREFIX: Final = b"session"
-"""The first bytes of each state store value that is a timer for closing session windows.
+"""The first bytes of the state store value of a timer that closes session windows.
 
-The prefix distinguishes such a timer from the stored aggregates of a fixed-size window. Those start
-with a record count, and these bytes would be an impossibly large count. See
-`encode_timer_index_value`.
+A fixed-size window's value never starts this way: these bytes would be an impossible record count.
 """
 
 CACHED_KEYS_MAX: Final = 50_000
@@ -79,11 +77,7 @@ Each key takes about 400 bytes.
 """
 
 _EXACT_BELOW: Final = 1 << 62
-"""The limit below which session aggregation can use int64 without a risk of overflow.
-
-Two kinds of number are checked against this limit: the absolute values of sums, and the sort keys
-that pack a record's key and time into one integer.
-"""
+"""The limit below which session sums and sort keys can use int64 without overflow."""
 
 
 class SessionAggregate(NamedTuple):
@@ -268,9 +262,8 @@ class ColumnarSessionAggregator:
     def _find_late_records(self, batch: RecordBatch, behind: list[int]) -> list[int]:
         """Return the indexes of the batch's late records.
 
-        The argument ``behind`` lists the candidates: the indexes of the records that are old enough
-        to be late. A candidate is late unless it belongs to an open session. The records are
-        checked in order, because an earlier record may open or extend a session.
+        ``behind`` holds the indexes of the records that are old enough to be late. Such a record is
+        late unless it belongs to an open session.
         """
         self._aggregate_buffered_records()
         [chunk] = self._key_extractor.extract(batch).chunks.values()
@@ -281,6 +274,7 @@ class ColumnarSessionAggregator:
             for key, known in present.items()
         }
         late: list[int] = []
+        # Check the records in order, because an earlier record may open or extend a session.
         for index, key in enumerate(keys):
             if key not in spans:
                 continue
@@ -316,11 +310,7 @@ class ColumnarSessionAggregator:
         return found
 
     def _mark_key_changed(self, key: bytes, known: _SessionsOfKey) -> None:
-        """Mark a key as changed in the current transaction.
-
-        ``known`` holds the key's cached sessions. Its committed sessions are split into those that
-        can still grow (``known.open``) and those that cannot (``known.closed``).
-        """
+        """Mark a key as changed, and split its sessions into open and closed."""
         closed_until_ms = self._closed_until_ms
         known.open = [each for each in known.committed if each.last_ms > closed_until_ms]
         if len(known.open) < len(known.committed):
@@ -409,10 +399,9 @@ class ColumnarSessionAggregator:
     def _close_and_store_sessions(
         self, key: bytes, watermark_ms: int | None, changes: SessionChanges
     ) -> None:
-        """Close the sessions of a key that have ended by ``watermark_ms``, and save the rest.
+        """Add a key's ended sessions, and the store writes for the rest, to ``changes``.
 
-        Nothing is written to the state store yet. The closed sessions are added to
-        ``changes.ended``, and the store writes to ``changes.rows``.
+        Nothing is written to the state store yet.
         """
         known, closed_until_ms = self._keys[key], self._windows.closed_until_ms(watermark_ms)
         left = [*known.closed, *known.open] if known.closed else known.open
@@ -489,12 +478,9 @@ def _drop_records(batch: RecordBatch, left_out: list[int]) -> RecordBatch:
 
 
 def encode_timer_index_value(numbers: tuple[str, ...]) -> bytes:
-    """Return the state store value of a timer that closes session windows.
+    """Return the state store value of a session timer, such as ``b"session of count,sum"``.
 
-    The value lists the aggregates that each session stores: the count, followed by the names in
-    ``numbers``. For example, ``("sum",)`` gives ``b"session of count,sum"``. The timer records this
-    list because the sessions are stored as bare numbers, whose length does not show which
-    aggregates they are.
+    The value names the stored aggregates, because the sessions themselves are bare numbers.
     """
     return b"%b of %b" % (INDEX_VALUE_PREFIX, ",".join(("count", *numbers)).encode())
 
@@ -568,11 +554,10 @@ def _aggregate_groups(
     numbering: Any,
     numbers: tuple[str, ...],
 ) -> list[list[Any]]:
-    """Compute the aggregates named in ``numbers`` (sum, min or max) for each session.
+    """Return one list per aggregate in ``numbers``, with one result per session.
 
-    ``order`` holds the indexes that sort the records by key and time. ``numbering`` gives each
-    sorted record the number of its session, counting from 0. The result has one list per aggregate,
-    with one value per session.
+    ``order`` holds the indexes that sort the records by key and time. ``numbering`` holds each
+    sorted record's session number, counting from 0.
     """
     values = concat_columns([chunk.values or [] for chunk in chunks], arrow_type_for_kind(kind))
     if sum([chunk.magnitude * len(chunk) for chunk in chunks]) >= _EXACT_BELOW:
@@ -623,11 +608,7 @@ def _column_to_list(column: Any) -> Any:
 def sessions_to_columns(
     sessions: Sequence[tuple[bytes, SessionAggregate]], spec: AggregateSpec
 ) -> list[ChangedWindows]:
-    """Convert (key, session) pairs to the `ChangedWindows` that output functions receive.
-
-    The result has up to two items: one for sessions with integer values, and one for sessions with
-    float values.
-    """
+    """Convert (key, session) pairs to one `ChangedWindows` per number type that occurs."""
     found: list[ChangedWindows] = []
     for kind in NumberKind:
         of_kind = [each for each in sessions if each[1].kind is kind]

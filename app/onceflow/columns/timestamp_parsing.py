@@ -35,8 +35,7 @@ A larger number is either in another unit or not a Unix time.
 _UNIT_INFERABLE_MIN: Final = 100_000_000
 """The smallest numeric timestamp whose unit can be inferred from its size.
 
-A smaller number is implausible in every unit. In seconds, it is a time before March 1973. In any
-finer unit, it is a time in the first days of 1970.
+A smaller number is implausible: in every unit, it is a time before March 1973.
 """
 
 _PER_MS: Final = {"ms": 1, "us": 1_000, "ns": 1_000_000}
@@ -45,11 +44,9 @@ UNITS: Final = ("s", *_PER_MS)
 """The supported units of numeric timestamps."""
 
 _UNAMBIGUOUS_RANGE_S: Final = (1_000_000_000, 1_970_000_000)
-"""The range of Unix times, in seconds, whose digits cannot be mistaken for a date.
+"""The range of Unix times, in seconds, whose digits cannot be mistaken for a date in any unit.
 
-The range ends at 1,970,000,000. A larger number, such as ``2026030714``, could also be a date of
-the form YYYYMMDDhh. The times in this range are also unambiguous in milliseconds, microseconds and
-nanoseconds.
+A larger number, such as ``2026030714``, could also mean YYYYMMDDhh.
 """
 
 _DATE_DIGITS: Final = frozenset({8, 10, 12, 14, 15, 16, 17, 18, 19, 20, 23})
@@ -68,11 +65,9 @@ time in seconds.
 
 _DAY_MS: Final = 86_400_000
 _TOLERANCES_MS: Final = (_DAY_MS, 366 * _DAY_MS)
-"""The tolerances for interpreting an ambiguous timestamp: one day, and then one year.
+"""The tolerances for matching an ambiguous timestamp to its record's Kafka timestamp.
 
-For example, ``2026030714`` could be a date or a Unix time. Both interpretations are compared with
-the record's Kafka timestamp. If exactly one is within the first tolerance, it is chosen. Otherwise
-the second tolerance is tried.
+They are tried in order, until exactly one interpretation (date or Unix time) is close enough.
 """
 
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -152,11 +147,10 @@ def _parse_timestamp_text(text: str, unit: str | None, sent_ms: int | None) -> s
 
 
 def _date_to_ms(timestamp: date, zone: tzinfo, sent_ms: int | None) -> int:
-    """Convert a date or datetime to milliseconds since 1970.
+    """Convert a date or datetime to milliseconds since 1970. A naive value is read in ``zone``.
 
-    A value without a time zone is interpreted in ``zone``. When daylight saving time begins or
-    ends, a local time can have two interpretations. The record's Kafka timestamp, ``sent_ms``, then
-    selects the interpretation. If ``sent_ms`` is missing or too far away, raise ValueError.
+    The Kafka timestamp ``sent_ms`` resolves a time that daylight saving makes ambiguous. If it
+    cannot, ValueError is raised.
     """
     if not isinstance(timestamp, datetime):
         return (datetime.combine(timestamp, time(), zone) - _UNIX_EPOCH) // _MS
@@ -350,11 +344,7 @@ def parse_event_time(
 def parse_event_times(
     timestamps: list[Any], unit: str | None, zone: tzinfo, sent_ms: Sequence[int] | None = None
 ) -> list[int]:
-    """Convert the event times of several records to milliseconds since 1970.
-
-    Each time is converted as by `parse_event_time`. ``sent_ms`` holds the Kafka timestamp of each
-    record, which helps to interpret an ambiguous time.
-    """
+    """Apply `parse_event_time` to several records, whose Kafka timestamps are ``sent_ms``."""
     kinds, found = {*map(type, timestamps)}, None
     if kinds <= {int, float}:
         found = _try_parse_numbers_in_bulk(timestamps, unit, kinds)
@@ -369,13 +359,10 @@ def parse_event_times(
 def _try_parse_numbers_in_bulk(
     numbers: list[Any], unit: str | None, kinds: set[type]
 ) -> list[int] | None:
-    """Convert a list of Unix times to milliseconds, using one unit for the whole list.
+    """Convert Unix times to milliseconds, or return None if they must be parsed one by one.
 
-    If ``unit`` is None, it is inferred from the size of the numbers. ``kinds`` is the set of Python
-    types that occur in the list.
-
-    Return None if the numbers might have different units, or if any number is ambiguous or out of
-    range.
+    All numbers must be unambiguous, in range and in one unit. If ``unit`` is None, it is inferred.
+    ``kinds`` holds the numbers' Python types.
     """
     first, last = min(numbers), max(numbers)
     known = unit or _infer_unit(first)
@@ -392,11 +379,7 @@ def _try_parse_numbers_in_bulk(
 
 
 def _try_parse_iso_strings_in_bulk(texts: list[str], zone: tzinfo) -> list[int] | None:
-    """Convert a list of ISO 8601 strings to milliseconds since 1970, using a fast path.
-
-    Return None if the fast path cannot handle one of the strings. The caller then parses the
-    strings one by one.
-    """
+    """Convert ISO 8601 strings to Unix ms, or return None if they must be parsed one by one."""
     try:
         times = list(map(datetime.fromisoformat, texts))
     except ValueError:

@@ -108,9 +108,8 @@ def is_faust_model(cls: Any) -> bool:
 def is_pydantic_class(cls: Any) -> bool:
     """Return whether a class must be serialized and deserialized with pydantic.
 
-    Besides pydantic's classes, the result is True for a standard dataclass that uses pydantic
-    features: a pydantic configuration, or pydantic's ``Field`` as a default value or for an alias.
-    Other libraries would ignore these features.
+    This includes standard dataclasses that use pydantic features, which other libraries would
+    ignore.
     """
     marks = ("__get_pydantic_core_schema__", "__pydantic_validator__", "__pydantic_config__")
     if any(hasattr(cls, mark) for mark in marks):
@@ -156,8 +155,7 @@ def is_union(kind: Any) -> bool:
 def unwrap_type(kind: Any) -> Any:
     """Return the underlying type of a wrapped annotation, such as ``int`` for ``Final[int]``.
 
-    The wrappers are ``NewType``, type aliases, ``Final``, ``Required`` and ``NotRequired``. A type
-    variable gives its bound, or ``Any``.
+    ``Annotated`` is not unwrapped. A type variable gives its bound, or ``Any``.
     """
     if isinstance(kind, TypeVar):
         return Any if kind.__bound__ is None else unwrap_type(kind.__bound__)
@@ -251,8 +249,8 @@ def _iter_type_arguments(
 ) -> Iterator[tuple[Any, dict[Any, Any]]]:
     """Yield a generic class and each generic base class, paired with its type arguments.
 
-    For example, ``Box[int]`` yields ``(Box, {T: int})``. The arguments of ``kind`` may contain type
-    variables of a subclass. ``outer`` maps these variables to their actual types.
+    For example, ``Box[int]`` yields ``(Box, {T: int})``. ``outer`` maps the type variables of a
+    subclass to their actual types.
     """
     cls = get_origin_class(kind)
     if not isinstance(cls, type):

@@ -216,10 +216,7 @@ def merge_arrow_columns(
 def merge_list_columns(
     added: Windows[list[Any]], stored: Sequence[bytes | None], codec: WindowRowCodec
 ) -> Windows[list[Any]] | None:
-    """Add the aggregates of new records to the stored window aggregates, in plain Python.
-
-    This function returns the same result and raises the same errors as ``merge_arrow_columns``.
-    """
+    """Do the same as `merge_arrow_columns`, in plain Python."""
     heads, *words = codec.unpack_to_python_numbers(stored, added.kind)
     kind = int(added.kind)
     if any(head & 1 != kind for head in heads):

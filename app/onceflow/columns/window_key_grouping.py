@@ -60,11 +60,7 @@ class WindowTimeSlicer:
 
     @property
     def length_ms(self) -> int:
-        """The length of a pane, which is a time slice with no window boundary inside it.
-
-        It is the largest length such that all windows begin and end at multiples of it. For
-        example, windows of 10 minutes that start every 5 minutes have panes of 5 minutes.
-        """
+        """The length of a pane: all windows begin and end at multiples of it."""
         return gcd(self.size_ms, self.step_ms)
 
     def compute_pane_starts(self, timestamps_ms: ArrowArray) -> ArrowArray:

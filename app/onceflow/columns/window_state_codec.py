@@ -46,10 +46,9 @@ The stored value is the time up to which the windows are closed.
 """
 
 NUMBERS_KEY = GRACE_KEY + b"numbers"
-"""The state store key under which an aggregate lists the numbers that its windows store.
+"""The state store key that lists which of sum, min and max an aggregate's windows store.
 
-The numbers are any of sum, min and max. The list is needed because a window's stored bytes do not
-identify them. For example, a sum takes as many bytes as a maximum.
+A window's bytes do not show this, because all three numbers have the same size.
 """
 
 SIZE_KEY = GRACE_KEY + b"size"
@@ -58,10 +57,9 @@ SIZE_KEY = GRACE_KEY + b"size"
 _SIGN_BIT = 1 << 63
 
 _TIME_FIRST_BYTE_RANGE = b"\x7f", b"\xa0"
-"""The possible values of a state store key's first byte, if the key starts with a time.
+"""The half-open range of the first byte of a state store key that starts with a time.
 
-The pair is (lowest value, exclusive upper bound). The range is wide enough even for timestamps in
-nanoseconds.
+It is wide enough even for timestamps in nanoseconds.
 """
 
 
@@ -96,8 +94,7 @@ def arrow_type_for_kind(kind: NumberKind) -> ArrowType:
 def encode_window_key_prefix(start_ms: int) -> bytes:
     """Return the state store key prefix of all windows that start at ``start_ms``.
 
-    Prefixes sort in time order. So a prefix sorts after the keys of all earlier windows, and just
-    before the keys that begin with it.
+    Prefixes sort in time order.
     """
     return (start_ms + _SIGN_BIT).to_bytes(START_BYTES, "big")
 
@@ -184,17 +181,14 @@ class WindowRowCodec:
     ) -> tuple[array[int], dict[str, array[int]]]:
         """Decode the stored values (rows) of windows into arrays with one element per window.
 
-        A row that is None is treated as an empty window with numbers of type ``kind``.
+        A row that is None counts as an empty window of type ``kind``.
 
         Returns:
-            A pair. The first item is an array of row headers. A header packs the window's record
-            count and number type into one integer, as ``count * 2 + kind``. The second item maps
-            the name of each stored number (``sum``, ``min`` or ``max``) to an array of its raw
-            64-bit values.
+            The row headers (``count * 2 + kind``), and the raw 64-bit values of each stored number,
+            by name.
 
         Raises:
-            TaskCorrupted: a row has the wrong length, which means that it was written with
-                different aggregates.
+            TaskCorrupted: a row has the wrong length, so it was written with different aggregates.
         """
         words = array("q")
         words.frombytes(self._concatenate_rows(rows, kind))
@@ -209,9 +203,8 @@ class WindowRowCodec:
     ) -> list[tuple[Any, ...]]:
         """Decode the stored values of a few windows into columns of Python numbers.
 
-        Each column is a tuple with one element per window. The first column packs each window's
-        record count and number type into one integer, as ``count * 2 + kind``. The other columns
-        hold the sum, minimum and maximum, if these are stored.
+        The first column holds ``count * 2 + kind``. One column follows for each name in
+        ``numbers``.
         """
         return list(
             zip(*self._structs[kind].iter_unpack(self._concatenate_rows(rows, kind)), strict=True)
@@ -220,8 +213,7 @@ class WindowRowCodec:
     def unpack_row(self, row: bytes | None) -> tuple[NumberKind, int, list[int | float]]:
         """Decode one stored window into its number type, record count and stored numbers.
 
-        The stored numbers are any of the sum, minimum and maximum. None is treated as an empty
-        window.
+        None counts as an empty window.
         """
         packed = self._concatenate_rows([row], NumberKind.INTEGER)
         kind = NumberKind(packed[0] & 1)

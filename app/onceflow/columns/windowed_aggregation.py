@@ -93,11 +93,9 @@ The limit applies to the absolute value of a sum.
 
 @dataclass(frozen=True, slots=True)
 class ChangedWindowRows:
-    """The state store entries and output records of the windows that a transaction changed.
+    """The store entries and output records of the windows that a transaction changed.
 
-    All windows belong to one partition. ``store_keys`` and ``rows`` hold the keys and values for
-    the state store. ``output_keys`` and ``output_values`` hold the output records. Each list has
-    one item per changed window, in the same order.
+    All windows belong to one partition. Each list has one item per window, in the same order.
     """
 
     store_keys: list[bytes]
@@ -328,8 +326,7 @@ class ColumnarWindowAggregator:
     def evict_windows_before(self, partition: int, horizon_ms: int) -> bytes:
         """Remove the windows that start before ``horizon_ms`` from the cache.
 
-        Return the state store key that corresponds to ``horizon_ms``. The store keys of exactly
-        these earlier windows sort below it, so the caller can delete them as one range.
+        Return the store key below which exactly these windows sort, for a range deletion.
         """
         self._horizon_ms[partition] = horizon_ms
         self._cache.evict_windows(partition, before_ms=horizon_ms)
@@ -340,9 +337,7 @@ class ColumnarWindowAggregator:
     ) -> tuple[list[bytes], list[bytes], list[int]]:
         """Build an output record for each stored window, and return (keys, values, timestamps).
 
-        ``rows`` holds the windows' state store entries. The arguments ``keys`` and ``values`` are
-        the functions that build the records' keys and values. A record's timestamp is the last
-        millisecond of its window.
+        A record's timestamp is the last millisecond of its window.
         """
         results: tuple[list[bytes], list[bytes], list[int]] = ([], [], [])
         for kind in NumberKind:
@@ -523,11 +518,10 @@ class WindowCache:
         *,
         is_complete: bool,
     ) -> None:
-        """Add committed ``(store key, row)`` pairs to the cache entry of one window.
+        """Cache committed ``(store key, row)`` pairs of one window, evicting windows if needed.
 
-        ``is_complete`` means that the state store has no other rows for the window. The flag is
-        ignored if the window is already cached. If the cache is full, the least recently updated
-        windows are evicted.
+        ``is_complete`` means that the store has no other rows for the window. It is ignored if the
+        window is already cached.
         """
         window_id = (partition, start_ms)
         window = self._windows.pop(window_id, None) or CachedWindow(is_complete)
@@ -535,6 +529,7 @@ class WindowCache:
         known = len(window.rows)
         window.rows.update(entries)
         self._row_count += len(window.rows) - known
+        # Evict the least recently updated windows first.
         while self._row_count > self._rows_max:
             self._drop_window(next(iter(self._windows)))
 

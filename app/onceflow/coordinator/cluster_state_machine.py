@@ -27,10 +27,8 @@ STATE_VERSION = 1
 class _ClusterSnapshotHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The header of a snapshot that holds the key-value store and the transaction log.
 
-    Nodes that run an older release understand only snapshots of the key-value store. This header
-    has the same fields as the header of those snapshots, including ``writes`` and ``keys``. An
-    older node can therefore still decode it, and say in its error which state machine wrote the
-    snapshot.
+    It keeps the fields of the older key-value header, ``writes`` and ``keys`` included. A node of
+    an older release can thus decode it, and name the state machine in its error.
     """
 
     machine: str
@@ -102,10 +100,9 @@ def _is_txn_log_message(payload: bytes) -> bool:
 
 
 def _is_combined_snapshot(first: bytes) -> bool:
-    """Return whether a snapshot holds the transaction log as well as the key-value store.
+    """Return whether the snapshot with this first chunk includes the transaction log.
 
-    ``first`` is the snapshot's first chunk. The snapshot of an older node holds only the key-value
-    store.
+    Older releases wrote only the key-value store.
     """
     try:
         header = _HEADERS.decode(first)
@@ -124,11 +121,9 @@ def _is_combined_snapshot(first: bytes) -> bool:
 def _read_snapshot_section(
     parts: Iterator[tuple[bytes, Iterator[bytes]]], prefix: bytes
 ) -> Iterator[bytes]:
-    """Yield the chunks of the next section of a snapshot, without their prefix.
+    """Yield the chunks of the next snapshot section in ``parts``, without their prefix.
 
-    A section holds either the key-value store or the transaction log, and the prefix byte of its
-    chunks says which. ``parts`` yields a (prefix, chunks) pair for each section. Raise
-    `SnapshotUnreadable` if the next section does not have the expected ``prefix``.
+    Raise `SnapshotUnreadable` if that section does not have the expected ``prefix``.
     """
     found, chunks = next(parts, (b"", iter(())))
     if found != prefix:

@@ -61,9 +61,7 @@ _RECORDED = frozenset(
 )
 """The coordinator's responses that count as a successful delivery of a worker's report.
 
-The set includes FORGOTTEN, which means that the reported transaction has ended and was dropped from
-the log. Such a late report is not an error. Its sender may be a fenced worker or that worker's
-successor, and neither can know that the transaction has ended.
+FORGOTTEN counts too, because a worker cannot know that a transaction has ended and left the log.
 """
 
 _LOGGED_CHARS_MAX = 300
@@ -231,9 +229,8 @@ class CoordinatorReporter:
     def report_incarnation_resolved(self, last: BranchId) -> None:
         """Report that a fenced worker instance has no prepared sink transactions left.
 
-        The argument ``last`` has two parts. ``last.incarnation`` is the id of the fenced instance.
-        ``last.commit_epoch`` is the number of that instance's last committed transaction that wrote
-        to a two-phase-commit sink, or 0 if there is none.
+        ``last`` is that instance's last committed sink transaction. Its number is 0 if there is
+        none.
         """
         if last.commit_epoch:
             self.committed(last)
@@ -242,10 +239,9 @@ class CoordinatorReporter:
     def report_heuristic(
         self, branch: BranchId, participant: str, finding: Finding, detail: str
     ) -> None:
-        """Report that a sink and Kafka may disagree about a transaction's outcome.
+        """Report that the sink ``participant`` and Kafka may disagree about a transaction.
 
-        ``branch`` is the transaction's id, and ``participant`` is the sink's name. The coordinator
-        keeps such a report (a heuristic outcome) forever.
+        The coordinator keeps such a report (a heuristic outcome) forever.
         """
         text = encode_utf8(detail, slice(COORDINATOR_TEXT_BYTES_MAX // 2)).decode()
         by = self._identity.incarnation
@@ -261,14 +257,10 @@ class CoordinatorReporter:
         self._backlog.add_offsets(self._identity.incarnation, commit_epoch, marker, offsets)
 
     async def find_orphaned_txns(self) -> dict[Incarnation, OrphanedTransactions]:
-        """Return the open transactions of other workers whose leases have expired.
+        """Return the open transactions of other workers whose leases (heartbeats) have expired.
 
-        A lease is a heartbeat that a worker renews with the coordinator. The result is only a hint,
-        for two reasons:
-
-        - A transaction may be finished already. The worker that finished it may have died before
-          reporting that.
-        - A worker with an expired lease may be alive, but unable to reach the coordinator.
+        The result is only a hint. A worker may have finished a transaction and died before
+        reporting it. A worker may also be alive, but unable to reach the coordinator.
         """
         async with CoordinatorClient(self._options) as client:
             rows = await client.transactions(self._identity.scope, TxnCategory.OPEN)

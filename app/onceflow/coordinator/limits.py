@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 COORDINATOR_CHANGES_MAX = 256
-"""The maximum number of reports that a client can send to the transaction log in one command.
+"""The maximum number of reports in one command to the transaction log.
 
-The limit keeps responses small. A response has one result code per report, and the coordinator must
-store the response until the client has received it.
+The limit keeps responses small, because the coordinator stores each until its client has it.
 """
 
 COORDINATOR_NAME_BYTES_MAX = 249
@@ -61,12 +60,10 @@ That is enough for the last few minutes of history.
 """
 
 COORDINATOR_FORGOTTEN_KEPT = 10_000
-"""The maximum number of worker instances per application whose dropped transactions are tracked.
+"""The number of worker instances per application whose last dropped transaction is remembered.
 
-The transaction log drops old transactions. For each worker instance, it remembers the number of the
-last dropped transaction, so that a delayed report cannot recreate that transaction. Beyond this
-limit, the oldest instance is forgotten. No delayed report is expected after so many worker
-restarts.
+This keeps a delayed report from recreating a transaction that the log has dropped. The oldest
+instance is forgotten first: no delayed report is expected after so many restarts.
 """
 
 COORDINATOR_WORKERS_MAX = 1_000

@@ -20,9 +20,7 @@ import msgspec
 MAGIC_BYTE = b"\xc1"
 """The first byte of every command and query of the transaction log.
 
-It distinguishes them from the messages of the coordinator's key-value store, which are plain
-msgpack. No msgpack message starts with this byte, because it is the one byte that msgpack leaves
-unused.
+msgpack never uses this byte, so no message of the key-value store starts with it.
 """
 
 FORMAT_VERSION = 1
@@ -119,8 +117,7 @@ class Prepared(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
 class Committed(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
     """A report to the coordinator that Kafka has committed a transaction.
 
-    The field ``by`` identifies the worker that sends the report. That worker either ran the
-    transaction, or took over from the worker that ran it.
+    ``by`` is the reporting worker, which may have taken over from the transaction's owner.
     """
 
     incarnation: str
@@ -140,9 +137,8 @@ class Aborted(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
 class Ended(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
     """Reports that all sinks have committed or rolled back a prepared transaction.
 
-    The report also ends all earlier transactions of the same worker instance. That is correct,
-    because a worker prepares a transaction only after its earlier transactions are finished. So if
-    one report is lost, the next report makes up for it.
+    It also ends the worker instance's earlier transactions, which makes up for lost reports. That
+    is safe, because a worker finishes each transaction before it prepares the next.
     """
 
     incarnation: str
@@ -393,8 +389,7 @@ class ListTransactionsQuery(msgspec.Struct, array_like=True, tag=1, frozen=True,
 class ShowTransactionQuery(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
     """A query for one transaction, by its worker instance (incarnation) and number (epoch).
 
-    The field ``of`` is the name or the unique id (scope) of the application to search. If several
-    applications have that name, all of them are searched.
+    It searches every application whose name or unique id (scope) is ``of``.
     """
 
     of: str
@@ -414,10 +409,9 @@ class ListOffsetsQuery(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=F
 
 
 class ListWorkersQuery(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
-    """A query for the workers that are alive, which means that their leases have not expired.
+    """A query for the workers whose leases have not expired.
 
-    The field ``of`` is an application's name or unique id (scope). An empty string selects all
-    applications.
+    ``of`` is an application's name or unique id (scope). An empty string selects all applications.
     """
 
     of: str
@@ -449,11 +443,7 @@ TxnLogQuery = (
 
 
 class TransactionRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One transaction in a query response, together with its application.
-
-    The field ``standing`` is the transaction's category: open, heuristic (a sink may disagree with
-    Kafka) or ended.
-    """
+    """One transaction in a query response, with its application and its category."""
 
     scope: str
     app: str

@@ -34,11 +34,9 @@ IMPORTANCE: dict[type[TxnStep | Heuristic], int] = {
     Committed: 3,
     Heuristic: 4,
 }
-"""The priority of each type of report that a worker queues for the coordinator.
+"""The priority of each type of report. A full queue drops the lowest priority first.
 
-A full queue drops the reports with the lowest priority first. ``Ended`` has a higher priority than
-``Prepared``, because without ``Ended`` the coordinator would show a finished transaction as in
-doubt.
+``Ended`` outranks ``Prepared``, because losing it would show a finished transaction as in doubt.
 """
 
 
@@ -82,8 +80,8 @@ class ReportBacklog:
     def add(self, change: TxnStep | Heuristic) -> tuple[int, int | None]:
         """Queue a report. If the queue is full, drop the least important report.
 
-        Return the sequence numbers of the new report and of the dropped report. The second number
-        is None if nothing was dropped.
+        Return the sequence numbers of the new report and of the dropped report (None if there is
+        none).
         """
         number = self._next
         self._next += 1
@@ -107,11 +105,9 @@ class ReportBacklog:
         marker: str,
         offsets: Mapping[Partition, Offset],
     ) -> None:
-        """Store a transaction's committed offsets until they are reported to the coordinator.
+        """Queue a transaction's committed offsets, keeping only the latest for each partition.
 
-        ``incarnation`` and ``commit_epoch`` are the worker instance and the transaction's number.
-        ``marker`` is the metadata of the committed offsets. A partition's new offset replaces its
-        earlier offset.
+        ``marker`` is the metadata of these offsets.
         """
         for partition, offset in offsets.items():
             self._pending_offsets[partition] = _UnreportedOffset(

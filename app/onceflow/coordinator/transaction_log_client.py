@@ -124,12 +124,7 @@ class CoordinatorClient:
                 continue
 
     async def advance_log_time(self, scope: str, app: str) -> None:
-        """Send an empty command, so that the coordinator's clock advances.
-
-        That clock advances only when an entry is added to the replicated log. Without new entries,
-        the leases of dead workers would never expire. ``scope`` and ``app`` are the unique id and
-        the name of the sending application.
-        """
+        """Send an empty command, so that the coordinator's clock advances and leases can expire."""
         await self.submit_changes(TxnLogCommand(scope, app, 0, [Observed()]))
 
     async def transactions(
@@ -169,8 +164,7 @@ class CoordinatorClient:
     ) -> TransactionsPage:
         """Look up a transaction by its worker instance (incarnation) and number (epoch).
 
-        The argument ``of`` is the name or the unique id (scope) of the application to search. If
-        several applications have that name, all of them are searched.
+        Search every application whose name or unique id (scope) is ``of``.
         """
         query = ShowTransactionQuery(of, incarnation, commit_epoch)
         return await self._run_query(query, TransactionsPage, consistency)
@@ -396,8 +390,7 @@ def _format_role(member: _ClusterMemberInfo, own: _NodeStatus | None) -> str:
 def build_in_doubt_row(row: TransactionRow, now_ms: int, reach: str) -> InDoubtTransactionRow:
     """Convert a transaction from the coordinator's log into a row of the status page.
 
-    The row includes an ``onceflow txn show`` command for the transaction. ``reach`` holds that
-    command's options for connecting to the coordinator, such as ``--endpoints``.
+    ``reach`` holds the connection options for the row's ``onceflow txn show`` command.
     """
     recorded = row.transaction
     display_id = f"{recorded.commit_epoch}@{recorded.incarnation}"

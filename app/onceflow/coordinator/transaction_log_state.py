@@ -93,13 +93,10 @@ DECISIONS: dict[type[TxnLogChange], TxnDecision] = {
 def evaluate_txn_transition(
     known: TxnEntry | None, step: TxnStep
 ) -> tuple[TxnLogChangeResult, TxnState | None]:
-    """Decide whether a worker's report moves a transaction to a new state.
+    """Return the result code for the report ``step``, and the transaction's new state.
 
-    ``step`` is the report. ``known`` is the transaction's current log entry, or None if it has
-    none.
-
-    Return a pair: the result code to send to the worker, and the new state. The state is None if
-    the report has no effect.
+    ``known`` is None if the transaction has no log entry yet. The new state is None if the report
+    has no effect.
     """
     state = None if known is None else known.state
     reported = DECISIONS.get(type(step))
@@ -166,14 +163,11 @@ def apply_txn_transition(
 def add_heuristic_outcome(
     known: TxnEntry | None, heuristic: Heuristic, reported_unix_ms: int, index: int
 ) -> TxnEntry | None:
-    """Return a copy of the transaction's log entry ``known``, with a heuristic outcome added.
+    """Return a copy of a log entry, with a possible disagreement of a sink and Kafka added.
 
-    A heuristic outcome is a possible disagreement between a sink and Kafka. Return None if the
-    entry already has this outcome.
-
-    ``known`` is None if the transaction has no entry yet. An entry is then created in the state
-    ENDED, because no further reports are expected.
+    Return None if the entry already has this outcome. If ``known`` is None, create an entry.
     """
+    # A new entry starts as ENDED, because no further reports are expected.
     before = known or TxnEntry(
         0,
         heuristic.incarnation,
@@ -427,17 +421,11 @@ class AppTxnLogState:
         return outcome
 
     def _is_stale_offset(self, known: OffsetEntry, report: OffsetsMoved, offset: int) -> bool:
-        """Return whether the reported ``offset`` is outdated, compared with the entry ``known``.
-
-        If both come from the same worker instance, the report is outdated if its transaction number
-        is lower.
-
-        Otherwise the report is outdated if its offset is lower, and the worker that reported
-        ``known`` is still alive (has a lease). A lower offset cannot be newer in that case: only an
-        application reset decreases offsets, and no worker runs during a reset.
-        """
+        """Return whether the reported ``offset`` is older than the entry ``known``."""
         if known.incarnation == report.incarnation:
             return report.commit_epoch < known.commit_epoch
+        # Only a reset lowers offsets, and no worker runs during a reset. So while the known
+        # offset's worker has a lease, a lower offset must be older.
         return offset < known.offset and known.incarnation in self.leases
 
 

@@ -211,10 +211,9 @@ def execute_query(content: TxnLogState, query: TxnLogQuery) -> QueryResponse:
 
 
 def _select_apps(content: TxnLogState, of: str) -> list[AppTxnLogState]:
-    """Return the applications that match the string ``of``, sorted by their unique id (scope).
+    """Return the applications whose name or unique id (scope) is ``of``, sorted by id.
 
-    An application matches if its name or its unique id equals the string. An empty string matches
-    all applications.
+    An empty string selects all applications.
     """
     return [
         record for scope, record in sorted(content.apps.items()) if of in ("", scope, record.name)
@@ -475,9 +474,8 @@ class TxnLogStateMachine:
         return CommandResults(outcomes)
 
     def _get_app_state_for_update(self, scope: str, name: str) -> AppTxnLogState | None:
-        """Return an application's state, ready to be modified.
+        """Return an application's state, safe to modify, creating it if needed.
 
-        The state is created if the application is new, and copied if a snapshot still uses it.
         Return None if the log cannot hold another application.
         """
         apps = self._state.apps
@@ -487,6 +485,7 @@ class TxnLogStateMachine:
                 return None
             app_state = apps[scope] = AppTxnLogState(scope, name)
         elif scope in self._frozen:
+            # A snapshot still uses the original.
             app_state = apps[scope] = app_state.copy()
             self._frozen.discard(scope)
         app_state.name = name

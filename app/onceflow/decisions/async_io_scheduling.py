@@ -97,15 +97,13 @@ class AsyncCallScheduler:
         return sum([line.running for line in self._partitions.values()])
 
     def add_record(self, partition: Partition, offset: int, key: bytes | None = None) -> bool:
-        """Queue an async call for the next record of a partition, and return True.
+        """Queue an async call for the next record of a partition, and return whether it was new.
 
-        If the record was already added, do nothing and return False. That happens when records are
-        read again after an abort.
-
-        If ``key`` is given, the call waits for the calls of earlier records with the same key.
+        If ``key`` is given, the call waits for the calls of earlier records with that key.
         """
         calls = self._partitions.setdefault(partition, _PartitionCallQueue())
         if calls.uncommitted and offset <= calls.uncommitted[-1]:
+            # The record was read again after an abort.
             return False
         calls.uncommitted.append(offset)
         self._enqueue(partition, offset, key)
@@ -161,8 +159,7 @@ class AsyncCallScheduler:
     def mark_record_completed(self, partition: Partition, offset: int, size_bytes: int = 0) -> None:
         """Mark a record's async call as complete, so that the agent can receive the record.
 
-        The result's size, ``size_bytes``, is deducted from the memory budget. If calls are ordered
-        by key, the next call for the record's key may now start.
+        The result's size, ``size_bytes``, is deducted from the memory budget.
         """
         calls = self._partitions[partition]
         calls.completed[offset] = size_bytes
@@ -203,11 +200,7 @@ class AsyncCallScheduler:
             calls.urgent_offset = offset
 
     def schedule_retry(self, partition: Partition, offset: int, together: int) -> None:
-        """Queue a record again after its async call has failed.
-
-        One call can handle a batch of records. ``together`` is the maximum size of the batch in
-        which this record is retried.
-        """
+        """Queue a failed record again, for a call with at most ``together`` records."""
         self._partitions[partition].batch_limits[offset] = together
         self._mark_record_ready_for_call(partition, offset)
 

@@ -49,26 +49,20 @@ if TYPE_CHECKING:
 
 
 PERMANENT_AFTER_FAILURES = 16
-"""How many records in a row must fail for one cause before an agent stops retrying that cause.
+"""How many records in a row must use up their retries before their cause counts as permanent.
 
-A record counts once it has used up its retries. With the default settings, the retries of that many
-records take over 11 s. That is long enough for a service to recover, or for a table to receive its
-first entries.
+An agent does not retry a permanent cause. By default, this many records take over 11 s, enough for
+a service to recover or a table to get its first entries.
 """
 
 PROBE_ONE_IN = 128
-"""The sampling rate for retries after an agent has stopped retrying a repeated failure.
+"""One in this many records is retried although its failure seems permanent.
 
-An agent stops retrying once many records in a row have failed for the same cause. One in this many
-failing records is retried anyway, to find out whether retries succeed again. These retries take
-less than 1 % of the time that retrying every record would take.
+The sample shows whether retries succeed again, at under 1 % of the cost of retrying all records.
 """
 
 _HASH_MULTIPLIER: Final = 2_654_435_761
-"""Knuth's multiplicative hash constant, used to choose a sample of records by their offsets.
-
-The hash spreads offsets evenly over 32 bits, regardless of the gaps between the offsets.
-"""
+"""Knuth's multiplicative hash constant. It samples offsets evenly, regardless of their gaps."""
 
 
 class RepeatedFailureTracker:
@@ -96,9 +90,8 @@ class RepeatedFailureTracker:
     def is_permanent(self, agent: str, cause: str, offset: int) -> bool:
         """Return whether a record's failure seems permanent, so that it should not be retried.
 
-        A failure seems permanent once ``agent`` has failed on ``PERMANENT_AFTER_FAILURES`` records
-        in a row with this ``cause``. Even then, the result is False for a small sample of records,
-        which are chosen by ``offset``.
+        That takes ``PERMANENT_AFTER_FAILURES`` failed records in a row with this ``cause``. A small
+        sample of offsets always gives False.
         """
         known, count = self._counts.get(agent, ("", 0))
         return (
@@ -112,9 +105,7 @@ class RepeatedFailureTracker:
 def is_sampled_for_retries(offset: int) -> bool:
     """Return whether a record is retried even if its failure seems permanent.
 
-    An agent stops retrying once many records in a row have failed for the same cause. A small
-    sample of records is exempt. The sample depends only on the offsets, so the same records are
-    chosen again after an abort.
+    The result depends only on the offset, so an abort does not change the sample.
     """
     return offset * _HASH_MULTIPLIER % 2**32 * PROBE_ONE_IN < 2**32
 
@@ -293,12 +284,7 @@ class _FailingOffsetRange(Struct):
     seen_attempts: int = 0
     """The attempt count in the partition's offset metadata, as of the last commit.
 
-    It is kept to detect when a retry may start. A record that may crash the process is retried in
-    three steps, so that the attempt is counted even if the process crashes:
-
-    1. The worker commits a higher attempt count.
-    2. The policy sees that the committed count exceeds ``seen_attempts``, and sets ``recorded``.
-    3. The worker processes the record.
+    A commit with a higher count shows that the next attempt is counted, and sets ``recorded``.
     """
     first: Offset | None = None
     """The offset of the first record that exists in the range.
@@ -336,25 +322,21 @@ A crash does not show which agent caused it.
 class FailurePolicy:
     """Tracks the failed records of one worker, and decides how they are retried or isolated.
 
-    To isolate a record means to process it in a transaction of its own.
+    To isolate a record means to process it in a transaction of its own. The worker updates both
+    arguments when it starts, because settings may change until then.
 
     Args:
         options: maps each agent's name to its error policy.
-        default: the policy for agents that are not in ``options``, and for records that crashed the
-            process.
-
-    Settings may change until the worker starts. So the worker assigns the attributes ``options``
-    and ``default`` again at that time.
+        default: the policy for other agents, and for records that crashed the process.
     """
 
     def __init__(self, options: Mapping[str, FailureOptions], default: FailureOptions) -> None:
         self.options: Final = dict(options)
         self.default = default
         self._suspects: Final[dict[Partition, list[_FailingOffsetRange]]] = {}
-        """Maps each partition to the offset ranges that contain a failing record.
+        """Maps each partition to its uncommitted offset ranges that contain a failing record.
 
-        The ranges are sorted by offset. A range is removed when the committed offset has passed it.
-        Invariant: ranges do not overlap, and no list is empty.
+        Invariant: the ranges are sorted and do not overlap, and no list is empty.
         """
         self._slow_starts: Final[dict[Partition, _SlowStartAfterCrashes]] = {}
         """The partitions that are read in small transactions because workers crashed repeatedly."""
@@ -381,19 +363,11 @@ class FailurePolicy:
 
     @property
     def partitions_with_failing_records(self) -> frozenset[Partition]:
-        """The partitions that need special handling because of a failure.
-
-        Such a partition has a failing record to isolate, or is read in small transactions after
-        repeated crashes.
-        """
+        """The partitions with a failing record, or read in small transactions after crashes."""
         return frozenset(self._suspects.keys() | self._slow_starts.keys())
 
     def on_partitions_taken_over(self, starts: Mapping[Partition, PartitionStartPosition]) -> None:
-        """Check whether newly acquired partitions may hold a record that crashes the process.
-
-        ``starts`` holds each partition's committed offset and attempt count. If the count shows
-        that previous owners crashed repeatedly, the record at that offset is processed alone.
-        """
+        """Isolate the first record of each new partition whose owners crashed repeatedly."""
         self.forget_partitions(starts)
         for partition, start in starts.items():
             if start.attempts < PROBATION_ATTEMPTS:
@@ -444,9 +418,7 @@ class FailurePolicy:
     def _forget_unowned_partitions(self, committed: Mapping[Partition, Offset]) -> None:
         """Discard the failure state of all partitions that are missing from ``committed``.
 
-        ``committed`` holds the committed offsets of the partitions that this worker owns. A
-        partition is missing if the worker failed to take ownership of it. The next time that the
-        worker takes ownership, it reads the partition's attempt count from Kafka again.
+        Their takeover failed. A later takeover reads their attempt counts from Kafka again.
         """
         known = self._suspects.keys() | self._slow_starts.keys() | self._exhausted.keys()
         self.forget_partitions(known - committed.keys())
@@ -511,13 +483,11 @@ class FailurePolicy:
     ) -> ApplyFailureActionNow | AbortAndRetry:
         """Decide how to react to a failed record that has not sent or written anything.
 
-        This is the case if the agent failed before its first send or write, or if its async call
-        (``ahead=``) failed. ``tried`` is the number of times that the record has failed.
+        ``tried`` is the number of times that the record has failed.
 
         Returns:
-            `ApplyFailureActionNow` if the record is to be dead-lettered or skipped when the agent
-            reaches it. Otherwise `AbortAndRetry`, which holds the retry delay or the message with
-            which the worker exits. Despite that class's name, this retry needs no abort.
+            `ApplyFailureActionNow` to dead-letter or skip the record when the agent reaches it.
+            `AbortAndRetry` to retry or stop; this retry needs no abort, despite the name.
         """
         options = self.get_options(failure.agent)
         if self.get_action_if_not_retried(failure) is None and tried <= options.retries_max:
@@ -539,11 +509,8 @@ class FailurePolicy:
     def get_action_if_not_retried(self, failure: RecordFailure) -> OnRetriesExhausted | None:
         """Return the action (dead-letter or skip) for a failed record that gets no retry.
 
-        Return None if the record will be retried, or will stop the worker.
-
-        If the record has not sent or written anything, the caller applies the action immediately,
-        and calls `on_action_applied`. Otherwise the action is applied during reprocessing, after an
-        abort.
+        Return None if the record will be retried, or will stop the worker. A caller that applies
+        the action immediately must call `on_action_applied`.
         """
         options = self.get_options(failure.agent)
         is_permanent = (
@@ -568,11 +535,9 @@ class FailurePolicy:
         self._causes.count_exhausted_record(failure.agent, failure.cause)
 
     def get_exhausted_records(self, partition: Partition) -> Mapping[Offset, set[str]]:
-        """Return the uncommitted records of a partition that have used up their retries.
+        """Map the uncommitted offsets that have used up their retries to the agents that failed.
 
-        The result maps each offset to the names of the agents that failed on it. During
-        reprocessing, these agents do not receive the record again. Their ``on_error`` action is
-        applied instead.
+        During reprocessing, these agents' ``on_error`` action is applied in place of delivery.
         """
         return self._exhausted.get(partition, {})
 
@@ -599,11 +564,8 @@ class FailurePolicy:
     ) -> OnRetriesExhausted | None:
         """Return the ``on_error`` action for a record on which ``agent`` has used up its retries.
 
-        Return None if the record has attempts left, so that the agent may receive it. The action
-        STOP is returned only for records that crashed the process.
-
-        While the worker is isolating any failing record, it calls this method before each delivery
-        of a record.
+        None means that the agent may receive the record. STOP is returned only for records that
+        crashed the process.
         """
         options = self.get_options(agent)
         if agent in self.get_exhausted_records(partition).get(offset, ()):
@@ -642,24 +604,17 @@ class FailurePolicy:
     ) -> IsolationPlan | None:
         """Decide what the next transaction may read, so that failing records are tried alone.
 
-        Return None if all partitions may be read normally. This method is called when the worker
-        resumes delivering records to agents.
-
-        Possibly failing records are tried one at a time, so that a crash shows which record caused
-        it. The record with the fewest attempts goes first. After repeated crashes, a partition is
-        read in small transactions. If it has no known failing record, such a partition goes last.
+        Call this when record delivery resumes. None means that all partitions may be read normally.
 
         Args:
             committed: the committed offset of each partition.
-            next_offsets: the offset of each partition's first unread record. Partitions without an
-                unread record are left out. The plan does not wait for such a partition, because its
-                next record may never come.
-            waiting: the partitions that are still in their retry delay (``AbortAndRetry.after_s``).
-                The other partitions are read meanwhile.
+            next_offsets: the offset of each partition's first unread record, if it has one.
+            waiting: the partitions that are still in their retry delay.
         """
         self._forget_unowned_partitions(committed)
         held = self.partitions_with_failing_records
         later: ReadUntilSuspectRecord | None = None
+        # Try one record at a time, so that a crash shows which record caused it.
         for partition, suspect in self._sort_failing_ranges_for_retry():
             if committed[partition] < suspect.offset:
                 read = ReadUntilSuspectRecord(partition, suspect.offset, held - {partition})
@@ -680,6 +635,7 @@ class FailurePolicy:
                 if may_kill and suspect.recorded is _IsAttemptCountCommitted.NO:
                     return CommitAttemptCountBeforeRetry(partition)
                 return ProcessRecordsInOwnEpoch(partition, suspect.records, may_kill)
+            # The partition has no unread record, and none may ever come, so normally do not wait.
             if suspect.recorded is _IsAttemptCountCommitted.YES:
                 # Its marker counts an attempt: a crash caused by another record would count for it.
                 return PauseSuspectPartitions(held, frozenset({partition}))
@@ -691,9 +647,8 @@ class FailurePolicy:
     def _sort_failing_ranges_for_retry(self) -> list[tuple[Partition, _FailingOffsetRange]]:
         """Return each partition's first offset range with a failing record, in retry order.
 
-        An attempt that may crash the process is counted in advance, in the offset metadata. A range
-        whose next attempt is already counted goes first. The remaining ranges are sorted by their
-        number of attempts, lowest first.
+        A range whose next attempt is already counted in Kafka goes first. The rest follow by fewest
+        attempts.
         """
         firsts = [(partition, suspects[0]) for partition, suspects in self._suspects.items()]
         return sorted(

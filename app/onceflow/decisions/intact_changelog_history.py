@@ -32,11 +32,10 @@ If two records are closer in time than this, they count as part of the same tran
 """
 
 _KEYS_MAX: Final = 1_000_000
-"""The maximum number of keys that are remembered while a changelog is scanned for repeated keys.
+"""The most keys that are remembered while a changelog is scanned for a repeated key.
 
-A repeated key shows that compaction has not reached that part of the log. At the limit, the scan
-forgets all keys, so it may miss a repeat. That is safe: at worst, the scan reports less intact
-history than there really is.
+At the limit, the scan forgets all keys. That is safe: at worst, it reports too little intact
+history.
 """
 
 
@@ -65,12 +64,9 @@ def find_intact_history_start(
 ) -> IntactHistoryStart:
     """Return the earliest point to which a table can be restored from a compacted changelog.
 
-    The function stops reading ``entries`` at the first repeated key, because compaction has not
-    reached that record.
-
     Args:
-        entries: all records from the start of the partition, including the records of aborted
-            transactions.
+        entries: all records from the start of the partition, including aborted records. They are
+            read only up to the first repeated key.
         end: the partition's high watermark.
         is_wanted: returns whether the caller needs the history of a key.
     """

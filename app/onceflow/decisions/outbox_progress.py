@@ -71,13 +71,11 @@ def find_progress_mismatch(progress: Progress | None, log: OutboxPartitionBounds
 
 
 def split_around_rejected_message(count: int, culprit: int | None) -> list[range]:
-    """Split a rejected batch into smaller batches, to isolate the bad message.
-
-    The result is a list of index ranges, which must be retried in order.
+    """Split a rejected batch into index ranges to retry in order, isolating the bad message.
 
     Args:
         count: the number of messages in the batch, at least two.
-        culprit: the index of the rejected message. If it is None, the batch is split in half.
+        culprit: the index of the rejected message; None if unknown.
     """
     cuts = [0, count // 2, count] if culprit is None else sorted({0, culprit, culprit + 1, count})
     return [range(start, stop) for start, stop in pairwise(cuts)]

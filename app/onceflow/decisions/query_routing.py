@@ -102,11 +102,7 @@ def choose_query_action(
 
 
 class PartitionOwnershipStatus(Enum):
-    """The result of checking whether this worker still owns a partition.
-
-    The check reads the metadata of the partition's committed offset, which names the owner. The
-    metadata is read while no transaction is open for the partition.
-    """
+    """Whether this worker still owns a partition, according to the offset metadata."""
 
     OURS = auto()
     """This worker owns the partition, and its state store is up to date.
@@ -149,13 +145,6 @@ def list_partitions_left_to_query(
 ) -> list[int]:
     """Return the partitions that an interactive query must still search for a key.
 
-    A table entry is stored in the partition of the input record that wrote it. Most tables are
-    keyed by the record key, so the entry is in the partition that its key hashes to. In other
-    tables, the entry may be in any partition.
-
-    The result is empty if ``has_rows`` is true and ``is_scattered`` is false. Otherwise it lists
-    all partitions except ``queried``.
-
     Args:
         queried: The partition that the key hashes to. It has already been searched.
         partitions: All partitions of the table.
@@ -165,4 +154,6 @@ def list_partitions_left_to_query(
     """
     if has_rows and not is_scattered:
         return []
+    # An entry is stored in the partition of the input record that wrote it. That can be any
+    # partition if the table is not keyed by the record key.
     return [number for number in partitions if number != queried]

@@ -33,19 +33,14 @@ def find_unsafe_topic_change(
     changelogs: Collection[str],
     rescaled: Mapping[str, RescaledTopic],
 ) -> DataAtRisk | None:
-    """Return an error if a topic was recreated, or a changelog's partition count changed.
-
-    Return None if the topics have not changed in such a way since the application last ran.
+    """Return an error for a recreated topic or a changed changelog partition count, or None.
 
     Args:
         app_id: The application id.
         known: The topics as they were when a worker last took ownership of partitions.
         present: The topics as they are now.
-        changelogs: The changelog topics that hold table entries. Their partition count must not
-            change, because the entries are partitioned by key. Other topics hold no state, and may
-            gain partitions.
-        rescaled: The topics that gained partitions in a rescale. That change is safe, because the
-            rescale also moved the state.
+        changelogs: The changelog topics that hold table entries. Other topics may gain partitions.
+        rescaled: The topics that gained partitions in a rescale, which also moved their state.
     """
     for name, now in sorted(present.items()):
         before = known.get(name, now)

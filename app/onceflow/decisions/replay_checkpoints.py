@@ -169,8 +169,7 @@ def find_replay_start(
 ) -> ReplayStartPosition:
     """Return the offsets and watermarks from which a replay of ``timestamp_ms`` starts.
 
-    The values come from each partition's last checkpoint at or before that time. So they may be up
-    to 30 seconds older than ``timestamp_ms``.
+    They come from each partition's last checkpoint up to that time, so they may be 30 s older.
     """
     offsets, tables = dict[Partition, int](), dict[Partition, int]()
     reached: dict[TaskId, Mapping[frozenset[str], int]] = {}
@@ -195,9 +194,7 @@ def plan_replay_steps(
 ) -> Iterator[ReplayStep]:
     """Yield the steps of a point-in-time replay from ``start`` to ``until_ms``, in time order.
 
-    A step holds the offsets and watermarks that a past transaction committed. If one watermark of a
-    task advanced, the step includes all watermarks of that task. Consecutive steps of different
-    workers are merged if they have no task in common.
+    If a step advances one watermark of a task, it includes all watermarks of that task.
     """
     steps = [
         step
@@ -223,6 +220,7 @@ def plan_replay_steps(
         offsets.update(moved)
         reached.update(watermarks)
         numbers = {partition.number for partition in moved} | {task.number for task in watermarks}
+        # Consecutive steps are merged as long as they have no task in common.
         if tasks & numbers:
             yield merged
             merged = ReplayStep(0, {}, {})
@@ -246,16 +244,13 @@ def encode_reset_checkpoint(at_ms: int) -> bytes:
 def latest_compatible_checkpoints(
     checkpoints: Sequence[ReplayCheckpoint],
 ) -> Sequence[ReplayCheckpoint]:
-    """Return the checkpoints written since the code or topics last changed, oldest first.
-
-    Checkpoints from before an application reset are also left out. Either of two signs reveals a
-    reset: a checkpoint whose code fingerprint (``program``) is empty, or an offset that moves
-    backwards. `encode_reset_checkpoint` creates the checkpoints with an empty fingerprint.
-    """
+    """Return the checkpoints since the last reset or change of code or topics, oldest first."""
     found = sorted(checkpoints, key=_time_sort_key, reverse=True)
     topics, later = dict[str, tuple[str, int]](), dict[Partition, int]()
     for index, checkpoint in enumerate(found):
         is_other = any(topics.setdefault(name, at) != at for name, at in checkpoint.topics.items())
+        # A reset shows as an offset that moves backwards, or as a checkpoint with an empty
+        # `program` (see `encode_reset_checkpoint`).
         is_reset = any(
             at > later.get(partition, at) for partition, at in checkpoint.offsets.items()
         )
@@ -271,10 +266,9 @@ def find_time_of_offset(
     partition: Partition,
     offset: int,
 ) -> int | None:
-    """Return the time of the first replay checkpoint that reached ``offset`` in ``partition``.
+    """Return the time of the first checkpoint that reached ``offset``, or None.
 
-    Return None if no checkpoint reached it. ``positions_of`` selects which of a checkpoint's
-    offsets to compare, such as its input offsets or its changelog offsets.
+    ``positions_of`` selects a checkpoint's offsets, such as its input or changelog offsets.
     """
     times_ms = (
         checkpoint.at_ms
@@ -287,12 +281,10 @@ def find_time_of_offset(
 def find_checkpoint_gap_range(
     checkpoints: Iterable[ReplayCheckpoint], from_ms: int, until_ms: int
 ) -> tuple[int, int] | None:
-    """Return the time range in which a point-in-time replay lacks per-transaction offsets.
+    """Return the time range that spans all gaps in a replay period, or None without gaps.
 
-    A checkpoint normally lists each transaction since the previous checkpoint. A *gap* is a time in
-    which offsets advanced, but no transactions are listed. Only gaps that overlap the period from
-    ``from_ms`` to ``until_ms`` count. The result is (start of the first gap, end of the last gap),
-    or None if there is no gap.
+    A *gap* is a time in which offsets advanced, but the checkpoints list no transactions. Every gap
+    that overlaps the period counts.
     """
     last: dict[Partition, ReplayCheckpoint] = {}
     gaps: list[tuple[int, int]] = []

@@ -71,14 +71,12 @@ class RescaledTopic:
     def resolve_correct_partition(self, number: int, chosen: int) -> int:
         """Return the partition in which a record belongs after the rescale.
 
-        A producer that still uses an old partition count may have put the record in the wrong
-        partition. If that explains where the record is, return ``chosen``. Otherwise the producer
-        picked the partition explicitly, so return ``number``.
-
         Args:
             number: The partition that the record is in.
             chosen: The partition that the record's key hashes to with the new partition count.
         """
+        # Move the record only if a producer with an old partition count explains where it is.
+        # Otherwise the producer picked the partition explicitly.
         is_misrouted = number < self.before and chosen % self.first == number % self.first
         return chosen if is_misrouted else number
 
@@ -128,11 +126,7 @@ class RescaleState:
 
     @property
     def old_partition_counts_in_use(self) -> dict[str, int]:
-        """The old partition count of each rescaled topic, while workers still use that count.
-
-        This is the case in the stage ``SETTLING``: partitions were added, but workers read only the
-        old partitions. In any other stage, the dict is empty.
-        """
+        """Each rescaled topic's old partition count; empty unless the stage is ``SETTLING``."""
         is_settling = self.stage is RescaleStage.SETTLING
         return {name: each.before for name, each in self.topics.items() if is_settling}
 
@@ -202,23 +196,23 @@ def list_new_partitions_for_split(number: int, before: int, count: int) -> range
 def used_partition_counts(
     counts: Mapping[str, int], claimed: Collection[Partition], input_topics: Collection[str]
 ) -> dict[str, int]:
-    """Return how many partitions of each topic the application actually uses.
+    """Return how many partitions of each topic the application uses.
 
-    This can be fewer than exist in Kafka, if partitions were added with Kafka's tools instead of a
-    rescale. Workers exit in that case, so the added partitions stay unread.
+    Partitions that were added with Kafka's tools, instead of a rescale, do not count.
 
     Args:
         counts: The partition count of each topic in Kafka.
-        claimed: The partitions that have a committed offset. Workers commit an offset for every
-            partition that they read.
-        input_topics: The names of the input topics. Every other topic, such as a changelog, uses as
-            many partitions as one of the input topics.
+        claimed: The partitions that have a committed offset.
+        input_topics: The names of the input topics.
     """
     used = dict(counts)
     for name in input_topics:
+        # Workers commit an offset for every partition that they read. They exit instead of reading
+        # partitions that were added without a rescale.
         numbers = {each.number for each in claimed if each.topic == name}
         if numbers == {*range(len(numbers))} and numbers:
             used[name] = len(numbers)
+    # Every other topic, such as a changelog, uses as many partitions as one of the input topics.
     known = {used[name] for name in input_topics}
     for name in counts.keys() - set(input_topics):
         if counts[name] not in known:
@@ -230,8 +224,7 @@ def used_partition_counts(
 def check_rescale_factor(topic: str, before: int, count: int, present: int) -> None:
     """Raise `ConfigError` if ``topic`` cannot be rescaled to ``count`` partitions.
 
-    ``count`` must be a larger multiple of ``before``, the partition count that the application uses
-    now. It must also be at least ``present``, the number of partitions that exist in Kafka.
+    ``before`` is the partition count that the application uses. ``present`` is the count in Kafka.
     """
     if count > before and count % before == 0 and count >= present:
         return
@@ -254,26 +247,22 @@ def check_rescale_factor(topic: str, before: int, count: int, present: int) -> N
 
 
 _CERTAINTY_LOG_ODDS: Final = log(1e6)
-"""How much evidence a rescale needs to conclude that a table is partitioned by key.
+"""The log odds that a rescale requires to conclude that a table is partitioned by key.
 
-The rescale checks that keys are stored in the partitions that they hash to. The chance that all
-checked keys pass by coincidence must be at most one in a million. The value is the natural
-logarithm of one million.
+The chance that all checked keys are in the right partition by coincidence must be at most one in a
+million.
 """
 
 
 class KeyPartitioningChecker:
     """Checks that each table entry is stored in the partition that its key hashes to.
 
-    The hash depends on how the key was encoded in the input record. For example, the table key
-    ``"ann"`` may have been sent with or without its JSON quotes. The encoding is unknown at first,
-    so the checker starts with a list of candidates, ``forms``. A candidate is ruled out as soon as
-    it hashes an entry to the wrong partition.
+    The hash depends on the key's encoding, such as with or without JSON quotes. So the checker
+    tries every encoding in ``forms``, and rules out those that fail.
 
     Fields:
         rows: The number of changelog records checked. A key may have several records.
-        counterexamples: Maps each ruled-out encoding to the (partition, key) of an entry that it
-            hashed to the wrong partition.
+        counterexamples: Maps each ruled-out encoding to a (partition, key) on which it failed.
     """
 
     def __init__(self, forms: Sequence[str], before: int) -> None:
@@ -315,9 +304,7 @@ class KeyPartitioningChecker:
 _KEYS_COUNTED: Final = 64
 """The number of distinct keys after which `KeyPartitioningChecker` stops counting keys.
 
-The checker verifies that keys are stored in the partitions that they hash to. It counts the keys,
-because a few keys could pass by chance. Even with only two partitions, 20 keys are enough to rule
-that out.
+Even with two partitions, 20 keys are enough to rule out that all keys pass the check by chance.
 """
 
 
@@ -326,8 +313,8 @@ def iter_unfinished_partitions(
 ) -> Iterator[tuple[Partition, bool]]:
     """Yield ``(partition, is_copied)`` for each partition that a rescale has not finished.
 
-    A rescale copies a partition's entries to the new partitions, and then deletes the originals. If
-    ``is_copied`` is true, only the deletion remains.
+    ``is_copied`` means that its entries are in the new partitions, but the originals are not
+    deleted yet.
     """
     for partition in partitions:
         copied = rescale.copied.get(partition)

@@ -19,10 +19,9 @@ from typing import Generic, NamedTuple, TypeVar
 ItemT = TypeVar("ItemT", bound="Hashable")
 
 CHECK_GAP_S_MAX = 5.0
-"""The longest time between two stall checks that counts towards a stall, in seconds.
+"""The most seconds between two stall checks that count towards a stall.
 
-A longer interval counts as only this long. So a process that was suspended or starved of CPU is not
-reported as stalled.
+The limit keeps a process that was suspended or starved of CPU from being reported as stalled.
 """
 
 SLACK_S = 60.0
@@ -95,15 +94,10 @@ class _StallTimer:
 def compute_stall_timeout_s(record_bound_s: float, retries_max: int) -> float:
     """Return how long pending work may wait before it counts as stalled.
 
-    The result allows for a record that uses its whole processing timeout, ``record_bound_s``, in
-    each of these transactions:
-
-    - The first attempt.
-    - Each of the ``retries_max`` retries. At most `TRIES_MAX` retries are counted.
-    - The transaction in which the error policy handles the record.
-
-    A safety margin, `SLACK_S`, is added.
+    ``record_bound_s`` is the processing timeout of one record.
     """
+    # A record may use its whole timeout in each retry and in two more transactions: the first
+    # attempt, and the one in which the error policy handles it.
     return SLACK_S + record_bound_s * (min(retries_max, TRIES_MAX) + 2)
 
 
@@ -117,10 +111,9 @@ class StallDetector(Generic[ItemT]):
     def check_for_stall(
         self, now_s: float, waiting: Mapping[ItemT, WaitingItemStatus], timeout_s: float
     ) -> StalledItem[ItemT] | None:
-        """Update how long each waiting item has made no progress, and return a stalled item.
+        """Update how long each item has made no progress, and return the worst stalled item.
 
-        Return None if no item has reached ``timeout_s``. Otherwise return the longest-stalled item.
-        An item whose stall requires the worker to exit takes priority.
+        Return None if no item has reached ``timeout_s``.
         """
         passed_s = 0.0 if self._checked_s is None else min(now_s - self._checked_s, CHECK_GAP_S_MAX)
         self._checked_s = now_s
@@ -137,6 +130,7 @@ class StallDetector(Generic[ItemT]):
         worst = max(timers, key=lambda what: timers[what].stalled_s, default=None)
         if worst is None or timers[worst].stalled_s < timeout_s:
             return None
+        # An item whose stall requires the worker to exit takes priority.
         hopeless = max(timers, key=lambda what: timers[what].unexplained_s)
         if timers[hopeless].unexplained_s >= timeout_s * EXIT_FACTOR:
             return StalledItem(hopeless, timers[hopeless].stalled_s, should_exit=True)

@@ -42,14 +42,11 @@ class TableReadProgress(NamedTuple):
 def count_deliverable_records(
     times_ms: Sequence[int], tables: Iterable[TableReadProgress], *, has_waited: bool
 ) -> int:
-    """Return how many queued records an agent may receive, given how far its tables have read.
-
-    An agent with ``after=`` receives a record only once the listed tables have caught up. The
-    result counts from the head of the queue.
+    """Return how many records from the head of the queue an agent with ``after=`` may receive.
 
     Args:
         times_ms: The event times of the queued records.
-        tables: How far each table has read its own topic.
+        tables: How far each table in ``after=`` has read its own topic.
         has_waited: Whether the records' wait has timed out.
     """
     reached_ms = float("inf")

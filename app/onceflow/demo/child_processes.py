@@ -100,8 +100,7 @@ class DemoProcess:
     def preload(self) -> None:
         """Launch the process ahead of time, so that its imports are done when `start` is called.
 
-        The process's command must support this: after its imports, it must wait until `start` tells
-        it to continue. See `command_preloading`.
+        The command must wait for `start` after its imports; see `command_preloading`.
         """
         self._preloaded = self._preloaded or self._launch()
 
@@ -222,11 +221,7 @@ class SupervisedWorkers(DemoProcess):
         return int(re.findall(rf"worker {number} started, process (\d+)", self.read_log())[-1])
 
     def find_incarnation(self, number: int) -> str:
-        """Look up the current instance id of worker ``number`` in the supervisor's log.
-
-        A worker gets a new instance id each time it starts. Return "" if the worker has not logged
-        an id yet.
-        """
+        """Return the latest instance id of worker ``number`` in the supervisor's log, or ""."""
         lines = self.read_latest_log().splitlines()
         found = ""
         for line in lines:
@@ -254,11 +249,10 @@ _WORKER_SETTINGS = {
     "ONCEFLOW_KAFKA__FETCH_WAIT_MAX_MS": "100",
 }
 _ORDERED_WORKER_IDS = {"ONCEFLOW_WORKER_ID": WORKERS, "ONCEFLOW_ON_STOP": "leave"}
-"""Environment variables that make Kafka assign the first partitions to the demo's worker 0.
+"""Environment variables that fix the worker ids, so worker 0 gets the first partitions.
 
-Worker 0 is configured to crash during a commit, so it needs records to process. During a rescale,
-only the first partitions are read. Kafka assigns partitions in the order of the worker ids, which
-would be random without these variables.
+Worker 0 needs records in order to crash during a commit. During a rescale, only the first
+partitions are read.
 """
 _UPGRADE_OPTIONS = {"status": "--output=json", "cutover": "--execute", "finish": "--execute"}
 

@@ -96,12 +96,10 @@ _REPORTS = "SELECT id, weather, delay FROM joined"
 
 
 def compute_expected_results(directory: Path, flights_max: int) -> ExpectedResults:
-    """Compute the demo's correct results for the first ``flights_max`` flights.
-
-    ``directory`` contains the CSV files.
+    """Compute the correct results for the first ``flights_max`` flights from the CSV files.
 
     Raises:
-        ConfigError: DuckDB is not installed. The message says how to install it.
+        ConfigError: DuckDB is not installed.
     """
     try:
         import duckdb  # noqa: PLC0415 - an extra, needed by this computation alone

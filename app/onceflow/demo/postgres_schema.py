@@ -126,10 +126,9 @@ class DemoPostgresSchema:
             return self._query_prepared_gids(connection)
 
     def remove(self, report: Callable[[str], None]) -> None:
-        """Roll back the demo's remaining prepared transactions, and drop the schema.
+        """Roll back the demo's remaining prepared transactions, and drop the schema. Blocks.
 
-        This call blocks. No worker may be running. Server errors are passed to ``report`` instead
-        of being raised, because the demo's result does not depend on the cleanup.
+        No worker may be running. Server errors go to ``report`` instead of being raised.
         """
         try:
             with self._connect() as connection:

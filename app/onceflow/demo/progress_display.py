@@ -232,16 +232,13 @@ class ProgressMonitor:
         )
 
     def has_read_old_partitions(self, stopped: frozenset[str] = frozenset()) -> bool:
-        """Return whether the partitions that existed before the rescale are fully processed.
-
-        Two conditions must hold for each of these partitions. All of its flights are committed. And
-        a running worker owns it, because the rescale needs that worker to release the partition
-        when it stops.
+        """Return whether each partition from before the rescale is processed and has a live owner.
 
         ``stopped`` holds the ids of the worker instances that are no longer running.
         """
         old = list_partitions(FLIGHTS)
         markers = [self.committed.get(each, _NO_OFFSET).marker for each in old]
+        # The rescale needs a running owner, which releases the partition when it stops.
         return all(
             self._get_committed_offset(each) >= self.ends.get(each, 0) for each in old
         ) and all(
@@ -273,15 +270,13 @@ class ProgressMonitor:
         return list_partitions(topic, self.counts.get(topic, PARTITIONS))
 
     def has_unprocessed_records(self) -> bool:
-        """Return whether the input or the repartition topic has records left to process.
-
-        This call blocks, because it reads the topics from the committed offsets on. Comparing with
-        the end offsets would not be enough, because Kafka's transaction markers occupy offsets too.
-        """
+        """Return whether the input or the repartition topic has records left to process. Blocks."""
         partitions = [
             *self._list_partitions(FLIGHTS),
             *self._list_partitions(repartition_topic_name(self.app_id)),
         ]
+        # Read the records instead of comparing with the end offsets, because transaction markers
+        # occupy offsets too.
         starts = {each: self._get_committed_offset(each) for each in partitions}
         try:
             with closing(ChangelogReader(self.config, starts)) as reader:

@@ -184,10 +184,9 @@ def compare_reports(
     found: Iterator[tuple[int, Row]],
     destination: str = REPORTS,
 ) -> None:
-    """Check that ``found`` has exactly one correct report for each flight.
+    """Check that ``found`` has one correct report per flight, and add errors to ``findings``.
 
-    Missing, duplicate and wrong reports are added to ``findings``. ``destination`` names the topic
-    or files that the reports were read from.
+    ``destination`` names the topic or files that the reports were read from.
     """
     seen: set[int] = set()
     for number, report in found:
@@ -229,10 +228,9 @@ def compare_windows(
     expected: Mapping[tuple[str, int], Row],
     found: Iterable[tuple[WindowKey, Row]],
 ) -> None:
-    """Compare the emitted windows in ``found`` with the expected hourly results.
+    """Check the emitted windows against the hourly results, and add errors to ``findings``.
 
-    Differences are added to ``findings``. A window may span any number of hours. Together, the
-    windows must cover each (key, hour) in ``expected`` exactly once.
+    Together, the windows must cover each (key, hour) in ``expected`` exactly once.
     """
     findings.rows += len(expected)
     left = dict(expected)
@@ -259,8 +257,7 @@ def _combine_delays(counts: Iterable[Row]) -> Row:
 def report_leftover_prepared_txns(findings: VerificationResult, left: list[str]) -> None:
     """Add an error to ``findings`` for each transaction that is still prepared in PostgreSQL.
 
-    ``left`` holds the ids of these transactions. It should be empty, because all workers have shut
-    down gracefully.
+    After a graceful shutdown of all workers, ``left`` should be empty.
     """
     for gid in left:
         findings.wrong += 1
@@ -312,11 +309,7 @@ def _read_windows(config: ClientConfig) -> Iterator[tuple[WindowKey, Row]]:
 def _read_changelog_table(
     config: ClientConfig, name: str, key_of: Callable[[bytes], K], row_of: Callable[[bytes], Any]
 ) -> dict[K, Any]:
-    """Rebuild the final contents of a table from its changelog topic.
-
-    A key should occur in only one partition. If it occurs in two, the result holds both values, so
-    that the verification fails.
-    """
+    """Rebuild the final contents of a table from its changelog topic."""
     rows: dict[tuple[Partition, bytes], bytes] = {}
     for run in read_committed_record_batches(config, changelog_topic_name(name)):
         for key, value in zip(run.keys, run.values, strict=True):
@@ -330,5 +323,6 @@ def _read_changelog_table(
             continue
         key = key_of(raw_key)
         row = row_of(value)
+        # A key that occurs in two partitions keeps both values, so that the verification fails.
         folded[key] = ("in two partitions", folded[key], row) if key in folded else row
     return folded

@@ -77,17 +77,12 @@ QUICK_FLIGHTS = 27_004
 """The number of flights in a quick run: all flights of January."""
 
 _OLD_VERSION_DIVISOR = 32
-"""The divisor that gives the number of flights to publish before the demo's upgrade is complete.
-
-The total number of flights is divided by this value. The remaining flights are published after the
-upgrade.
-"""
+"""One in this many of the demo's flights is published before the upgrade is complete."""
 
 _OLD_VERSION_FLIGHTS_MIN = 1_200
-"""The minimum number of flights that the demo publishes before its upgrade is complete.
+"""The fewest flights to publish before the upgrade ends, capped at half of all flights.
 
-With this many flights, the old version closes some windows even in a short demo run. In a very
-short run, the minimum is lowered to half of all flights.
+With this many flights, the old version closes some windows even in a short run.
 """
 
 
@@ -376,11 +371,7 @@ class _DemoRun:
 
 
 def compute_flight_highlights(expected: ExpectedResults, directory: Path) -> dict[str, str]:
-    """Return three highlights of the flight data for the demo's final summary.
-
-    They are the weather and the airline with the highest mean delay, and the aircraft that flew the
-    most miles.
-    """
+    """Return the worst weather, worst airline and furthest-flown aircraft, for the summary."""
     minutes: dict[str, list[int]] = {}
     for weather, delay in expected.reports.values():
         if delay is not None:

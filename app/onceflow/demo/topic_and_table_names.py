@@ -58,11 +58,8 @@ def sink_name_for_schema(schema: str) -> str:
 
 
 def repartition_topic_name(app_id: str) -> str:
-    """Return the name of the demo's repartition topic, which ``group_by`` creates.
-
-    Faust builds the name from the agent, the source topic and the name of the grouping. After the
-    upgrade, the name is prefixed with the application id.
-    """
+    """Return the name of the demo's repartition topic, which ``group_by`` creates."""
+    # Faust builds the name from the agent, the source topic and the name of the grouping.
     name = "aircraft-totals-flights-tail-repartition"
     return name if app_id == OLD_APP_ID else f"{app_id}-{name}"
 

@@ -52,29 +52,12 @@ A killed worker stays in the group until its session expires.
 """
 
 _START_WORKERS = re.compile("start (the workers|a worker)")
-"""A pattern for the message in which ``onceflow rescale`` asks for workers to be started.
-
-The command needs running workers in any of these cases:
-
-- The old partitions still have unread records.
-- The workers that ran last did not release the old partitions when they stopped.
-- onceflow's coordinator cluster was electing a leader, and so did not record whether a sink
-  transaction committed.
-"""
+"""Matches the message in which ``onceflow rescale`` asks for workers to be started."""
 
 _PHASE_BOUNDARIES_PERCENT = 4, 6, 98
-"""The points at which the demo's rescale enters its next phase, in percent of the flights.
+"""The boundaries between the four phases of the demo's rescale, in percent of the flights.
 
-The three values separate four phases:
-
-1. Flights are published with the old partition count.
-2. Flights are published with the new count, but the table entries have not moved yet.
-3. Flights are published after the entries have moved to the new partitions.
-4. The remaining flights come from a producer that still uses the old count.
-
-The first two phases are short, because only some workers have work: only the old partitions are
-read, and Kafka assigns them all to the first workers. The last phase is short too, because the
-workers must forward its records to the right partitions one by one.
+`UpgradeAndRescaleDriver.rescale` explains the phases.
 """
 
 _EXIT_NOT_READY = 4
@@ -151,10 +134,9 @@ class UpgradeAndRescaleDriver:
         await run_in_thread(controller.processes.heir.stop)
 
     async def _read_table_plan(self) -> dict[str, list[str]]:
-        """Return which tables the new version copies ("carried") and recomputes ("rebuilt").
+        """Wait for the new version's plan, and return its table names by treatment.
 
-        This method repeats ``onceflow upgrade status`` until the new version has published its
-        plan.
+        For example, "carried" lists the copied tables, and "rebuilt" lists the recomputed tables.
         """
         command = self._controller.processes.upgrade["status"]
         tables: dict[str, list[str]] = {}
@@ -203,11 +185,7 @@ class UpgradeAndRescaleDriver:
         return code
 
     async def rescale(self, flights: list[FlightRow], count: int) -> None:
-        """Publish ``flights``, and meanwhile increase the partition count to ``count``.
-
-        One producer switches to the new count immediately. Another producer still uses the old
-        count even after the state has moved to the new partitions.
-        """
+        """Publish ``flights``, and meanwhile increase the partition count to ``count``."""
         controller, config = self._controller, self._config
         early, moving, late = (len(flights) * each // 100 for each in _PHASE_BOUNDARIES_PERCENT)
         workers, monitor, report = (
@@ -226,6 +204,8 @@ class UpgradeAndRescaleDriver:
             await publish_flights(config, flights[:early], stale_partition_count=PARTITIONS)
             await publish_flights(config, flights[early:moving])
 
+        # Phases 1 and 2: publish with the old partition count, then with the new count. Both are
+        # short, because only the first workers, which own the old partitions, have work.
         await asyncio.gather(
             publish_flights_before_move(),
             controller.start_workers(self._kills, monitor.flights_done + early),
@@ -233,16 +213,17 @@ class UpgradeAndRescaleDriver:
         await self._move_state()
         report("state is redistributed; one producer still uses the old partition count")
         workers.start()
+        # Phase 3: the table entries have moved to the new partitions.
         await publish_flights(config, flights[moving:late])
+        # Phase 4: a producer still uses the old count. This phase is short, because the workers
+        # forward its records to the right partitions one by one.
         await publish_flights(config, flights[late:], stale_partition_count=PARTITIONS)
 
     async def _move_state(self) -> None:
         """Stop the workers, and run ``onceflow rescale`` to move state to the new partitions.
 
-        If the command first needs the workers to run again, start them and retry.
-
         Raises:
-            DemoProcessExited: The command failed, or needed the workers too many times.
+            DemoProcessExited: The command failed, or asked too often for the workers to run again.
         """
         controller = self._controller
         workers, monitor = controller.processes.workers, controller.monitor
@@ -293,6 +274,9 @@ class UpgradeAndRescaleDriver:
                     await asyncio.sleep(POLL_INTERVAL_S)
                     await self._controller.poll_progress()
                 elif code == _EXIT_NOT_READY and _START_WORKERS.search(message):
+                    # Workers must run if the old partitions have unread records or were not
+                    # released. They must also run if a coordinator election left a sink
+                    # transaction's outcome unrecorded.
                     return False
                 else:
                     raise _command_failed_error(command, code)

@@ -42,11 +42,7 @@ async def run_in_thread(work: Callable[[], T]) -> T:
 
 
 class WorkerKillController:
-    """Polls the progress of a demo run, kills workers, and waits for them to recover.
-
-    The controller holds the demo's processes and its progress display. It also holds one monitor
-    each for the old and the new application version.
-    """
+    """Polls the progress of a demo run, kills workers, and waits for them to recover."""
 
     def __init__(
         self,
@@ -98,13 +94,9 @@ class WorkerKillController:
             await self.poll_progress()
 
     async def start_workers(self, kills: int, flights: int) -> None:
-        """Start the workers. If the demo plans any kills, make worker 0 crash during a commit.
+        """Start the workers. If kills are planned, crash worker 0 and kill a coordinator node.
 
-        The crash comes after a sink has prepared its transaction and before Kafka commits. A
-        coordinator node is then killed too, and is restarted after the workers have recovered.
-
-        In a short run, worker 0 may never reach the commit at which it is set to crash. It is then
-        killed with SIGKILL instead.
+        Both are running again when the method returns.
 
         Args:
             kills: The total number of worker kills that the demo plans.
@@ -118,6 +110,7 @@ class WorkerKillController:
         self._expected_deaths += 1
         workers.start(ONCEFLOW_CRASH_POINT=f"{CrashPoint.AFTER_PREPARE.value}:{_CRASH_AT_PREPARE}")
         incarnation, at_s = "", time.monotonic()
+        # In a short run, worker 0 may never reach the commit at which it is set to crash.
         while not workers.restarts and self.monitor.flights_done < flights:
             incarnation, at_s = incarnation or workers.find_incarnation(0), time.monotonic()
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -152,10 +145,9 @@ class WorkerKillController:
         )
 
     async def kill_worker(self, number: int) -> int:
-        """Kill a worker, and wait until all partitions make progress again.
+        """Kill a worker, wait until all partitions make progress again, and return its number.
 
-        During a rescale, worker ``number`` may own no partitions. Another worker is then killed
-        instead. Return the number of the worker that was killed.
+        If worker ``number`` owns no partitions, another worker is killed instead.
         """
         workers = self.processes.workers
 

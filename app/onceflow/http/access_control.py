@@ -183,16 +183,13 @@ class HttpSecurity:
         return hmac.compare_digest(presented, token.encode())
 
     def is_dns_rebinding_suspected(self, address: str, host: str, path: str = "/") -> bool:
-        """Return whether a request may come from a website that uses DNS rebinding.
+        """Return whether a request's ``Host`` header suggests a DNS rebinding attack.
 
-        In this attack, a website points its host name at 127.0.0.1, so that a browser lets it read
-        the responses of a local server. The request's ``Host`` header (``host``) then contains the
-        website's name.
-
-        The check is skipped if the path requires a token, because no website knows the token. It is
-        also skipped if the server's ``address`` is not loopback, because any host name may then be
-        legitimate.
+        In this attack, a website points its host name at 127.0.0.1 to read a local server's
+        responses. ``address`` is the server's address.
         """
+        # On an address other than loopback, any host name may be legitimate. A path that requires a
+        # token is safe, because no website knows the token.
         return (
             is_loopback(address)
             and not self._get_required_token(path)
@@ -224,17 +221,12 @@ def is_loopback(host: str) -> bool:
 
 
 def is_local_host_header(host: str) -> bool:
-    """Return whether a ``Host`` header is safe from DNS rebinding attacks.
-
-    A header is safe if it cannot be the name of an attacker's website. These values are safe:
-
-    - ``localhost``, this machine's name, and the names by which containers reach their host.
-    - Any IP address. DNS cannot redirect an address, and no website's name ends in a number.
-    - An empty header, because browsers never omit it.
-    """
+    """Return whether a ``Host`` header cannot be the name of a DNS rebinding website."""
     name = _PORT.sub("", host).rstrip(".").lower()
     top = name.rpartition(".")[2]
+    # DNS cannot redirect an IP address, and no website's name ends in a number.
     is_address = host.startswith("[") or top.isdigit()
+    # An empty header is safe, because browsers never omit it.
     ours = {"", socket.gethostname().lower(), *_CONTAINER_NAMES}
     return is_address or top == "localhost" or name in ours
 

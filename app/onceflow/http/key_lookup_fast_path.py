@@ -89,11 +89,8 @@ def _parse_shared_params(table: str, query: str) -> tuple[Any, ...]:
 
 @lru_cache(maxsize=8)
 def _build_response_head(status: int, now_s: int) -> str:
-    """Return the HTTP status line and the headers that all responses share.
-
-    The result is cached, and contains a ``Date`` header. ``now_s`` is the current time in whole
-    seconds. It serves only as a cache key, so that the date is renewed every second.
-    """
+    """Return the HTTP status line and the headers that all responses share."""
+    # `now_s` is only a cache key, which renews the Date header every second.
     del now_s
     headers = build_json_response_headers(status) | {"Date": formatdate(usegmt=True)}
     lines = (f"{name}: {value}\r\n" for name, value in headers.items())
@@ -137,12 +134,9 @@ class FastLookupConnectionManager:
     _responses: list[tuple[asyncio.Transport, bytes]] = field(default_factory=list)
 
     def schedule_connection(self, connection: LookupConnection) -> None:
-        """Schedule a connection that has new data to be served in the next batch.
-
-        If no other connection is active, the connection is served immediately. Batching keeps the
-        CPU caches warm. A query in a batch takes a third of the CPU time of a query that is served
-        between two input records.
-        """
+        """Serve a connection that has new data, in the next batch if one is being collected."""
+        # Batching keeps the CPU caches warm: a query takes a third of the CPU time that it would
+        # take between two input records.
         self._waiting.append(connection)
         if not self._is_gathering:
             self._serve_waiting_connections()
@@ -279,8 +273,7 @@ class LookupConnection(StreamCallbacks):
     def _are_headers_valid_for_fast_path(self, headers: bytes) -> bool:
         """Return whether a request with these headers can be served without aiohttp.
 
-        The headers must be complete, must pass the authorization check, and must not announce a
-        body.
+        This includes the authorization check.
         """
         *lines, behind, rest = headers.split(b"\r\n")
         found = [_HEADER.fullmatch(line) for line in lines]

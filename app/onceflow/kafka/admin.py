@@ -386,8 +386,7 @@ class KafkaAdmin:
 async def prefetch_metadata(admin: KafkaAdmin, names: Iterable[str]) -> None:
     """Cache the cluster id, and the descriptions and configs of these topics, in ``admin``.
 
-    This takes one round trip. Metadata that the ACLs deny is not cached, and raises no error here.
-    The error is raised later, when a caller requests that metadata.
+    This takes one round trip. A missing ACL is raised only later, when the metadata is requested.
     """
     cache, wanted = MetadataCache(), sorted(set(names))
 
@@ -469,11 +468,10 @@ class ConsumerGroupInfo:
 
 
 _NEVER_S = 3600
-"""A timeout of one hour for consumer group requests, chosen so that it never expires.
+"""A timeout for consumer group requests that should never expire: librdkafka's maximum.
 
-One hour is the longest timeout that librdkafka accepts. An expired timeout is dangerous: librdkafka
-crashes the process if it finds the group coordinator after the request has timed out. That can
-happen after a broker pause (seen with librdkafka 2.16).
+librdkafka 2.16 crashes the process if it finds the group coordinator after a timeout, as can happen
+after a broker pause.
 """
 
 

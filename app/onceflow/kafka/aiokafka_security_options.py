@@ -93,11 +93,9 @@ def _create_ssl_context(options: Mapping[str, str]) -> ssl.SSLContext:
 
 @contextmanager
 def _open_pem_path(options: Mapping[str, str], prefix: str) -> Generator[str | None]:
-    """Yield a file path from which OpenSSL can read the configured certificate or key.
+    """Yield a path from which OpenSSL can read the configured certificate or key, or None.
 
-    ``prefix`` is ``ssl.certificate`` or ``ssl.key``. If the options contain inline PEM text, the
-    path refers to a pipe, so the text is never written to disk. Yield None if nothing is
-    configured.
+    ``prefix`` is ``ssl.certificate`` or ``ssl.key``. Inline PEM text is never written to disk.
     """
     pem = options.get(f"{prefix}.pem")
     if pem is None:

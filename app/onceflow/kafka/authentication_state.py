@@ -177,8 +177,7 @@ _SECURITY_OPTIONS = ("https.", "oauth_cb", "sasl.", "security.", "ssl")
 _states: dict[object, tuple[AuthenticationState, Mapping[str, Any]]] = {}
 """Maps each combination of cluster and credentials to its `AuthenticationState`.
 
-The keys contain the ``id()`` of callback options such as ``oauth_cb``. Each value also holds the
-options, so that these callbacks stay alive and their ids are not reused.
+The values also keep the options alive, because the keys contain the ``id()`` of callback options.
 """
 
 # A child process has none of its parent's threads, which may hold a lock or be fetching a token.

@@ -96,12 +96,11 @@ class InFlightRecordTracker:
     def is_partition_congested(self, partition: Partition, partitions: int) -> bool:
         """Return whether a partition has so many unprocessed records that it should be paused.
 
-        ``partitions`` is the number of partitions being read. They get equal shares of the limits
-        on unprocessed records and bytes. A partition is congested if it uses more than half of its
-        share. When a limit is reached, the congested partitions therefore account for at least half
-        of that limit.
+        ``partitions`` is the number of partitions being read.
         """
         records, size_bytes = self.get_in_flight(partition)
+        # The threshold is half of an equal share. When a limit is reached, the congested partitions
+        # therefore account for at least half of it.
         return max(records / self._records_max, size_bytes / self._bytes_max) * partitions > 1 / 2
 
     def find_drained_partitions(self, partitions: Iterable[Partition]) -> frozenset[Partition]:

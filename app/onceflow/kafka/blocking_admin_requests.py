@@ -93,19 +93,17 @@ class InterruptibleAdminClient:
         return result
 
     def metadata(self, topic: str | None, timeout_s: float) -> Any:
-        """Fetch the metadata of the cluster and of one topic. This call blocks.
+        """Fetch the metadata of the cluster and of ``topic`` (None: all topics). This blocks.
 
-        If ``topic`` is None, all topics are fetched.
-
-        Use this method instead of ``describe_cluster()``, which can crash librdkafka 2.16. The
-        crash occurs when a request without topics gets a response without live brokers. A cluster
-        with a single broker responds that way when the broker is fenced after a pause.
+        Use this method instead of ``describe_cluster()``, which can crash librdkafka 2.16.
         """
         deadline, step_s = env.monotonic() + timeout_s, _FIRST_STEP_S
         topic_filter = {} if topic is None else {"topic": topic}
         while True:
             left_s = max(0.1, deadline - env.monotonic())
             try:
+                # `describe_cluster()` requests no topics, and crashes on a response without live
+                # brokers. A single broker responds that way when it is fenced after a pause.
                 found = self.list_topics(**topic_filter, timeout=min(step_s, left_s))
             except KafkaException as error:
                 is_over = self._abandoned.done() or left_s <= step_s
@@ -145,16 +143,13 @@ class SharedAdminClient:
     ) -> T:
         """Call ``request(client, timeout)``, and retry transient errors for ``timeout_s``.
 
-        ``operation`` describes the request in error messages. Each retry uses a new admin client,
-        because the old client may hang.
-
-        If the client's login was rejected during an earlier call, the client is replaced before the
-        first attempt. Otherwise a new failure could be blamed on the old rejection. A new rejection
-        could also go unnoticed, because librdkafka does not always report the same error twice.
+        ``operation`` describes the request in error messages.
         """
         deadline = env.monotonic() + timeout_s
         with self.borrow_client() as client:
             client.poll(0)
+            # An earlier rejected login must not be blamed for a new failure. The old client could
+            # also hide a new rejection, because librdkafka does not always repeat an error.
             if self._connection.clear_auth_error():
                 self.replace_client(client)
         while True:
@@ -175,6 +170,7 @@ class SharedAdminClient:
                 else:
                     self._connection.clear_auth_error()
                     return result
+                # Each retry uses a new client, because the old client may hang.
                 self._raise_if_permanent(client, operation, failure)
                 self.replace_client(client)
                 if env.monotonic() >= deadline:
@@ -385,16 +381,7 @@ def _send_list_offsets_to_leaders(
     timeout_s: float,
     isolation: IsolationLevel,
 ) -> list[Any]:
-    """Send ListOffsets requests to the current leaders, and return each request's futures.
-
-    This function also describes the topics, in order to refresh librdkafka's metadata cache.
-    librdkafka takes the leaders from that cache, however old it is. With an empty cache and no
-    connection, it may do nothing for three seconds.
-
-    If the leaders are known from an earlier call, the requests are sent before the refresh. If the
-    refresh then shows new leaders, the requests are sent again, because a former leader may respond
-    with outdated offsets.
-    """
+    """Send ListOffsets requests to the current leaders, and return each request's futures."""
 
     def send() -> list[Any]:
         return [
@@ -409,8 +396,11 @@ def _send_list_offsets_to_leaders(
     names = sorted({p.topic for p in requests[0]})
     known = [client.leaders.get(name) for name in names]
     sent = send() if all(known) else None
+    # Refresh librdkafka's metadata cache, which supplies the leaders however old it is. With an
+    # empty cache and no connection, librdkafka may do nothing for three seconds.
     describe_topics(client, names, timeout_s)
     is_unchanged = known == [client.leaders.get(name) for name in names]
+    # Send again if the leaders have changed: a former leader may respond with outdated offsets.
     return sent if sent is not None and is_unchanged else send()
 
 

@@ -27,9 +27,8 @@ T = TypeVar("T")
 _STEP_S = 1.0
 """The length of one step in the wait for a blocking call.
 
-The call's timeout is measured by counting these steps, not by reading the clock. If the whole
-process is suspended, the suspension counts as only one step. It therefore does not make a healthy
-call time out.
+Timeouts count steps instead of reading the clock, so that suspending the process does not make a
+healthy call time out.
 """
 
 
@@ -150,9 +149,8 @@ def call_reporting_errors(
 ) -> None:
     """Call ``call(argument)``, and pass any exception to ``on_failure``.
 
-    This function wraps ``call_soon_threadsafe`` callbacks, because asyncio would only log their
-    exceptions. For example, a worker would hang if its callback for a partition assignment failed
-    unnoticed.
+    Use it for ``call_soon_threadsafe`` callbacks. asyncio would only log their exceptions, and the
+    worker could hang.
     """
     try:
         call(argument)

@@ -278,9 +278,7 @@ class ChangelogReader:
     def poll(self, max_records: int, timeout_s: float) -> list[RecordRun]:
         """Read up to ``max_records``. Return [] if no record arrives within ``timeout_s``.
 
-        If an error arrives together with records, the records are returned, and the next call
-        raises the error. Raising immediately would lose these records, because the client does not
-        deliver them again.
+        An error that arrives together with records is raised by the next call.
         """
         self._raise_deferred_error()
         with translate_kafka_errors("read changelog"):
@@ -296,6 +294,7 @@ class ChangelogReader:
             self._position[partition] = runs[-1].offsets[-1] + 1
         for message in batch.errors:
             self._handle_consumer_event(consumer, message)
+        # Raising now would lose any polled records, because the client does not deliver them again.
         if not runs:
             self._raise_deferred_error()
         return runs
@@ -328,12 +327,9 @@ class ChangelogReader:
     def _is_spurious_offset_reset(
         self, error: KafkaError, partition: Partition, offset: int | None
     ) -> bool:
-        """Return whether an offset reset error is a librdkafka glitch that a retry can fix.
-
-        After a broken connection, librdkafka 2.16 may forget a partition's start offset and report
-        a missing committed offset. Such an error carries an offset that differs from the reader's
-        position.
-        """
+        """Return whether an offset reset error is a librdkafka glitch that a retry can fix."""
+        # After a broken connection, librdkafka 2.16 may forget the start offset and report a
+        # missing committed offset. That error's offset differs from the reader's position.
         return (
             error.code() == KafkaError._AUTO_OFFSET_RESET
             and offset != self._position[partition]
@@ -421,9 +417,6 @@ def read_to_end(
     """Yield a partition's records up to its current end, or to ``until`` if that is lower.
 
     This generator blocks. The first item contains no records, only the initial progress.
-
-    Records that are written during the read are left out. Otherwise the result could contain only a
-    part of a later transaction.
     """
     config, pool = (source.config, source) if isinstance(source, ReaderPool) else (source, None)
     reader = ChangelogReader(config, {partition: start}, isolation=isolation, pool=pool)
@@ -433,6 +426,7 @@ def read_to_end(
             end = reader.high_watermarks[partition] = min(until, end)
         yield (), ReadProgress(end, reader.count_remaining())
         for runs in poll_until_end(reader):
+            # Records written during the read are dropped: they could be only part of a transaction.
             yield drop_records_from_offset(runs, end), ReadProgress(end, reader.count_remaining())
 
 
@@ -470,8 +464,7 @@ _NO_RECORD_CODES = {
 }
 """The consumer error codes that mean there is no record to read at the requested offset.
 
-One code marks the end of the partition. The other code, an offset reset, means that the records
-were deleted. Workers delete processed records from repartition topics.
+An offset reset counts, because workers delete processed records from repartition topics.
 """
 
 
@@ -507,10 +500,9 @@ def fetch_next_timestamps(
 def _store_first_message_timestamp(
     message: Message, consumer: Consumer, found: dict[Partition, int | None]
 ) -> None:
-    """Store the timestamp of a partition's first message in ``found``.
+    """Store the timestamp of a partition's first message in ``found``, and pause the partition.
 
-    Store None if ``message`` only reports that there is no record to read. Then pause the
-    partition, because no further message is needed.
+    The timestamp is None if there is no record to read.
     """
     partition = Partition(message.topic() or "", message.partition() or 0)
     if partition in found:

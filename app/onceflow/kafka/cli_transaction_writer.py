@@ -176,9 +176,7 @@ class CliTransactionWriter:
     def produce_and_get_offsets(self, records: Iterable[OutgoingRecord]) -> list[int]:
         """Add records to the open transaction, wait for delivery, and return their offsets.
 
-        A transaction is open only while `write` runs. To use this method, pass a generator of
-        records to `write`, and call the method from inside that generator. If a delivery fails,
-        `write` raises the error.
+        Call it from a generator that was passed to `write`. A failed delivery is raised by `write`.
         """
         offsets: list[int] = []
 

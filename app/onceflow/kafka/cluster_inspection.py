@@ -210,10 +210,9 @@ async def validate_config_change(
     missing: Collection[str],
     config: Mapping[str, str],
 ) -> str | None:
-    """Ask the brokers whether they would accept ``config`` for topics, changing nothing.
+    """Return why the brokers would reject ``config``, or None if they would accept it.
 
-    The request is a config change for the ``existing`` topics, and a creation for the ``missing``
-    topics. Return the brokers' error message, or None if they would accept it.
+    This is a dry run of altering the ``existing`` topics and creating the ``missing`` topics.
     """
     operation = AlterConfigOpType.SET
     entries = [ConfigEntry(n, v, incremental_operation=operation) for n, v in config.items()]
@@ -265,13 +264,10 @@ class _ApiVersionLogHandler(logging.Handler):
 def fetch_api_versions(config: ClientConfig, timeout_s: float) -> dict[int, int]:
     """Return the highest version that a broker supports for each API key. This call blocks.
 
-    Brokers do not report their Kafka release, only their API versions (ApiVersions in Kafka's
-    protocol guide). librdkafka exposes these versions only in its debug log, so this function
-    parses the log. The result is empty if a future librdkafka changes the wording.
-
-    The log lines come from ``rd_kafka_broker_set_api_versions`` (rdkafka_broker.c, librdkafka
-    2.16).
+    The result is empty if a future librdkafka changes the wording of its debug log.
     """
+    # librdkafka exposes the ApiVersions response only in its debug log; see
+    # `rd_kafka_broker_set_api_versions` (rdkafka_broker.c, 2.16).
     handler = _ApiVersionLogHandler()
     logger = logging.getLogger("onceflow.support")
     logger.setLevel(logging.DEBUG)

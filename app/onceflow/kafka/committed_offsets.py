@@ -125,10 +125,9 @@ mistakes it for an input topic.
 """
 
 _REPLACE_S_MAX = 1.0
-"""The timeout for overwriting a test offset whose metadata older workers cannot parse.
+"""How long `replace_invalid_probe` may take to overwrite a test offset.
 
-onceflow commits test offsets to check the group coordinator; see `replace_invalid_probe`. The
-worker's takeover of its partitions is delayed by up to this long.
+A worker's takeover of its partitions is delayed by up to this long.
 """
 
 
@@ -223,11 +222,7 @@ class CommittedOffsetReader:
         timeout_s: float = 5.0,
         silence_s: float = 0.0,
     ) -> dict[Partition, OffsetAndMetadata]:
-        """Return the committed offset and metadata of each partition. This call blocks.
-
-        ``stable`` is the consistency level of the read. If ``silence_s`` is longer than
-        ``timeout_s``, it is the timeout for a group coordinator that does not respond.
-        """
+        """The blocking version of `fetch_committed`."""
         requested = frozenset(p for p in partitions if p.topic != group + POSITIONS_SUFFIX)
         ignored = dict.fromkeys(partitions - requested, OffsetAndMetadata(None, ""))
         if not requested:
@@ -243,14 +238,10 @@ class CommittedOffsetReader:
     ) -> None:
         """Overwrite the group's test offset if its metadata would make older workers exit.
 
-        onceflow commits a test offset (a *probe*) to check that a broker is still the group
-        coordinator. ``witness`` specifies the partition for this offset. Earlier onceflow releases
-        exit if the offset's metadata is not in the format that they expect.
-
-        Call this method regularly, because one call may not be enough. Kafka rejects the commit
-        during a rebalance, and a worker built from git commit c43723ae may write invalid metadata
-        again.
+        ``witness`` specifies the test offset. One call may not be enough, so call this regularly.
         """
+        # Kafka rejects the commit during a rebalance. A worker built from git commit c43723ae may
+        # also write invalid metadata again.
         await asyncio.to_thread(self._replace_invalid_probe, group, witness, timeout_s)
 
     def _replace_invalid_probe(
@@ -284,11 +275,7 @@ class CommittedOffsetReader:
     ) -> dict[Partition, OffsetAndMetadata]:
         """Read committed offsets at the consistency level ``stable``: LATEST or STABLE.
 
-        If ``silence_s`` is longer than ``timeout_s``, it is the timeout for a group coordinator
-        that does not respond.
-
-        The result is unfiltered. It can include the test offsets that onceflow commits to check the
-        group coordinator.
+        The result can include test offsets. See `fetch_committed` for the timeouts.
         """
         request = _OffsetRequest(group, partitions, env.monotonic())
         end_s = request.started_s + timeout_s
@@ -429,10 +416,7 @@ class _GroupCoordinatorProbe:
         self._first: tuple[str, _OffsetConsumer, int] | None = None
 
     def is_new_probe_due(self) -> bool:
-        """Return whether a new test offset should be committed to check the coordinator.
-
-        That is the case at the start, and when the previous test offset has not appeared in time.
-        """
+        """Return whether a new test offset should be committed to check the coordinator."""
         return env.monotonic() >= self._again_s
 
     def create_probe(self) -> TopicPartition:
@@ -448,14 +432,8 @@ class _GroupCoordinatorProbe:
     def is_confirmed_by_response(self, metadata: str, reader: _OffsetConsumer) -> bool:
         """Return whether a fetched test offset proves that the broker is still the coordinator.
 
-        ``metadata`` is the test offset's metadata, and ``reader`` is the client that fetched it.
-        Only the current group coordinator can accept a commit. A test offset is therefore proof if
-        it was committed after the current read of offsets began. That is certain in two cases:
-
-        - The metadata is the value that this object created.
-        - The metadata has changed since the first response, so another process has committed its
-          own test offset. Both responses must come from the same client with no error in between,
-          because a client may switch brokers after an error.
+        It does if it was committed after this read began. ``reader`` is the client that fetched the
+        offset's ``metadata``.
         """
         if metadata == self.probe:
             return True
@@ -465,6 +443,8 @@ class _GroupCoordinatorProbe:
             self._again_s = env.monotonic() + limits.READ_PROOF_RETRY_S
             self._first = metadata, reader, errors
         before, *source = self._first
+        # Changed metadata means that another process has committed a test offset. That counts only
+        # for the same client without errors, because a client may switch brokers after an error.
         return metadata != before and source == [reader, errors] and not reader.is_retired
 
 
@@ -486,8 +466,7 @@ class _OffsetConsumer:
     ) -> dict[Partition, OffsetAndMetadata]:
         """Fetch the committed offsets of these partitions in one request, without retries.
 
-        Raise a KafkaException if the request fails, or if the response has an error for any
-        partition.
+        An error for any partition raises a KafkaException.
         """
         rows = [TopicPartition(p.topic, p.number) for p in sorted(partitions)]
         try:

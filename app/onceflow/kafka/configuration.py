@@ -346,8 +346,7 @@ def _build_common_config(
 ) -> Settings:
     """Return the librdkafka settings that every kind of Kafka client starts from.
 
-    They contain the broker addresses, the callbacks, and the user's options except those listed in
-    ``without``.
+    ``without`` lists the user's options to omit.
     """
     settings: Settings = {k: v for k, v in config.options.items() if k not in without}
     settings["bootstrap.servers"] = config.bootstrap_servers

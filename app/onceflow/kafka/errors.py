@@ -271,12 +271,9 @@ _CONSUMER_FATAL: dict[str, int] = {
 
 
 def _unwrap_fatal_error(error: KafkaError) -> KafkaError:
-    """Replace a consumer's generic ``_FATAL`` error with the specific error that caused it.
-
-    confluent-kafka drops the original code of a fatal consumer error, so the code is recovered from
-    the message text. Other errors, including producer errors, are returned unchanged.
-    """
+    """Replace a consumer's generic ``_FATAL`` error with the specific error that caused it."""
     if error.code() == _K._FATAL:
+        # confluent-kafka drops the original code, so only the message identifies it.
         for text, code in _CONSUMER_FATAL.items():
             if text in error.str():
                 return KafkaError(code, error.str(), True)
@@ -340,17 +337,15 @@ def translate_kafka_errors(operation: str) -> Generator[None]:
 def unwrap_kafka_error_from_system_error() -> Generator[None]:
     """If a SystemError was caused by a KafkaException, raise the KafkaException instead.
 
-    confluent-kafka may set a fatal error as the current Python exception, and then continue to run
-    callbacks. The next log callback fails with a ``SystemError``, whose cause is the fatal error.
-    This was seen with confluent-kafka 2.16, after Kafka had aborted the transaction of a stalled
-    process.
-
-    Also use this context manager in callbacks that call the Kafka client. Before Python 3.12, an
-    error from such a call surfaces as ``SystemError: ... is not a BaseException subclass``.
+    Also use it in callbacks that call the Kafka client. Before Python 3.12, errors from such calls
+    surface as ``SystemError: ... is not a BaseException subclass``.
     """
     try:
         yield
     except SystemError as masked:
+        # confluent-kafka 2.16 may keep running callbacks after it has set a fatal error, so the
+        # next log callback fails. This was seen after Kafka aborted a stalled process's
+        # transaction.
         if isinstance(masked.__cause__, KafkaException):
             raise masked.__cause__ from None
         raise

@@ -37,8 +37,7 @@ _DESCRIBE_LOG_DIRS = 35
 _SINCE_4_3 = 5
 """The DescribeLogDirs API version that identifies Kafka 4.3 or later.
 
-Brokers do not report their release. The versions of the group APIs cannot identify it, because they
-are the same in 4.2.2 and 4.3.
+Brokers do not report their release, and the group APIs have the same versions in 4.2.2 and 4.3.
 """
 
 _MEMBERSHIP = slice(7, 11)
@@ -127,13 +126,10 @@ TOO_OLD_ACTION = "Set group_protocol=classic, or upgrade the brokers to 4.3 or l
 def close_group_member(consumer: Consumer) -> None:
     """Run the consumer's pending rebalance callback, if there is one, and close the consumer.
 
-    A final poll runs the callback, which avoids a deadlock in ``close``. ``close`` would run the
-    callback too, but while librdkafka is shutting its group thread down. The callback's ``assign``
-    call may then never return (librdkafka issue 4884). That call holds the GIL, so the whole
-    process would freeze.
-
-    The deadlock is still possible if a rebalance begins between the final poll and ``close``.
+    This avoids a deadlock of the whole process, unless a rebalance begins between the two steps.
     """
+    # `close` would run the callback while librdkafka shuts its group thread down. The callback's
+    # `assign` may then hang with the GIL held (librdkafka issue 4884).
     try:
         # A pending rebalance discards prefetched records, so only errors can precede it.
         # RuntimeError means that the consumer is already closed.

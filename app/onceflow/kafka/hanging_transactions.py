@@ -67,11 +67,7 @@ _POLL_S: Final = 0.05
 """The pause between two requests for last stable offsets."""
 
 _FIRST_TAIL_RECORDS: Final = 64
-"""How many of the newest ``__transaction_state`` records are searched at first.
-
-The search looks for the outcome of a hanging transaction. Each retry searches four times as many
-records.
-"""
+"""How many of the newest ``__transaction_state`` records are first searched for an outcome."""
 
 
 class BlockedPartition(NamedTuple):
@@ -195,11 +191,9 @@ def _get_broker_address(broker: Any) -> ListenerAddress:
 
 
 def coordinator_partition_for(name: str, partition_count: int) -> int:
-    """Return the partition of Kafka's internal topic that stores a group or transactional id.
+    """Return the partition to which Kafka hashes a group id or transactional id.
 
-    ``name`` is the group id or the transactional id. Kafka hashes it to a partition of
-    ``__consumer_offsets`` or ``__transaction_state``, and this function uses the same hash.
-    ``partition_count`` is the partition count of that topic.
+    ``partition_count`` is that of ``__consumer_offsets`` or ``__transaction_state``, respectively.
     """
     found = 0
     for each in memoryview(name.encode("utf-16-le")).cast("H"):
@@ -283,11 +277,7 @@ class HangingTxnRepair:
     ) -> dict[ProducerWithOpenTxn, str]:
         """Find this application's producers that may have a hanging transaction.
 
-        A producer qualifies if two brokers disagree about it. A partition's leader says that the
-        producer has an open transaction in the partition. The transaction coordinator says that the
-        producer's current transaction does not include the partition.
-
-        The result maps each such producer to its transactional id.
+        The result maps each producer to its transactional id.
         """
         producers: list[ProducerWithOpenTxn] = []
         for partition, broker in leaders.items():
@@ -308,6 +298,7 @@ class HangingTxnRepair:
             )
             for each in producers:
                 transaction = current.get(each.producer_id)
+                # The partition's leader reports an open transaction, but the coordinator disagrees.
                 if transaction is not None and each.partition not in transaction.partitions:
                     suspects[each] = transaction.transactional_id
         return suspects
@@ -359,13 +350,10 @@ class HangingTxnRepair:
         producers: Collection[ProducerWithOpenTxn],
         left_bytes: int,
     ) -> tuple[dict[ProducerWithOpenTxn, int], int]:
-        """Search a ``__transaction_state`` partition for the transaction states of producers.
+        """Return the last logged state of each producer of the transactional id ``name``.
 
-        The partition ``log`` is read from the offset ``start`` to its end. ``name`` is the
-        transactional id to look for, and ``left_bytes`` is the maximum number of bytes to read.
-
-        Return the last logged state of each producer, and how much of ``left_bytes`` is unused. If
-        the bytes run out before the end, no states are returned.
+        ``log`` is a ``__transaction_state`` partition. The second result is what remains of the
+        read limit ``left_bytes``. If the limit is exceeded, no states are returned.
         """
         states: dict[ProducerWithOpenTxn, int] = {}
         wanted = name.encode()

@@ -168,8 +168,7 @@ class OAuthTokenCache:
     def _refresh(self, begun_unix_s: float) -> None:
         """Fetch a token, and store the token or the error. This runs on its own thread.
 
-        ``begun_unix_s`` is the start time of this fetch. It is used to ignore the error of a fetch
-        that a newer fetch has replaced.
+        ``begun_unix_s``, the start time, identifies this fetch.
         """
         try:
             result = self._fetch()
@@ -237,9 +236,7 @@ _OPTIONAL = frozenset({"scope", "extensions", "grant.type"})
 def get_token_source(options: Mapping[str, Any]) -> Callable[[], object] | None:
     """Return the function that fetches OAuth tokens for these librdkafka options, or None.
 
-    onceflow fetches tokens if the options contain ``oauth_cb``, or an OIDC client id with a secret.
-    With any other OIDC setup, the result is None, and each librdkafka client fetches its own
-    tokens. The result is also None without OAuth.
+    None means that onceflow fetches no tokens. With some OIDC setups, librdkafka does so itself.
     """
     if "oauth_cb" in options:
         return lambda: options["oauth_cb"](options.get("sasl.oauthbearer.config"))

@@ -129,16 +129,13 @@ def seek_with_retry(consumer: Consumer, offsets: Mapping[Partition, int]) -> Non
 
 
 def resume_and_wake_fetcher(consumer: Consumer, partitions: Iterable[Partition]) -> None:
-    """Resume partitions, and make librdkafka fetch them immediately.
-
-    An idle fetcher thread in librdkafka sleeps for a second. Neither a resume nor a seek wakes it
-    (measured; confluent-kafka-go issue 630 shows the same). A request to the partitions' brokers
-    does wake it, so this function sends a cheap offset lookup.
-    """
+    """Resume partitions, and make librdkafka fetch them immediately."""
     resumed = to_topic_partitions(partitions)
     if not resumed:
         return
     consumer.resume(resumed)
+    # An idle fetcher thread sleeps for a second. A request to its broker wakes it, but a resume or
+    # seek does not (measured; also confluent-kafka-go issue 630).
     lookups = [TopicPartition(each.topic, each.partition, _NO_RECORDS_TIME) for each in resumed]
     # The response is ignored; if the request fails, fetching starts a second later.
     with suppress(KafkaException):
@@ -154,9 +151,8 @@ A consumer that unsubscribes during a join would remain a member of the group.
 _LATE_S_MAX = 60.0
 """How long after a lost connection or session a static member treats fencing as harmless.
 
-In this period, one of the member's own delayed requests may have caused the fencing, so the member
-rejoins the group. The period equals the client's request timeout. Fencing at any other time means
-that another process uses the same ``group.instance.id``, so the worker exits.
+This is the client's request timeout: until it passes, the member's own delayed request may cause
+fencing. At other times, fencing means that another process uses the same ``group.instance.id``.
 """
 
 
@@ -276,16 +272,13 @@ class PollThread:
     def start_at(self, offsets: Mapping[Partition, int]) -> Coroutine[object, object, int]:
         """Seek assigned partitions to these offsets, and start delivering their records.
 
-        Records that were polled earlier from these partitions become stale immediately; see
-        `is_current`. If a partition is revoked before the seek, it is skipped, and ``on_revoked``
-        is called for it as usual.
-
-        Await the result to wait until the poll thread has done the seek. A revocation handler must
-        not await it, because the poll thread is waiting for that handler.
+        Records polled earlier from these partitions become stale immediately; see `is_current`. A
+        revocation handler must not await the result, because the poll thread waits for that
+        handler.
 
         Returns:
-            The *fetch generation*: a number that tags all record batches that are read after this
-            seek.
+            An awaitable that completes after the seek. It gives the *fetch generation*, a number
+            that tags all record batches read after this seek.
         """
         generation = next(self._generations)
         for partition, offset in offsets.items():
@@ -299,6 +292,7 @@ class PollThread:
         wanted = dict(offsets)
 
         def seek_and_resume(consumer: Consumer) -> None:
+            # Skip the partitions that were revoked meanwhile; `on_revoked` handles them as usual.
             mine = {p: offset for p, offset in wanted.items() if p in self._owned}
             self._position.update({p: (offset, generation) for p, offset in mine.items()})
             for partition in mine:
@@ -361,13 +355,10 @@ class PollThread:
     def commit_probe(self, probe: TopicPartition) -> None:
         """Start committing the test offset ``probe``, to check the group coordinator.
 
-        A broker that is no longer the coordinator cannot accept the commit. This method is
-        thread-safe, and the commit may fail silently.
-
-        The poll thread sends the commit, because a call from another thread would block during a
-        poll. The thread then uses short poll timeouts for a while, so that it can send any further
-        test offsets promptly.
+        This method is thread-safe. The commit may fail silently.
         """
+        # The poll thread now uses short timeouts for a while, to send further test offsets
+        # promptly.
         self._last_probe_s = env.monotonic()
 
         def commit_on_poll_thread(consumer: Consumer) -> None:
@@ -376,6 +367,7 @@ class PollThread:
             if self.assignment is not None or not self._is_static_member or consumer.memberid():
                 consumer.commit(offsets=[probe], asynchronous=True)
 
+        # A commit from another thread would block during a poll.
         self._commands.submit(commit_on_poll_thread, "commit an offset outside a transaction")
 
     async def leave_group(self) -> None:
@@ -432,8 +424,7 @@ class PollThread:
     def _rejoin_on_error(self, operation: str) -> Generator[None]:
         """Catch a transient Kafka error in the ``with`` block, and schedule a rejoin of the group.
 
-        Record delivery stops, and the error is passed to ``on_failure``. The thread later rejoins
-        with a new client. ``operation`` describes the block in the error message.
+        ``operation`` describes the block in the error message.
         """
         try:
             with translate_kafka_errors(operation), unwrap_kafka_error_from_system_error():
@@ -484,17 +475,14 @@ class PollThread:
         return is_outdated is not None and is_outdated(assigned)
 
     def _has_lost_all_brokers(self, consumer: Consumer) -> bool:
-        """Return whether the consumer is stuck because librdkafka has no brokers left to try.
-
-        A broker that was paused for longer than its session may report that no broker is alive.
-        librdkafka then forgets all brokers and never looks for them again (librdkafka issue 5301,
-        seen with 2.16).
-        """
+        """Return whether the consumer is stuck because librdkafka has no brokers left to try."""
         if self.assignment is not None or not self._subscribed:
             self._waits_since = self._last_iteration_s
         if self._last_iteration_s - self._waits_since < limits.JOIN_CHECK_AFTER_S:
             return False
         self._waits_since = self._last_iteration_s
+        # A broker that was paused beyond its session may report no live brokers. librdkafka then
+        # forgets all brokers permanently (issue 5301, seen with 2.16).
         try:
             consumer.list_topics(CONSUMER_OFFSETS_TOPIC, timeout=limits.JOIN_CHECK_TIMEOUT_S)
         except KafkaException as error:
@@ -636,16 +624,7 @@ class PollThread:
                 self._pause_congested_partitions(consumer, batch.groups)
 
     def _seek_back_to_position(self, consumer: Consumer, partition: Partition, offset: int) -> None:
-        """Seek to the next expected offset, after librdkafka delivered ``offset`` instead.
-
-        librdkafka can jump to the log start even after a seek (librdkafka issues 2256 and 5345):
-
-        1. Assigning the partition starts a query for the log start offset.
-        2. The seek makes librdkafka discard the response, but does not cancel the query.
-        3. The query is repeated half a second later, and its response moves the partition.
-
-        No query is pending after that, so a second seek takes effect.
-        """
+        """Seek to the next expected offset, after librdkafka delivered ``offset`` instead."""
         position, _ = self._position[partition]
         self._unread.discard(partition)
         self._moved[partition] += 1
@@ -656,6 +635,9 @@ class PollThread:
             position=position,
             offset=offset,
         )
+        # Assigning a partition starts a log start query, which the first seek does not cancel. Its
+        # retry moves the partition 0.5 s later (librdkafka issues 2256 and 5345). No query is
+        # pending after that, so this seek takes effect.
         seek_with_retry(consumer, {partition: position})
 
     def _handle_error_message(self, consumer: Consumer, message: Message) -> None:
@@ -721,11 +703,7 @@ class PollThread:
         consumer.pause(to_topic_partitions(idle))
 
     def _resume_congested_partitions(self, consumer: Consumer, due: frozenset[Partition]) -> None:
-        """Resume the partitions in ``due``, which were paused for backpressure.
-
-        Each partition continues after its last delivered record. The position that librdkafka
-        remembers is ignored.
-        """
+        """Resume the congested partitions in ``due``, each after its last delivered record."""
         resumed = self._position.keys() & due
         self.held_back -= due
         seek_with_retry(consumer, {each: self._position[each][0] for each in resumed})
@@ -754,11 +732,8 @@ class PollThread:
         self._publish_assignment(consumer, added)
 
     def _decline_assignment(self, consumer: Consumer) -> None:
-        """Decline an assignment that arrives while this member is leaving the group.
-
-        Nobody would process these partitions. Also, while the consumer is closing, librdkafka may
-        at any moment start to reject group calls, such as the request for group metadata.
-        """
+        """Decline an assignment that arrives while this member is leaving the group."""
+        # While the consumer is closing, librdkafka may start to reject group calls at any moment.
         with contextlib.suppress(KafkaException):
             if self._incremental:
                 consumer.incremental_assign([])

@@ -233,9 +233,7 @@ class TransactionalProducer:
     def savepoint(self) -> Callable[[], bool]:
         """Return a function that undoes the ``produce`` calls made after this point.
 
-        Records can be undone only while they are in this object's buffer. The returned function
-        gives True if it succeeds. It gives False, and undoes nothing, if the buffer was passed to
-        librdkafka in the meantime.
+        The function returns False, and undoes nothing, if records were passed to librdkafka since.
 
         Raises:
             TransactionAborted, Fenced, OutcomeUnknown: The transaction can no longer commit.
@@ -265,11 +263,7 @@ class TransactionalProducer:
             raise self._classify_exception(error, f"produce to {topic}") from error
 
     def _try_enqueue_buffered(self) -> bool:
-        """Pass the buffered records to librdkafka, and return whether it accepted them all.
-
-        Records that were not accepted stay in the buffer. So even if a caller ignores the failure,
-        the transaction cannot commit without these records.
-        """
+        """Pass the buffered records to librdkafka, and return whether it accepted them all."""
         buffered = self._buffered
         left, refused = iter(buffered), 1
         try:
@@ -278,6 +272,8 @@ class TransactionalProducer:
         except BufferError:
             pass
         finally:
+            # Keep the rejected records, so that the transaction cannot commit without them even if
+            # the caller ignores the failure.
             self._buffered = buffered[len(buffered) - length_hint(left) - refused :]
         return not self._buffered
 
@@ -336,11 +332,8 @@ class TransactionalProducer:
     def poll(self, timeout_s: float = 0.0) -> int:
         """Run the pending callbacks for delivery reports, errors and statistics.
 
-        This is cheap enough to call often. A nonzero ``timeout_s`` blocks the event loop, so use it
-        only to wait for a full queue to drain.
-
-        This method does not raise a fatal producer error. The next call that depends on the
-        producer raises it.
+        It is cheap, but a nonzero ``timeout_s`` blocks the event loop: use that only to wait for a
+        full queue. A fatal error is raised by a later call that needs the producer.
         """
         try:
             with self._polling, unwrap_kafka_error_from_system_error():
@@ -462,11 +455,7 @@ class TransactionalProducer:
     def _send_offsets_while_flushing(
         self, rows: list[TopicPartition], group_metadata: object
     ) -> KafkaError | None:
-        """Send offsets on another thread while this thread flushes. Return any error.
-
-        Sending the offsets takes two round trips. Without a concurrent ``flush``, the queued
-        records would linger during that time, and the connections would be idle.
-        """
+        """Send offsets on another thread while this thread flushes. Return any error."""
         outcomes: list[KafkaError | None] = []
 
         def send_offsets_on_thread() -> None:
@@ -480,6 +469,8 @@ class TransactionalProducer:
 
         with suppress(KafkaException):
             self._try_enqueue_buffered()  # the next flush raises the error, if there is one
+        # Sending offsets takes two round trips. Without a concurrent flush, the queued records
+        # would linger for that long.
         sender = env.start_thread(send_offsets_on_thread, "onceflow-offsets")
         lingered_s = env.monotonic() + limits.FLUSH_STEP_S
         try:
@@ -512,17 +503,11 @@ class TransactionalProducer:
         self._client.commit_transaction(timeout_s)
 
     def abort_transaction(self, timeout_s: float) -> TxnEndResult:
-        """Abort the transaction, so that none of its records ever become visible.
-
-        Records in librdkafka's queue are flushed first, as long as the flush makes quick progress.
-        There are two reasons:
-
-        - Aborting before the broker knows of the transaction is a fatal error (librdkafka #4849).
-        - Dropping queued records leaves a gap in the producer's sequence numbers. librdkafka then
-          needs a new producer epoch, which disrupts the next transaction. In a test without the
-          flush, 2 of 150 aborts led to a 10 s hang.
-        """
+        """Abort the transaction, so that none of its records ever become visible."""
         self._buffered.clear()
+        # Aborting before the broker knows of the transaction is fatal (librdkafka #4849). Dropping
+        # queued records also forces a new producer epoch: without this flush, 2 of 150 aborts led
+        # to a 10 s hang.
         self._flush_while_progressing(min(limits.ABORT_FLUSH_S, timeout_s))
         is_refused = isinstance(self._get_abort_reason(), SerializationError)
         result = self._end_transaction(
@@ -533,10 +518,9 @@ class TransactionalProducer:
         return replace(result, is_producer_unusable=True) if is_refused else result
 
     def diagnose_failure(self) -> OnceflowError:
-        """Return the error that has put the open transaction into a failed state.
+        """Return the reason why the open transaction no longer accepts records.
 
-        Call this method when the transaction no longer accepts records. It first waits briefly for
-        delivery reports, which may reveal the cause.
+        This call waits briefly for delivery reports, which may reveal the cause.
         """
         self._flush_while_progressing(limits.ABORT_STEP_S)
         return self._get_abort_reason() or TransactionAborted(
@@ -545,12 +529,9 @@ class TransactionalProducer:
         )
 
     def _get_abort_reason(self) -> OnceflowError | None:
-        """Return why the open transaction must be aborted, or None if it can continue.
-
-        To find out, this method tries to begin a second transaction, which librdkafka always
-        rejects. If the open transaction has failed, librdkafka raises that failure. Otherwise it
-        raises a state error.
-        """
+        """Return why the open transaction must be aborted, or None if it can continue."""
+        # librdkafka always rejects a second transaction. If the open transaction has failed, it
+        # raises that failure instead of a state error.
         try:
             with unwrap_kafka_error_from_system_error():
                 self._client.begin_transaction()
@@ -562,16 +543,16 @@ class TransactionalProducer:
         raise InvariantViolation("INV-EPOCH-1: a transaction must have begun before it is ended")
 
     def destroy(self) -> None:
-        """Discard the producer without ending its transaction. Idempotent.
+        """Discard the producer and its queued records. Idempotent.
 
-        Queued records are dropped unsent. The open transaction stays open until it is fenced or
-        times out. This method never calls ``close``, because that would send an abort, and a late
-        abort could affect the next transaction.
+        The open transaction stays open until it is fenced or times out.
         """
         if self._producer is None:
             return
         self._producer.purge()
         self.poll()
+        # Do not call `close`: it sends an abort, which could arrive late and hit the next
+        # transaction.
         producer, self._producer = self._producer, None
         # Dropping the last reference stops librdkafka's threads.
         del producer
@@ -663,8 +644,7 @@ The size counts the key and the value. Larger records are passed on immediately.
 _OVERHEAD_BYTES: Final = 100
 """The maximum bytes that librdkafka adds to a record when it checks ``message.max.bytes``.
 
-A record within this margin of the limit bypasses the producer's buffer. If the record is too large,
-the error is then raised by its own send call, and not by a later call.
+A record this close to the limit is not buffered, so that its own send call raises any size error.
 """
 
 

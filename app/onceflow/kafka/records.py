@@ -142,16 +142,13 @@ def total_size_bytes(
 
 
 def _read_non_utf8_headers(message: Message) -> Headers | None:
-    """Return a message's headers, with `UNREADABLE_NAME` for each non-UTF-8 name.
-
-    For such a name, confluent_kafka raises on the first call of ``headers()``. A second call
-    succeeds, but returns a null pointer as the name. Reading that pointer would crash the process,
-    so only the header's value is read.
-    """
+    """Return a message's headers, with `UNREADABLE_NAME` for each non-UTF-8 name."""
+    # For a non-UTF-8 name, confluent_kafka raises on the first call. The second call succeeds.
     try:
         found = _headers(message)
     except SystemError:
         found = _headers(message)
+    # Such a name is a null pointer. Reading it would crash the process, so read only the value.
     return found and [
         (UNREADABLE_NAME, each[1]) if repr(each).startswith("(<NULL>") else each for each in found
     ]

@@ -204,10 +204,10 @@ class TransactionAdmin:
     async def fetch_transactions(
         self, broker: ListenerAddress, producer_ids: Collection[int], ids: re.Pattern[str]
     ) -> dict[int, CurrentTransactionInfo]:
-        """Ask a broker for the current transaction of each given producer id.
+        """Return the current transaction of each given producer id, as ``broker`` knows it.
 
-        The result maps producer ids to transactions. It includes only the transactional ids that
-        this broker coordinates and that match the pattern ``ids``.
+        A broker knows only the transactions that it coordinates. Transactional ids that do not
+        match ``ids`` are skipped.
         """
         _, error, _, listed, _ = await self._send_request(
             broker, _LIST_TRANSACTIONS, [], [*producer_ids]

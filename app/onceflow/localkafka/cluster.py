@@ -161,11 +161,9 @@ class LocalKafka:
             undo.pop_all()
 
     def stop(self) -> None:
-        """Stop the brokers. Do nothing if they are not running.
+        """Stop the brokers if they are running, and remove a temporary cluster directory.
 
-        If the cluster's directory is temporary, the brokers are killed immediately and the
-        directory is removed. Otherwise the brokers get ``KAFKA_STOP_S`` seconds for a controlled
-        shutdown.
+        The brokers of a permanent directory get ``KAFKA_STOP_S`` seconds for a controlled shutdown.
         """
         if self._directory is None:
             return
@@ -203,12 +201,10 @@ class LocalKafka:
         stop_brokers([self._get_broker(broker)], timeout_s)
 
     def start_broker(self, broker: int = 1, *others: int) -> None:
-        """Start stopped brokers again, and wait until they have joined the cluster.
+        """Restart the stopped brokers with these ids, and wait until they join the cluster.
 
-        The arguments are broker ids. The brokers keep their ports and data.
-
-        A broker can join only while a majority of the brokers is running. If all brokers are
-        stopped, start them all in one call.
+        They keep their ports and data. Joining needs a running majority, so restart a fully stopped
+        cluster in one call.
         """
         stopped = [
             each for each in map(self._get_broker, (broker, *others)) if each.read_pid() is None
@@ -411,10 +407,7 @@ class ClusterStatus:
 
 
 def resolve_cluster_directory(directory: Path | None, port: int) -> Path:
-    """Return the cluster directory that the options ``--dir`` and ``--port`` select.
-
-    ``--dir`` takes precedence. Without either option, return the default cluster's directory.
-    """
+    """Return the cluster directory that ``--dir`` selects, else ``--port``, else the default."""
     if directory is not None:
         return directory.absolute()
     root = ensure_cache_directory() / "kafka"
@@ -527,8 +520,7 @@ def status(directory: Path | None = None, *, port: int = 0) -> ClusterStatus:
 def choose_default_port(cluster_dir: Path, brokers: int) -> int:
     """Return 9092 for a new cluster if that port is free; otherwise return 0.
 
-    This is used when no port was requested. The value 0 makes the cluster reuse its earlier ports
-    or pick free ports.
+    With 0, the cluster reuses its earlier ports or picks free ports.
     """
     if load_cluster_layout(cluster_dir) is not None:
         return 0
@@ -547,13 +539,13 @@ def record_cluster_ports(cluster_dir: Path) -> None:
 def _select_cluster_directory(directory: Path | None, port: int) -> Path:
     """Return the directory of the cluster that a command should act on.
 
-    The arguments ``directory`` and ``port`` take precedence. Without them, select the default
-    cluster. If the default cluster is stopped and exactly one other cluster is running, select the
-    running cluster. If several other clusters are running, raise `ConfigError`.
+    Raises:
+        ConfigError: no cluster was specified, and several non-default clusters are candidates.
     """
     cluster_dir = resolve_cluster_directory(directory, port)
     if directory is not None or port or _list_running_brokers(cluster_dir):
         return cluster_dir
+    # The default cluster is stopped, so prefer another cluster that is running.
     ports = sorted(int(pointer.name) for pointer in _get_port_pointer_path(0).parent.glob("*"))
     running = {resolve_cluster_directory(None, each): each for each in ports}
     running = {each: port for each, port in running.items() if _list_running_brokers(each)}

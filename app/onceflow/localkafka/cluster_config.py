@@ -185,10 +185,9 @@ class ClusterLayout:
     """The cluster id and broker ports of a local cluster, as stored in its directory.
 
     Fields:
-        has_default_retention: Whether topics keep records for Kafka's default of seven days. If it
-            is False, retention is unlimited. Older clusters were created with unlimited retention,
-            and their stored layout lacks this field. They are loaded with False, so that Kafka does
-            not delete their old records.
+        has_default_retention: True for Kafka's default of seven days, False for unlimited
+            retention. An old layout without this field loads as False, so that its records are
+            kept.
     """
 
     cluster_id: str

@@ -102,10 +102,9 @@ def main(arguments: list[str]) -> int:
 def build_guard_command(
     command: list[str], pid_file: Path, lifetime: ProcessLifetime, purge_dir: Path | None = None
 ) -> list[str]:
-    """Return a command line that runs ``command`` through the watchdog script.
+    """Return a command line that runs ``command`` under a watchdog of the current process.
 
-    The current process is the parent that the watchdog monitors. Start the watchdog in a new
-    session, so that a terminal's Ctrl-C reaches only the parent. The parent can then shut the
+    Run it in a new session. Ctrl-C then reaches only the current process, which can shut the
     command down gracefully.
     """
     program = [sys.executable, "-I", "-S", __file__]

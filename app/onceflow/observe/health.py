@@ -120,15 +120,13 @@ _STALLED = {
 POLL_TIMEOUT_S = 300.0
 """How long the poll thread may go without a heartbeat before the liveness check fails.
 
-It equals the default ``max.poll.interval.ms``. After that time, the group has removed the worker
-anyway.
+It equals the default ``max.poll.interval.ms``, after which the group removes the worker anyway.
 """
 
 LOOP_TIMEOUT_S = 60.0
 """How long the event loop may go without a heartbeat before the liveness check fails.
 
-The value is four times the default timeout for processing one record. So the engine can handle a
-stuck record before the liveness check fails.
+It is four times the default processing timeout, so the engine can handle a stuck record first.
 """
 
 

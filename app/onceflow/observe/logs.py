@@ -108,11 +108,7 @@ _CONSOLE_HIDDEN_KEYS: Final = frozenset(
         "worker_id",
     }
 )
-"""The keys that the console format leaves out of a log line's list of fields.
-
-Some, such as ``app``, are the same on every line. Others, such as ``message``, are printed
-separately.
-"""
+"""The keys that the console omits from a line's fields, as constant or printed elsewhere."""
 
 STACK_BEGINS: Final = "Traceback (most recent call last):"
 
@@ -254,9 +250,8 @@ _context_keys: ContextVar[dict[str, object]] = ContextVar("log_keys")
 class EventLogger:
     """A structured logger that logs `LogEvent` members with keyword fields.
 
-    Create it with ``EventLogger(__name__)``. Pass all variable data as keyword arguments;
-    ``exc_info`` adds an exception with its traceback. The logger writes to the standard library
-    logger of the same name, so it needs no setup.
+    ``EventLogger(__name__)`` writes to the standard library logger of that name. The field
+    ``exc_info`` adds an exception with its traceback.
     """
 
     def __init__(self, name: str) -> None:
@@ -296,15 +291,13 @@ def get_librdkafka_logger() -> logging.Logger:
 def bind_process_log_keys(*, app: str, worker_id: str, incarnation: str) -> None:
     """Add the application, worker id and worker instance id to the log lines of all threads.
 
-    ``incarnation`` is the worker instance id.
-
-    A process may run several applications. Each log line then shows the values that this function
-    bound in the current ``contextvars`` context, or ``-`` if it bound none there. So call this
-    function again whenever another application starts to run in the same context.
+    If the process runs several applications, the values apply only to the current ``contextvars``
+    context. Call this again whenever another application starts to run in that context.
     """
     keys = {"app": app, "worker_id": worker_id, "incarnation": incarnation}
     _context_keys.set({**_context_keys.get({}), **keys})
     is_alone = _get_latest_incarnation(_process_keys.get("incarnation", incarnation)) == incarnation
+    # With several applications, a context that has bound no values logs "-".
     _process_keys.update(keys if is_alone else dict.fromkeys(keys, "-"))
 
 
@@ -358,7 +351,7 @@ def configure_logging(
 ) -> None:
     """Configure logging for the whole process. A second call replaces the configuration.
 
-    ``level`` is the minimum level that is logged. ``stream`` defaults to standard output.
+    ``stream`` defaults to standard output.
     """
     target = sys.stdout if stream is None else stream
     logging.config.dictConfig(
@@ -371,8 +364,8 @@ def build_logging_config(
 ) -> dict[str, object]:
     """Return the logging configuration as a dictionary for ``dictConfig``.
 
-    When a worker starts, Faust configures logging and drops all existing handlers. Pass this
-    dictionary as Faust's ``logging_config`` setting, so that Faust and onceflow share one handler.
+    Pass it as Faust's ``logging_config`` setting, because a starting Faust worker drops all
+    existing handlers.
     """
     target = sys.stdout if stream is None else stream
     for_people = log_format is LogFormat.CONSOLE or (

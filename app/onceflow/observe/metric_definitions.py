@@ -95,10 +95,9 @@ _UNITS = ("seconds", "bytes", "ratio")
 
 
 def define_metric(series: str, meaning: str, buckets: tuple[float, ...] = ()) -> MetricSpec:
-    """Return the definition of a Prometheus metric.
+    """Define a Prometheus metric from ``name{label,label}`` and its help text.
 
-    ``series`` has the metric's name and labels, in the form ``name{label,label}``. ``meaning`` is
-    the help text. If ``buckets`` are given, the metric is a histogram.
+    With ``buckets``, the metric is a histogram.
     """
     name, _, labels = series.removesuffix("}").partition("{")
     words = name.split("_")

@@ -54,12 +54,10 @@ All further combinations share one series with this label value.
 class MetricSeries:
     """All time series of one metric, one per combination of label values.
 
-    Two threads may try to create the same series concurrently. Both threads then get the same
-    series.
+    Threads that create the same series concurrently get one shared series.
 
     Attributes:
-        updates: the update function of each series, by label values. The function adds to a
-            counter, sets a gauge, or observes a value in a histogram.
+        updates: the function that records a value in each series, by label values.
     """
 
     def __init__(
@@ -219,11 +217,8 @@ class WorkerMetrics:
                 series.remove_series(values)
 
     def mark_transaction_empty(self) -> None:
-        """Note that the open transaction is still empty, so that its age metric restarts at 0.
-
-        Brokers learn of a transaction only with its first record. The time before that record
-        therefore does not count as part of the transaction's age.
-        """
+        """Reset the age metric of the open transaction, which is still empty."""
+        # Brokers learn of a transaction only with its first record, so its age starts there.
         self._opened_s = self._clock()
 
     def record_epoch_end(
@@ -231,8 +226,7 @@ class WorkerMetrics:
     ) -> None:
         """Update the transaction metrics after a transaction has ended.
 
-        ``phases`` maps each phase of the transaction to its duration in seconds. ``closed_s`` is
-        how long processing was paused for the commit.
+        ``phases`` has durations in seconds. ``closed_s`` is how long the commit paused processing.
         """
         self._opened_s = None
         self.update(metric_definitions.TRANSACTIONS, 1, outcome)

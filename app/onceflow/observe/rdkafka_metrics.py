@@ -38,10 +38,9 @@ _US = 1e-6
 
 @dataclass(frozen=True, slots=True)
 class StatisticsMetricMapping:
-    """Maps one field of librdkafka's statistics JSON to a Prometheus metric.
+    """Maps the field at ``path`` in librdkafka's statistics JSON to a Prometheus metric.
 
-    ``path`` is the sequence of nested keys that leads to the field. If the field's value is a
-    string, it is exported as a label: ``"UP"`` becomes ``metric{state="UP"} 1``.
+    A string is exported as a label: ``"UP"`` becomes ``metric{state="UP"} 1``.
     """
 
     spec: MetricSpec
@@ -293,8 +292,7 @@ def _add_statistics_samples(
 ) -> None:
     """Add a sample to ``families`` for each of the ``fields`` that is present in ``block``.
 
-    ``block`` is one object of librdkafka's statistics JSON, such as a broker's statistics. A metric
-    that has reached its series limit gets no more samples.
+    A metric gets at most ``METRIC_SERIES_MAX`` samples.
     """
     for field in fields:
         value: object = block

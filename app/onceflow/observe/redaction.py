@@ -121,8 +121,7 @@ def redact_quoted_text(text: str) -> str:
 def has_unescaped_url_credentials(url: str) -> bool:
     """Return whether a URL's user name or password contains an unescaped /, ? or #.
 
-    A program that parses such a URL mistakes a part of the password for the host, port or path. The
-    program may then print that part in error messages.
+    A program would misparse such a URL, and could print part of the password in an error message.
     """
     return _CUT_LOGIN.match(url) is not None
 
@@ -188,8 +187,7 @@ def _try_decode_base64(value: str) -> bytes:
 def redact(value: object, depth: int = 0) -> object:
     """Return ``value`` with the secrets hidden, also in nested mappings and sequences.
 
-    ``depth`` is the current nesting level of the recursion. A container at `_DEPTH_MAX` is hidden
-    entirely.
+    A container nested `_DEPTH_MAX` levels deep is hidden entirely.
     """
     if value is None or isinstance(value, bool | int | float):
         return value

@@ -52,10 +52,9 @@ class FailingAgentRow:
 def count_agent_failure(
     before: FailingAgentRow | None, agent: str, error: str, at_s: float
 ) -> FailingAgentRow:
-    """Return an agent's status page row, updated with one more dead-lettered record.
+    """Return an agent's status page row, with one more dead-lettered record.
 
-    ``before`` is the agent's previous row, or None if this is its first failure. ``at_s`` is the
-    Unix time of the failure.
+    ``before`` is None for the agent's first failure. ``at_s`` is a Unix time.
     """
     records, since_s = (0, at_s) if before is None else (before.records, before.since_unix_s)
     do = (
@@ -312,11 +311,7 @@ class TableRestoreProgressRow:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterCountRow:
-    """The status page's row for the dead-lettered records of one input topic.
-
-    It has the number of such records since this worker started, and the position and error of the
-    latest failure.
-    """
+    """The status page's row for one topic's dead-lettered records since the worker started."""
 
     topic: str
     records: int

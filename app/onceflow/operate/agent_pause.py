@@ -26,8 +26,8 @@ class PauseAction(Enum):
 def pause_or_resume_agent(app: Any, agent: str, pause: PauseAction, by: str) -> str:
     """Pause or resume an agent on all workers, and return the agent's full name.
 
-    ``agent`` is the agent's full dotted name, or only its last component. ``by`` names the operator
-    who makes the change. This call does blocking I/O.
+    ``agent`` may be just the last part of the dotted name. ``by`` names the operator. This call
+    does blocking I/O.
     """
     names = [str(name) for name in app.agents]
     matches = [name for name in names if agent in (name, name.rpartition(".")[2])]

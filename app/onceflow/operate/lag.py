@@ -46,8 +46,7 @@ from onceflow.operate.target_app import CommandTarget
 _STABLE_OFFSETS_TIMEOUT_S = 3.0
 """How long the lag command waits for an open transaction that blocks reading the offsets.
 
-A running worker's transaction normally blocks the read for a few milliseconds. After the timeout,
-the command shows the last committed offsets and marks them as pending.
+That normally takes milliseconds. After the timeout, the offsets are shown as pending.
 """
 
 
@@ -230,6 +229,7 @@ async def read_lag(target: CommandTarget, group: str | None, timeout_s: float) -
             offsets, app, known, stable_timeout_s, timeout_s
         )
         backed_up: Mapping[Partition, OffsetBackupRecord] = {}
+        # Reading the backup is slow, and may have to wait for a killed worker's open transaction.
         if may_offsets_have_expired(committed, input_partitions):
             backed_up = (await load_offset_backup(config, admin, app, known)).positions
             backed_up = {p: at for p, at in backed_up.items() if committed[p].offset is None}
@@ -296,11 +296,8 @@ def may_offsets_have_expired(
 ) -> bool:
     """Return whether Kafka may have deleted an application's committed offsets.
 
-    ``committed`` has the group's committed offset for every partition in the cluster. The argument
-    ``read`` has the application's input partitions, and is empty if they are unknown.
-
-    Callers use the result to avoid reading onceflow's backup of the offsets. Reading the backup is
-    slow, and may have to wait for the open transaction of a killed worker.
+    ``committed`` must cover every partition in the cluster. ``read`` has the application's input
+    partitions, and is empty if they are unknown.
     """
     if read:
         return any(committed[each].offset is None for each in read)
@@ -361,11 +358,9 @@ def _describe_last_commit(marker: CommitMarker) -> LastCommitInfo:
 
 
 def try_parse_commit_marker(metadata: str) -> tuple[CommitMarker | None, bool]:
-    """Parse the metadata string of a committed offset, without raising.
+    """Return the commit marker in an offset's metadata, and whether workers accept it.
 
-    Return ``(marker, is_accepted)``. ``marker`` is the data that a onceflow worker stored with the
-    offset, or None if there is no such data. ``is_accepted`` is False if workers would reject the
-    metadata.
+    The marker is None if the metadata has no valid marker.
     """
     try:
         return parse_marker(metadata), True

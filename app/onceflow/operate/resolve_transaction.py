@@ -40,8 +40,7 @@ if TYPE_CHECKING:
 _OPEN_TRANSACTION_TIMEOUT_S = 45.0
 """How long to wait for open Kafka transactions to end.
 
-Once the dead worker is fenced, only running workers have open transactions. These transactions end
-within milliseconds.
+Once the dead worker is fenced, the remaining transactions end within milliseconds.
 """
 
 
@@ -127,13 +126,10 @@ class TxnCommitEvidence:
 async def gather_commit_evidence(
     runtime: EngineRuntime, branch: BranchId, fencing: EvidenceFencingMode
 ) -> TxnCommitEvidence:
-    """Collect the evidence that decides whether to commit a prepared sink transaction.
+    """Collect the evidence that decides whether to commit the prepared sink transaction ``branch``.
 
-    ``branch`` is the id of the sink transaction. The evidence shows whether the matching Kafka
-    transaction was committed. If ``fencing`` is ``FENCE``, this call also fences the worker that
-    began the transaction.
-
-    The runtime's two-phase-commit sinks (participants) must already be started.
+    The two-phase-commit sinks must already be started. With ``FENCE``, this call also fences the
+    worker that began the transaction.
     """
     incarnation = branch.incarnation
     listed = await runtime.participants.list_prepared_transactions(frozenset({incarnation}))
@@ -161,10 +157,9 @@ async def gather_commit_evidence(
 async def fetch_committed_epochs(
     runtime: EngineRuntime,
 ) -> dict[Incarnation, frozenset[CommitEpoch]]:
-    """Return, by worker instance, the committed Kafka transactions that had rows for sinks.
+    """Return, by worker instance, the epochs of committed transactions that had rows for sinks.
 
-    Each transaction is identified by its commit epoch. The epochs are read from the metadata of the
-    committed offsets. So an epoch that this metadata no longer mentions is not in the result.
+    An epoch is missing once the metadata of the committed offsets no longer mentions it.
     """
     return collect_committed_epochs(await _read_all_commit_markers(runtime))
 

@@ -18,8 +18,7 @@ from onceflow.schemas.schema_cache import SCHEMA_READ_ERRORS, SchemaCache
 def decode_with_schema(schemas: SchemaCache, raw: bytes | None) -> Any:
     """Decode a key or value into JSON-compatible data, using its Schema Registry schema.
 
-    Return None if ``raw`` has no schema id that the registry knows, or does not match the schema.
-    This call does blocking I/O.
+    Return None if no registered schema decodes it. This call does blocking I/O.
     """
     if raw is None or get_schema_prefix(raw) is None:
         return None
@@ -47,11 +46,7 @@ def open_topic_schemas(target: CommandTarget, topic: str) -> Generator[SchemaCac
 
 
 def decode_key_and_value(app: Any, key: bytes | None, value: bytes | None) -> dict[str, Any]:
-    """Decode a record's key and value with their registered schemas.
-
-    Return a dict with the items ``key_decoded`` and ``value_decoded``. An item is omitted if no
-    schema can decode it.
-    """
+    """Return ``key_decoded`` and ``value_decoded``, each only if a registered schema decodes it."""
     runtime = get_runtime(app)
     if runtime.context.settings.schema_registry is None:
         return {}

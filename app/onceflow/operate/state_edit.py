@@ -183,10 +183,9 @@ def _locate_new_row(
 
 
 def _encode_row(table: StoredTable, store_key: bytes, before: bytes | None, value: str) -> bytes:
-    """Check that ``value`` fits the table's value type, and encode it for storage.
+    """Check that the JSON or text ``value`` fits the table's value type, and encode it.
 
-    ``value`` is JSON or text from the command line. ``before`` is the entry's current stored value,
-    or None for a new entry.
+    ``before`` is the entry's current stored value, or None for a new entry.
     """
     codec = table.create_codec()
     declared = codec.values.declared

@@ -70,10 +70,9 @@ def estimate_history_cost(
 async def _fetch_last_hour_offsets(
     config: ClientConfig, changelogs: Iterable[str]
 ) -> tuple[dict[Partition, int], dict[Partition, int]]:
-    """Return the range of offsets that each changelog partition received in the last hour.
+    """Return the start and end offsets of the last hour's records, by changelog partition.
 
-    The result is two dicts: the start offsets and the end offsets. The start offsets omit the
-    partitions that were not written in the last hour.
+    A partition without such records has no start offset.
     """
     with closing(KafkaAdmin(config)) as admin:
         found = await admin.describe_topics(changelogs)

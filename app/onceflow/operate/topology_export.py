@@ -197,12 +197,7 @@ def _list_topic_acls(topic: TopicNode, operations_of: _OperationsByRole) -> Iter
 
 
 def _list_upgrade_acls(own: str, old: str) -> Iterator[RequiredAcl]:
-    """Yield the ACLs that the new version of a blue/green upgrade needs.
-
-    ``own`` and ``old`` are the application ids of the new and the old version. The old version's
-    code is not available, so the names of its changelog topics are unknown. A prefixed ACL covers
-    these topics instead.
-    """
+    """Yield the ACLs that the application ``own`` needs for a blue/green upgrade from ``old``."""
     kind, literal = AclResourceType.TOPIC, AclPatternType.LITERAL
     operations = ("DESCRIBE", "READ", "WRITE")
     yield RequiredAcl(
@@ -214,6 +209,7 @@ def _list_upgrade_acls(own: str, old: str) -> Iterator[RequiredAcl]:
     )
     why = f"blue/green upgrade: dead-letter records of {old}"
     yield RequiredAcl(kind, dead_letter_topic_name(old), literal, ("DESCRIBE", "READ"), why)
+    # The names of the old version's changelogs are unknown without its code, so use a prefixed ACL.
     why = (
         f"blue/green upgrade: changelogs of {old}. For a rollback, the workers of {old} need the "
         f"same ACL on {own}-, and DESCRIBE on the group {own}"

@@ -68,10 +68,9 @@ class AppVersionFamily:
 
     @property
     def inherited_metadata(self) -> dict[Partition, OffsetBackupRecord]:
-        """The metadata records that stay necessary after old application versions are removed.
+        """The metadata records of all versions that must outlive the removal of a version.
 
-        These records identify the removed (retired) versions, and the dead-letter records that are
-        obsolete. They are collected from all versions.
+        They identify the removed versions and the obsolete dead-letter records.
         """
         return {
             key: at
@@ -143,11 +142,7 @@ async def read_version_family(
 
 
 def _find_successor(version: str, metadata: Mapping[str, MetadataRecords]) -> str:
-    """Return the id of the next version in the chain that leads to the active version.
-
-    For a retired version, this is the version that replaced it. For a standby, this is the other
-    version of its blue/green upgrade. Return "" if there is no next version.
-    """
+    """Return the id of the next version on the way to the active version, or ""."""
     for name, theirs in metadata.items():
         if name != version and version in find_retired_versions(theirs):
             return name
@@ -158,14 +153,10 @@ def _find_successor(version: str, metadata: Mapping[str, MetadataRecords]) -> st
 async def find_standby_copy_blockers(
     runtime: EngineComponents, *, has_same_layout: bool = True
 ) -> list[str]:
-    """Return an error message for each standby version that prevents rewriting the state.
+    """Return an error message for each standby whose table copies a rewrite would invalidate.
 
-    During a blue/green upgrade, the standby version may keep a copy of the active version's tables.
-    A command must then not rewrite these tables, because the copy would no longer match. Each
-    message includes advice.
-
-    Pass ``has_same_layout=False`` if the command changes partition counts. The two versions need
-    equal partition counts, so such a command must not run on the standby either.
+    Pass ``has_same_layout=False`` if the command changes partition counts. Such a command is also
+    blocked on the standby, because both versions need equal counts.
     """
     own, family = str(runtime.app.conf.id), await read_version_family(runtime)
     concerned = [

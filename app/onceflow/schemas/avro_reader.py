@@ -28,11 +28,7 @@ from onceflow.schemas.registered_schema import UNION_TYPE, SchemaDefinition
 
 RECORD_TYPES: Final = ("record", "error")
 WRAPPER_NAME: Final = "onceflow_whole"
-"""The name of the one-field Avro record that is put around a non-record schema.
-
-For example, a top-level union is wrapped in this record before fastavro parses it. The record's
-only field also has this name.
-"""
+"""The name of the Avro record that wraps a non-record schema, and of its only field."""
 
 
 AvroDecoder: TypeAlias = Callable[[bytes, int], tuple[Any, int]]
@@ -55,12 +51,13 @@ def parse_avro_schema(schema: SchemaDefinition) -> tuple[Any, Mapping[str, Any]]
 def parse_avro_schema_as_record(schema: SchemaDefinition) -> tuple[Any, Mapping[str, Any]]:
     """Parse an Avro schema, and wrap it in a one-field record if it is not a record.
 
-    The wrapper does not change the encoding. It is needed for fastavro. Without the wrapper,
-    fastavro would parse a union again for each value, and would not find the union's named types.
+    The wrapper does not change the encoding.
     """
     document: Any = json.loads(schema.text, object_hook=_drop_ignored_schema_keys)
     if isinstance(document, dict) and cast("dict[str, Any]", document).get("type") in RECORD_TYPES:
         return _parse_with_references(schema, cast("dict[str, Any]", document))
+    # Without the wrapper, fastavro would parse a union again for each value, and would not find the
+    # union's named types.
     field: dict[str, Any] = {"name": WRAPPER_NAME, "type": document}
     return _parse_with_references(
         schema, {"type": "record", "name": WRAPPER_NAME, "fields": [field]}
@@ -68,22 +65,14 @@ def parse_avro_schema_as_record(schema: SchemaDefinition) -> tuple[Any, Mapping[
 
 
 def get_avro_type(schema: Any) -> Any:
-    """Return the type of a parsed Avro schema, or None if the schema is a union.
-
-    For a dict, this is its ``type`` item, which is a type name or a nested schema. A schema that is
-    only a type name is returned unchanged.
-    """
+    """Return the type name or nested schema of a parsed Avro schema, or None for a union."""
     if isinstance(schema, dict):
         return cast("dict[str, Any]", schema)["type"]
     return schema if isinstance(schema, str) else None
 
 
 def is_avro_bytes_type(schema: Any) -> bool:
-    """Return whether a parsed Avro schema has the type ``bytes``.
-
-    A decimal that is stored as ``bytes`` counts too. This type needs special handling at the top
-    level of a schema: as in Java's serializer, its value then has no length prefix.
-    """
+    """Return whether a parsed Avro schema has the type ``bytes``, as a decimal may too."""
     return get_avro_type(schema) == "bytes"
 
 
@@ -111,10 +100,7 @@ def _parse_with_references(
 
 
 def _drop_ignored_schema_keys(members: dict[str, Any]) -> dict[str, Any]:
-    """Return a copy of one JSON object of an Avro schema, without the keys to ignore.
-
-    These are fastavro's internal keys, and ``logicalType`` if it declares an invalid decimal.
-    """
+    """Copy a schema's JSON object, without fastavro's internal keys and invalid decimal types."""
     ignored = {"__fastavro_parsed", "__named_schemas"}
     if members.get("logicalType") == "decimal" and not _is_valid_decimal(members):
         ignored.add("logicalType")
@@ -289,11 +275,7 @@ class _AvroReaderFactory:
         )
 
     def apply_logical_type(self, read: AvroDecoder, schema: Any) -> AvroDecoder:
-        """Wrap a decoder so that it converts its result to the schema's Avro logical type.
-
-        For example, a ``long`` with the logical type ``timestamp-millis`` becomes a ``datetime``.
-        If the schema has no known logical type, ``read`` is returned unchanged.
-        """
+        """Wrap a decoder so that it applies the schema's Avro logical type, if that is known."""
         if not isinstance(schema, dict):
             return read
         described = cast("dict[str, Any]", schema)
@@ -347,9 +329,7 @@ class _AvroReaderFactory:
         return counted
 
     def _limit_zero_length_values(self, read: AvroDecoder, parts: list[Any]) -> AvroDecoder:
-        """Wrap the decoder ``read``, so that it rejects data with too many zero-length values.
-
-        Without the limit, a few bytes could expand to a huge number of nulls or empty records.
+        """Wrap a decoder so that a few bytes cannot expand to a huge number of empty values.
 
         ``parts`` has the Avro types of the values that each call of ``read`` decodes.
         """
@@ -437,10 +417,9 @@ def _create_fixed_reader(size: int) -> AvroDecoder:
 
 
 def _read_block_count(data: bytes, at: int) -> tuple[int, int]:
-    """Read how many items the next block of an Avro array or map has.
+    """Return the item count and first item position of an Avro array or map block.
 
-    Avro encodes arrays and maps as a series of blocks, and a count of 0 ends the series. Return the
-    count and the position of the block's first item.
+    A count of 0 ends the array or map.
     """
     count, at = read_long(data, at)
     if count < 0:

@@ -89,10 +89,9 @@ def _check_null(value: Any) -> None:
 
 
 def _create_float_check(code: str) -> ValueCheck:
-    """Return a function that raises if a value does not fit a 32-bit or 64-bit float.
+    """Return a function that raises if a value does not fit the `struct` float format ``code``.
 
-    ``code`` is the `struct` format of the float. An integer fits only if the float represents it
-    exactly.
+    An integer must be represented exactly.
     """
     number = Struct(code)
 
@@ -119,8 +118,7 @@ _PRIMITIVE_CHECKS: Final[Mapping[str, ValueCheck]] = {
 def check_default_value_sizes(named: Mapping[str, Any]) -> None:
     """Check that the field defaults of an Avro schema are small enough for fastavro to write.
 
-    fastavro expands nested defaults recursively in C. If a record's default contains the same
-    record type, the recursion never ends and crashes the process.
+    A default that contains itself would crash the process in fastavro's C code.
 
     Raises:
         ValueError: The defaults of one record contain more than `AVRO_DEFAULTS_MAX` values.
@@ -134,11 +132,9 @@ class _DefaultValueCounter:
     def __init__(self, named: Mapping[str, Any]) -> None:
         self._named = named
         self._counts: dict[tuple[str, int], float] = {}
-        """Caches how many values each default of an Avro record type expands to.
+        """Maps (record name, ``id()`` of a default) to how many values the default expands to.
 
-        The key is the record name and the ``id()`` of the default. The count is set to infinity
-        while counting is in progress. A default that contains itself therefore exceeds the size
-        limit.
+        A count in progress is infinity, so a default that contains itself exceeds the limit.
         """
 
     def count(self, schema: Any, value: Any) -> float:
@@ -245,12 +241,11 @@ def _create_array_check(check: ValueCheck | None) -> ValueCheck:
 def create_union_resolver(schema: Any, named: Mapping[str, Any]) -> UnionResolver | None:
     """Return a function that chooses the matching type for each Avro union within a value.
 
-    The function is needed only if an ambiguous union is nested in another union. A union is
-    ambiguous if several of its types accept a dict. For all other schemas, return None, because
-    fastavro chooses the types fast enough.
+    Return None if the choice can be left to fastavro.
     """
     search = _AmbiguousUnionScanner(named)
     search.has_ambiguous_union(schema)
+    # fastavro is fast enough unless an ambiguous union is nested in another union.
     return (
         (lambda value: _UnionBranchSelector(named).resolve(schema, value))
         if search.is_nested
@@ -259,11 +254,9 @@ def create_union_resolver(schema: Any, named: Mapping[str, Any]) -> UnionResolve
 
 
 def find_records_sharing_a_union(schema: Any, named: Mapping[str, Any]) -> dict[str, str]:
-    """Find the Avro record types that appear in a union with other record types.
+    """Map the names of Avro record types that share a union to their full names.
 
-    The result maps each accepted name of such a type to its full name. The full name, such as
-    ``shop.Order``, is always accepted. The short name, such as ``Order``, is accepted if it is
-    unambiguous.
+    The keys are the full names (``shop.Order``) and the unambiguous short names (``Order``).
     """
     search = _AmbiguousUnionScanner(named)
     search.has_ambiguous_union(schema)
@@ -297,11 +290,9 @@ class _AmbiguousUnionScanner:
         self._records: dict[str, bool] = {}
 
     def has_ambiguous_union(self, schema: Any) -> bool:
-        """Return whether an Avro type contains a union with several record or map types.
+        """Return whether an Avro type contains a union in which several types accept a dict.
 
-        Such a union is ambiguous, because each of these types accepts a dict. The result is also
-        True for a record type that contains itself. As a side effect, this method updates
-        ``self.names`` and ``self.is_nested``.
+        A recursive record type counts too. This call updates ``names`` and ``is_nested``.
         """
         if isinstance(schema, list):
             branches = cast("list[Any]", schema)
@@ -328,8 +319,7 @@ class _AmbiguousUnionScanner:
 class _UnionBranchSelector:
     """Selects the matching branch of each Avro union in one value.
 
-    Each ``_match`` method returns a pair. The first item says whether the value fits the type. The
-    second item is the value with its union branches selected.
+    Each ``_match`` method returns (whether the value fits, the value with its branches marked).
     """
 
     def __init__(self, named: Mapping[str, Any]) -> None:
@@ -407,12 +397,9 @@ class _UnionBranchSelector:
         return fits, chosen
 
     def _select_branch(self, branches: list[Any], value: Any) -> tuple[bool, Any]:
-        """Choose the type of an Avro union that fits a value, by the same rules as fastavro.
+        """Choose the branch of an Avro union that fits a value, by the same rules as fastavro.
 
-        The first fitting type that is not a record wins. Otherwise the fitting record type that
-        shares the most fields with the value wins.
-
-        Return whether any type fits, and the value with the choice marked.
+        Return whether any branch fits, and the value with the choice marked.
         """
         if isinstance(value, tuple):
             name, part = cast("tuple[str, Any]", value)
@@ -421,6 +408,7 @@ class _UnionBranchSelector:
             )
             fits, part = self._match(wanted, part)
             return fits, (name, part)
+        # The first fitting non-record wins. Otherwise the record with the most shared fields wins.
         best, fields_max = None, -1
         for branch in branches:
             fits, part = self._match(branch, value)
@@ -447,11 +435,9 @@ def _get_branch_name(branch: Any) -> str:
 def create_avro_writer(
     prefix: bytes, schema: SchemaDefinition, model: ModelDescription | None
 ) -> tuple[Callable[[Any], bytes], SerializerInputTypes]:
-    """Return a function that serializes values as Avro, and a description of its input.
+    """Return a function that serializes values as Avro, and the input types that it accepts.
 
-    The description is a `SerializerInputTypes`, which says which Python values the function
-    accepts. Each serialized value begins with ``prefix``. If ``model`` is given, it describes the
-    class of the values, and a record schema must have all fields of that class.
+    Each serialized value begins with ``prefix``. A record schema must have all fields of ``model``.
     """
     write_data = cast("Callable[..., None]", fastavro.schemaless_writer)
     parsed, named = parse_avro_schema_as_record(schema)
@@ -485,6 +471,7 @@ def create_avro_writer(
     )
     if not is_wrapped:
         return write_record, form
+    # As in Java's serializer, a top-level bytes value has no length prefix.
     if is_avro_bytes_type(known[WRAPPER_NAME]):
         return write_bytes, form
     return lambda value: write_record({WRAPPER_NAME: value}), form

@@ -35,11 +35,7 @@ _extend = cast("Callable[[type, Mapping[str, object]], type[Validator]]", valida
 
 _REFERENCES = {"$ref", "$dynamicRef", "$recursiveRef"}
 _SHORT_BYTES = 100
-"""An allowance of extra bytes, so that short JSON values get enough validation steps.
-
-The maximum number of steps for validating a value against its schema is
-``JSON_SCHEMA_STEPS_PER_BYTE_MAX * (_SHORT_BYTES + len(value))``.
-"""
+"""Added to a JSON value's length, so that short values get enough validation steps."""
 
 
 class TimedPatternMatcher:
@@ -113,11 +109,9 @@ class _ValidationStepBudget:
 
 
 class _StepCountingSchemaDict(dict[str, Any]):
-    """A dict that counts its ``get`` calls, to limit the work of JSON Schema validation.
+    """A JSON Schema object with a ``$ref`` that counts each ``get`` as one validation step.
 
-    It replaces each schema object that contains a reference (``$ref``). Each ``get`` call counts as
-    one validation step. ``get`` raises ValueError once the value being validated has exceeded its
-    step limit.
+    ``get`` raises ValueError once the value being validated has exceeded its step limit.
     """
 
     __slots__ = ("steps",)
@@ -152,13 +146,10 @@ def create_json_validator(schema: SchemaDefinition) -> Callable[[bytes], None]:
         return found
 
     def parse_schema(text: str) -> tuple[Any, str]:
-        """Parse a JSON Schema, and return it together with the value of its ``$schema`` key.
-
-        The key is removed from the returned schema. Otherwise jsonschema would switch from
-        onceflow's validator class to a standard one.
-        """
+        """Parse a JSON Schema, and return it and the value of its removed ``$schema`` key."""
         document: Any = json.loads(text, object_hook=add_step_counter_to_references)
         is_bare = isinstance(document, bool)
+        # With "$schema", jsonschema would switch from our validator class to a standard one.
         return document, "" if is_bare else document.pop("$schema", "")
 
     document, draft = parse_schema(schema.text)

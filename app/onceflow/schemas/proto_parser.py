@@ -42,10 +42,7 @@ _LABELS: Final = {
 }
 
 _OPTION: Final = re.compile(r"(map_entry|packed|allow_alias|features)(\.\w+)?|(\(.+\))(\.\w+)?")
-"""Matches the names of the Protobuf options that the parser may need to keep.
-
-These are the options that affect encoding, such as ``packed``, and custom options in parentheses.
-"""
+"""Matches the Protobuf options that may be kept: encoding options and custom options."""
 _DECIMALS: Final = "confluent.field_meta"
 
 

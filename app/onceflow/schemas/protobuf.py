@@ -63,11 +63,7 @@ the files as KNOWN_DEPENDENCIES in ProtobufSchema.java.
 _HIDDEN_MAP: Final = re.compile(r"\bmap\s*<")
 _MAP_OF_CONNECT: Final = re.compile(r"ConnectDefault\d+Entry")
 _SHORT_BYTES: Final = 20_000
-"""An allowance that lets short Protobuf messages decode to enough fields.
-
-The number of decoded fields is limited in proportion to a message's length in bytes. The limit is
-``VALUES_PER_BYTE_MAX * (_SHORT_BYTES + len(message))``.
-"""
+"""Added to a message's length, so that short messages may decode to enough fields."""
 
 _DEPTH_MAX: Final = 100
 """The maximum nesting depth of a message, which is Protobuf's own limit."""
@@ -79,8 +75,7 @@ _MAP_KEY_TYPES: Final = {3, 4, 5, 6, 7, 8, 9, 13, 15, 16, 17, 18}
 def has_fields_missing_from_schema(found: Any, wanted: Any) -> bool:
     """Return whether the message type ``found`` has fields that the type ``wanted`` lacks.
 
-    ``found`` describes a generated class, and ``wanted`` comes from the registered schema. Nested
-    messages are checked too. A field with an incompatible type counts as missing.
+    Nested messages are checked too. A field with an incompatible type counts as missing.
     """
     seen = {(found, wanted)}
     rest = [(found, wanted)]
@@ -98,11 +93,7 @@ def has_fields_missing_from_schema(found: Any, wanted: Any) -> bool:
 
 
 def find_fields_missing_from_schema(message: Any, wanted: Any) -> list[str]:
-    """Return the fields that are set in ``message``, but that a schema cannot represent.
-
-    ``wanted`` is the descriptor of the schema's message type. A field is returned if ``wanted``
-    lacks it, or has it with an incompatible type.
-    """
+    """Return the fields set in ``message`` that the message type ``wanted`` cannot represent."""
     lost: list[str] = []
     for field, value in message.ListFields():
         known = wanted.fields_by_number.get(field.number)
@@ -210,11 +201,10 @@ class ProtobufSchema:
     def _list_nested_messages_in_java_order(self, kind: Any) -> list[Any]:
         """List the message types nested in ``kind``, numbered as Java clients number them.
 
-        The Schema Registry wire format identifies a nested type by its index. Java counts only the
-        messages that the schema text declares. Python and Go producers also count the entry message
-        that is generated for each ``map<…>`` field. This module writes Java's indexes.
+        This module writes Java's indexes.
         """
         inner = _list_nested_messages(kind)
+        # Python and Go producers count the entry message generated for a map field. Java does not.
         return [each for each in inner if not (self._hides_maps and each.GetOptions().map_entry)]
 
     def _find_message_by_indexes(
@@ -248,10 +238,9 @@ class ProtobufSchema:
         return self._classes[kind]
 
     def find_message_class_and_indexes(self, name: str | None) -> tuple[Any, bytes]:
-        """Return the class of a message type, and the bytes that identify the type.
+        """Return a message type's class, and its message indexes in the registry's wire format.
 
-        These bytes are the message indexes, which follow the schema id in the Schema Registry wire
-        format. If ``name`` is None, the first message type in the schema is used.
+        If ``name`` is None, the first message type in the schema is used.
         """
         messages = self._messages
         if name is not None:
@@ -277,14 +266,10 @@ class ProtobufSchema:
         return b"\0" if indexes == [0] else _encode_varints([len(indexes), *reversed(indexes)])
 
     def create_writer(self, name: str | None, prefix: bytes = b"") -> Callable[[Any], bytes]:
-        """Return a function that serializes values as the Protobuf message type ``name``.
+        """Return a function that serializes dicts and messages as the Protobuf type ``name``.
 
-        If ``name`` is None, the schema's first message type is used. Each serialized value begins
-        with ``prefix``.
-
-        The function accepts dicts and Protobuf messages. If the type is a wrapper such as
-        ``StringValue``, it also accepts plain values such as strings. Kafka Connect uses such
-        wrappers for keys.
+        None selects the schema's first message type. Each result begins with ``prefix``. For a
+        wrapper type such as ``StringValue``, the function also accepts plain values.
         """
         dynamic, indexes = self.find_message_class_and_indexes(name)
         wanted, make = (
@@ -296,6 +281,7 @@ class ProtobufSchema:
         def write_message(value: Any) -> bytes:
             if isinstance(value, dict):
                 return before + dynamic(**make(value)).SerializeToString(deterministic=True)
+            # Kafka Connect uses wrapper messages for keys.
             if not isinstance(value, Message):
                 return prefix + self._encode_wrapped_scalar(wanted, value)
             message: Any = value
@@ -330,13 +316,9 @@ def is_builtin_import(name: str) -> bool:
 
 
 def _choose_message_type_for_bytes(kinds: list[Any], wanted: str | None, content: bytes) -> Any:
-    """Decide which of the candidate message types in ``kinds`` the bytes ``content`` have.
+    """Choose the message type of ``content`` from the candidates in ``kinds``.
 
-    A record's header identifies its message type by index. Producers number nested messages
-    differently, so the same index can denote two types.
-
-    The type with the full name ``wanted`` is preferred. Otherwise choose the only type that parses
-    ``content`` without unknown fields. Raise ValueError if there is not exactly one such type.
+    The type with the full name ``wanted`` is preferred. Raise ValueError if the type is ambiguous.
     """
     if kinds[0] is kinds[-1]:
         return kinds[0]
@@ -386,10 +368,9 @@ def _encode_varints(numbers: Iterable[int]) -> bytes:
 
 
 def collect_schema_files(message_class: Any) -> dict[str, str]:
-    """Return the ``.proto`` files that define a generated Protobuf class.
+    """Map the ``.proto`` files of a generated Protobuf class to their descriptors in base64.
 
-    The result maps each file name to the file's descriptor in base64. Imported files come first.
-    The file that defines the class comes last.
+    The file that defines the class comes last, after its imports.
     """
     files: dict[str, str] = {}
 
@@ -430,14 +411,11 @@ def _load_file_descriptor(text: str, name: str) -> Any:
 
 
 def _mark_kafka_connect_maps(message: Any) -> None:
-    """Mark the nested message types that Kafka Connect generated for maps as map entries.
-
-    Protobuf treats a type as a map entry only if the type has the ``map_entry`` option. Kafka
-    Connect's converter omits this option. Connect recognizes its maps by their type and field names
-    instead (isMapDescriptor in ProtobufData.java).
-    """
+    """Set ``map_entry`` on the nested message types that Kafka Connect generated for maps."""
     for inner in message.nested_type:
         names = [field.name for field in inner.field]
+        # Connect omits the option, and recognizes its maps by their type and field names
+        # (isMapDescriptor in ProtobufData.java).
         if _MAP_OF_CONNECT.fullmatch(inner.name) and names == ["key", "value"]:
             inner.options.map_entry = inner.field[0].type in _MAP_KEY_TYPES
         _mark_kafka_connect_maps(inner)

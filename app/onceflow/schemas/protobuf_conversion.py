@@ -42,8 +42,7 @@ _WRAPPERS: Final = {
 }
 """Maps the name of each Protobuf wrapper message to the Python type that selects it.
 
-For example, a plain ``str`` is written as a ``StringValue``. A wrapper that maps to None, such as
-``Int32Value``, is never chosen automatically.
+A wrapper that maps to None is never chosen automatically.
 """
 _FLOAT: Final = Struct("<f")
 _DIGITS_MAX: Final = int(AVRO_DECIMAL_BYTES_MAX * 2.4)
@@ -65,11 +64,7 @@ _CONVERSION_ERRORS: Final = (ValueError, TypeError, ArithmeticError, json_format
 
 
 def find_wrapper_message_name(value: Any) -> str | None:
-    """Return the name of the Protobuf wrapper message for a plain Python value.
-
-    For example, a ``str`` gives ``google.protobuf.StringValue``. Return None if the value's type
-    has no wrapper.
-    """
+    """Return the full name of the Protobuf wrapper message for a plain value, or None."""
     return next((name for name, fits in _WRAPPERS.items() if fits is value.__class__), None)
 
 
@@ -93,8 +88,7 @@ def get_well_known_decoder(kind: Any) -> Callable[[Any], Any] | None:
 def get_field_encoder(field: Any) -> FieldEncoder | None:
     """Return a function that converts a plain Python value for a Protobuf field.
 
-    Return None if values need no conversion. Also return None if the field holds an ordinary
-    message, that is, a message that is not one of the well-known types.
+    Return None for scalars that need no conversion, and for messages that are not well-known types.
     """
     kind = field.message_type
     if kind is None:
@@ -264,11 +258,7 @@ def _json_to_message(kind: Any, value: Any) -> Any:
 
 
 def _is_message_or_dict_of_its_fields(kind: Any, value: Any) -> bool:
-    """Return whether ``value`` is a Protobuf message, or a dict of message fields.
-
-    A dict counts if it is not empty, and all its keys are field names of the message type ``kind``.
-    A dict never counts for ``google.protobuf.Struct``.
-    """
+    """Return whether ``value`` is a Protobuf message, or a non-empty dict of ``kind``'s fields."""
     if isinstance(value, dict) and value and kind.full_name != _STRUCT:
         return cast("dict[object, object]", value).keys() <= set(kind.fields_by_name)
     return hasattr(cast("object", value), "DESCRIPTOR")
@@ -323,9 +313,8 @@ class FieldBudget:
 class MessageReaderCache(dict[Any, FieldDecoder]):
     """Maps each Protobuf message type to a function that converts its messages to dicts.
 
-    An absent field gets the default that the schema declares, or None if there is no default. An
-    ordinary proto3 field cannot be detected as absent, so it gets the default of its type, such as
-    0.
+    An absent field gets its declared default, or None. An ordinary proto3 field gets its type's
+    default instead, such as 0, because its absence cannot be detected.
     """
 
     def __missing__(self, kind: Any) -> FieldDecoder:
@@ -383,11 +372,8 @@ class MessageReaderCache(dict[Any, FieldDecoder]):
         return partial(self._read_nested_message, kind)
 
     def _read_nested_message(self, kind: Any, value: Any, budget: FieldBudget) -> Any:
-        """Convert the nested Protobuf message ``value``, of type ``kind``, to Python values.
-
-        The conversion function for ``kind`` is created on first use, because a message type may
-        contain itself. ``budget`` limits the total number of decoded fields.
-        """
+        """Convert the nested Protobuf message ``value``, of type ``kind``, to Python values."""
+        # The reader is created on first use, because a message type may contain itself.
         return self[kind](value, budget)
 
 

@@ -152,12 +152,10 @@ class RegistryClient:
         )
 
     def register(self, subject: str, kind: str, text: str) -> int:
-        """Register a schema under a subject, and return the schema id.
+        """Register a schema and return its id. A schema that is already registered keeps its id.
 
-        A schema that is already registered keeps its id.
-
-        If a Protobuf schema imports other files, the caller must register those files first. The
-        subject of an imported file must be the file's name, as Confluent's serializers do.
+        The caller must first register each imported Protobuf file, with its file name as the
+        subject.
         """
         schema = self._registered[subject] = self._to_client_schema(kind, text)
         return self._call_registry(lambda: self._client.register_schema(subject, schema))
@@ -175,11 +173,7 @@ class RegistryClient:
         )
 
     def _to_client_schema(self, kind: str, text: str) -> Any:
-        """Convert a schema's text to a ``Schema`` object of Confluent's client library.
-
-        ``kind`` is the schema format. For Protobuf, the object refers to the registered versions of
-        the files that the schema imports.
-        """
+        """Build a Confluent ``Schema`` object that refers to the schema's registered imports."""
         names: list[str] = []
         if kind == PROTOBUF:
             from onceflow.schemas.protobuf import list_imports  # noqa: PLC0415 - quick starts
@@ -224,11 +218,7 @@ class RegistryClient:
                 references[each.name] = found.schema.schema_str
 
     def _call_registry(self, call: Callable[[], Any], *, is_known: bool = True) -> Any:
-        """Run ``call``, which sends one Schema Registry request, and return the response.
-
-        Return None if the registry reports that the requested object does not exist. A 404 response
-        without a registry error code raises an error, because it must come from another server,
-        such as a proxy.
+        """Run one Schema Registry request. Return the response, or None for a missing object.
 
         Pass ``is_known=False`` for a request that not every registry supports. Every 404 response
         then gives None.
@@ -236,6 +226,7 @@ class RegistryClient:
         try:
             response = call()
         except self._library.SchemaRegistryError as error:
+            # A 404 without a registry error code comes from another server, such as a proxy.
             has_reason = str(error.error_code).startswith(str(_NOT_FOUND))
             if error.http_status_code == _NOT_FOUND and (has_reason or not is_known):
                 return None
@@ -295,11 +286,9 @@ def _check_registry_urls(urls: str) -> None:
 
 
 def _check_urls_use_tls(urls: str, token: str | None) -> None:
-    """Warn or raise if any of the comma-separated registry URLs uses ``http://``.
+    """Warn if a registry URL uses ``http://``, which ignores the configured TLS certificates.
 
-    This check is for a registry with TLS certificates configured, because such a URL ignores them.
-    Raise ConfigError if there is a ``token`` or a URL has credentials, because they would be sent
-    unencrypted. Otherwise only log a warning.
+    Raise ConfigError instead if credentials would be sent unencrypted.
     """
     if not any(url.strip().startswith("http://") for url in urls.split(",")):
         return

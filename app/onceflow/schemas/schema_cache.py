@@ -181,11 +181,8 @@ class SchemaCache:
             self._registry = None
 
     def find_unknown_schema_prefixes(self, values: Iterable[bytes | None]) -> set[bytes]:
-        """Return the schema id prefixes in these values whose schemas are not in the cache.
-
-        A prefix is returned even if an earlier lookup failed, because its schema may have been
-        registered since then.
-        """
+        """Return the schema id prefixes in these values whose schemas are not in the cache."""
+        # Include prefixes whose lookup failed: their schemas may have been registered since.
         return collect_schema_prefixes(values) - self.readers.keys()
 
     def fetch_schema(self, prefix: bytes) -> None:
@@ -266,11 +263,7 @@ class SchemaCache:
     ) -> None:
         """Raise if the subject's latest schema has a data contract rule that clients must apply.
 
-        Such a rule may require field encryption, for example. onceflow cannot apply rules. This
-        call blocks.
-
-        ``spec`` determines the subject. ``uses`` selects the rules to check: those for reading, for
-        writing, or both.
+        onceflow cannot apply rules, such as field encryption. This call blocks.
         """
         try:
             subject = spec.resolve_subject(self.subjects)
@@ -284,8 +277,7 @@ class SchemaCache:
     def create_writer(self, spec: SchemaWriterSpec) -> Callable[[Any], bytes]:
         """Return a function that serializes the keys or values of a topic. This call blocks.
 
-        ``spec`` describes the topic and its schema format. The returned function takes plain Python
-        values, or messages of the Protobuf class in ``spec``.
+        The function takes plain Python values, or messages of the Protobuf class in ``spec``.
         """
         subject = spec.resolve_subject(self.subjects)
         found = self.registry.fetch_latest(subject)

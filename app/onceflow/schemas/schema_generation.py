@@ -95,12 +95,8 @@ def generate_json_schema(model: ModelDescription, describe: ModelDescriber) -> s
 
 
 def make_json_schema_compatible(text: str, latest: str) -> str:
-    """Adapt a generated JSON Schema to be compatible with the subject's latest schema.
-
-    ``text`` is the generated schema, and ``latest`` is the latest registered schema. If the latest
-    schema allows additional properties, the new schema must allow them too. Registries reject it
-    otherwise.
-    """
+    """Adapt the generated JSON Schema ``text`` to be compatible with the subject's ``latest``."""
+    # Registries reject a schema that stops allowing additional properties.
     match json.loads(latest):
         case {"additionalProperties": False}:
             return text
@@ -254,8 +250,7 @@ def _reject_bytes(value: bytes) -> str:
 def create_base64_field_decoder(annotation: Any, describe: ModelDescriber) -> BytesRestorer | None:
     """Return a function that decodes the base64 strings in a value's ``bytes`` fields.
 
-    ``annotation`` is the type of the value. ``describe`` returns the fields of a model class.
-    Return None if the type has no ``bytes`` fields.
+    Return None if the type ``annotation`` has no ``bytes`` fields.
     """
     types = _Base64FieldDecoderFactory(describe)
     restore = types.create_decoder(annotation)

@@ -113,11 +113,7 @@ def _find_patch_targets(module: str) -> list[tuple[dict[str, Any], str, object]]
 
 
 def _iter_namespaces(module: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield the dicts in which a module may hold a reference to a function to patch.
-
-    The first dict is ``module``, the module's globals. The other dicts hold the default values of
-    keyword-only arguments, one dict per function or method.
-    """
+    """Yield a module's globals, and the keyword-only defaults of its functions and methods."""
     yield module
     members: list[object] = [*module.values()]
     for value in module.values():
@@ -130,11 +126,7 @@ def _iter_namespaces(module: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 @contextmanager
 def _patch_hashes_for_determinism() -> Generator[None]:
-    """Give Faust's services, channels and tables the same hashes in every run.
-
-    Each object gets the next number when it is first hashed, instead of a hash of its memory
-    address.
-    """
+    """Give Faust's services, channels and tables the same hashes in every run."""
     numbers = count()
 
     def hash_by_first_use(self: object) -> int:

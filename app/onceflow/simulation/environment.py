@@ -118,17 +118,14 @@ class SimulatedEnvironment(Environment):
         self._scheduler.current.on_exit.append(partial(self._simulate_state_store_crash, database))
 
     def _simulate_state_store_crash(self, database: LocalDatabase) -> None:
-        """Close the state store of a killed process, and leave its files as a crash would.
-
-        A crash loses the buffered writes, but closing RocksDB flushes them to disk. Closing cannot
-        be skipped, because the same real process must open the store again. So the files are copied
-        before the store is closed, and the copy then replaces the flushed store.
-        """
+        """Close the state store of a killed process, and leave its files as a crash would."""
         if not database.is_open:
             return
         if not self.loses_buffered_writes or self._random.random() < _FLUSHED_BEFORE_CRASH:
             database.close()
             return
+        # The store must be closed so that this process can reopen it. Closing flushes the writes
+        # that a crash loses, so restore a copy from before the close.
         path = database.path
         image = path.with_name(f"{path.name}.crashed")
         database.wait_idle()

@@ -49,8 +49,8 @@ class FaultKind(StrEnum):
     STALE_DISK = "stale_disk"
     """The worker restarts with an outdated copy of its data directory.
 
-    First, the worker is killed and its directory is copied. The worker restarts and continues. When
-    the fault ends, the worker is killed again and the copy replaces its directory.
+    The worker is killed twice: to take the copy when the fault begins, and to restore it at the
+    end.
     """
     COMMIT_REQUEST_LOST = "commit_request_lost"
     COMMIT_RESPONSE_LOST = "commit_response_lost"
@@ -97,11 +97,7 @@ class Fault:
 
 
 POINT_WAIT_S: Final = 1.5
-"""How long a simulated fault waits for any worker to reach the fault's crash point.
-
-A crash point is a named step of the commit protocol. If no worker reaches the step in time, the
-fault is injected anyway.
-"""
+"""How long a fault waits for a worker to reach its crash point before it is injected anyway."""
 
 SKEW_S: Final = 20.0
 """The number of seconds by which a clock fault sets a worker's wall clock ahead or back."""
@@ -122,11 +118,7 @@ _LONG_DURATIONS_S: Final = {
     FaultKind.UNKNOWN_COMMIT: (COMMIT_S_MAX + 2,),
     FaultKind.UNKNOWN_ABORT: (COMMIT_S_MAX + 2,),
 }
-"""Maps some kinds of fault to the durations from which one is chosen at random.
-
-These kinds do not use the default durations (``_DURATIONS_S``). They matter most when they last
-longer than a restart or a timeout.
-"""
+"""Replaces ``_DURATIONS_S`` for faults that matter most if they outlast a restart or a timeout."""
 
 _SINK_FAULTS: Final = (FaultKind.SINK_OUTAGE, FaultKind.LOSSY_SINK)
 
@@ -142,11 +134,8 @@ _FATES: Final = {
 def draw_faults(
     random: Random, workers: int, duration_s: float, kinds: Sequence[FaultKind] = (*FaultKind,)
 ) -> list[Fault]:
-    """Choose random faults that begin within ``duration_s`` seconds, sorted by time.
-
-    ``workers`` is the number of workers. Each call uses only a few of the ``kinds``, so that faults
-    of one kind repeat and overlap.
-    """
+    """Choose random faults that begin within ``duration_s`` seconds, sorted by time."""
+    # Use only a few kinds, so that faults of one kind repeat and overlap.
     chosen = [*random.choices(kinds, k=3), *({FaultKind.KILL} & {*kinds})]
     faults = [
         Fault(
@@ -169,8 +158,7 @@ def inject_faults(
 ) -> None:
     """Inject faults into a simulation concurrently, and block until all have ended.
 
-    Workers may still be restarting when this call returns. The faults target the given workers, or
-    all workers by default.
+    Workers may still be restarting afterwards. An empty ``workers`` means all workers.
     """
     targets = workers or simulation.workers
     injections = [_FaultInjector(simulation, fault, databases, targets) for fault in faults]

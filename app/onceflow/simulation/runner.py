@@ -40,11 +40,7 @@ _END_OF_REQUESTS: Final = 113
 _END_OF_RUNS: Final = 114
 """The exit code with which a simulation child process asks to be replaced by a new child.
 
-A child exits with this code after it has run its maximum number of simulations, or after an
-exception.
-
-A child exits with ``_END_OF_REQUESTS`` instead if no more simulations are requested. Any exit code
-other than these two, even 0, means that the simulated code ended the process.
+Any code other than this and ``_END_OF_REQUESTS``, even 0, means that the simulated code exited.
 """
 
 
@@ -143,11 +139,7 @@ def _receive_response(server: subprocess.Popen[bytes]) -> Any:
 
 
 def _run_fork_server(target: str, runs_per_child: int) -> None:
-    """Serve simulation requests from stdin by forking child processes, one at a time.
-
-    ``target`` names the function that runs a simulation, as ``module:name``. It is imported once,
-    before the first fork.
-    """
+    """Serve requests from stdin by calling ``target`` (``module:name``) in forked children."""
     requests, responses = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)  # what the simulated code prints must not mix with the responses

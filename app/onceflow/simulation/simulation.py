@@ -28,18 +28,16 @@ _POLL_S: Final = 0.05
 
 _WAKEUP_DELAYS_S: Final = (0.00005, 0.0005, 0.003)
 _CLOCK_READS_S: Final = (0.000001, 0.000001, 0.00002, 0.0003)
-"""The possible amounts of virtual time that one reading of the clock takes.
+"""The possible virtual durations of one clock reading, which model the machine's load.
 
-Each simulation picks one of these values at random, to model how heavily the machine is loaded. For
-the same purpose, it picks a thread wakeup delay from ``_WAKEUP_DELAYS_S``.
+Each simulation picks one at random.
 """
 
 
 class GuaranteeViolation(NamedTuple):
     """A violation of a processing guarantee that was found in a simulation.
 
-    A failing simulation can be repeated with fewer faults, to find the cause. The repeated
-    simulation counts as the same failure if both violations have the same ``kind`` attribute.
+    When a simulation is repeated with fewer faults, the same ``kind`` means the same failure.
     """
 
     kind: str
@@ -116,12 +114,7 @@ class Simulation:
             return self.scheduler.run(run_scenario_and_shut_down)
 
     def add_worker(self, make_app: Callable[[], Any], prefix: str = "worker") -> SimulatedWorker:
-        """Add a simulated worker without starting it.
-
-        `make_app` is called to create the application each time the worker starts.
-
-        The worker's name is ``prefix`` followed by a number, such as ``worker-0``.
-        """
+        """Add a simulated worker without starting it. Each start calls ``make_app``."""
         name = f"{prefix}-{len(self.workers)}"
         worker = SimulatedWorker(self.scheduler, name, self.directory / name, make_app)
         worker.on_exit.append(partial(self._report_unexpected_exit, worker))
@@ -218,11 +211,7 @@ class _ForwardingLogHandler(logging.Handler):
 
 @contextmanager
 def _capture_logs(listeners: list[Callable[[logging.LogRecord], None]]) -> Generator[None]:
-    """Temporarily redirect logging to the listeners instead of the usual handlers.
-
-    The listeners receive onceflow's messages from level INFO, and other libraries' messages from
-    level WARNING.
-    """
+    """Temporarily redirect logging to the listeners instead of the usual handlers."""
     root, own = logging.getLogger(), logging.getLogger("onceflow")
     handlers, root_level, own_level = root.handlers, root.level, own.level
     root.handlers = [_ForwardingLogHandler(listeners)]

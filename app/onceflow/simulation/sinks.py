@@ -72,11 +72,7 @@ class _DatabaseRequest(Generic[T]):
 
 @dataclass(slots=True)
 class _SinkBookkeepingTables:
-    """The internal tables that the simulated database keeps for one sink of one application.
-
-    For two-phase commit, they hold the prepared transactions, and a marker row with each worker
-    instance's last commit. For the outbox, they hold the applied offsets and the rejected messages.
-    """
+    """The simulated database's two-phase commit and outbox state for one application's sink."""
 
     prepared: dict[BranchId, list[Any]] = field(default_factory=dict[BranchId, list[Any]])
     preparing: dict[BranchId, _DatabaseRequest[None]] = field(default_factory=dict[BranchId, Any])
@@ -134,11 +130,7 @@ class SimulatedDatabase:
         return found
 
     def has_fenced(self, incarnation: Incarnation) -> bool:
-        """Return whether any sink has fenced this worker instance in the database.
-
-        A fenced instance can no longer prepare transactions. The sink stores this status in the
-        instance's marker row.
-        """
+        """Return whether any sink has fenced this worker instance in the database."""
         rows = (each.markers.get(incarnation, _NO_MARKER) for each in self._tables.values())
         return any(row.raised is Standing.RAISED for row in rows)
 
@@ -186,11 +178,8 @@ class SimulatedDatabase:
     def decode_and_check_rows(self, messages: Sequence[bytes], culprit: int | None) -> list[Any]:
         """Decode outbox messages into rows, and check the rows against the table's constraint.
 
-        Raise `RowsRefused` if a message or a row is invalid.
-
-        ``culprit`` is the index by which the caller identifies these messages. It is copied into
-        the error, so that the caller can tell which input was rejected. For a constraint violation,
-        the index is omitted at random, as with a deferred constraint.
+        Raise `RowsRefused` for invalid data. The error may carry ``culprit``, the caller's index
+        for these messages.
         """
         try:
             rows = [
@@ -345,9 +334,8 @@ class SimulatedTwoPhaseSink(Participant):
 class SimulatedOutboxSink(OutboxSink):
     """A sink that writes the rows from its Kafka outbox topic to a `SimulatedDatabase`.
 
-    The database stores the outbox offsets that have been applied. A transaction does not lock these
-    offsets. Instead, it checks them when it writes and again when it commits, to detect a competing
-    worker.
+    It takes no locks. It detects a competing worker by checking the stored outbox offsets at each
+    write and commit.
     """
 
     system = "a simulated database"

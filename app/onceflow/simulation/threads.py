@@ -20,10 +20,9 @@ T = TypeVar("T")
 
 
 class SimulatedLock:
-    """A replacement for `threading.Lock` in a simulation, usable only in a ``with`` statement.
+    """A `threading.Lock` whose waits take virtual time, usable only in a ``with`` statement.
 
-    Waiting for the lock takes virtual time. A thread may therefore sleep or block while it holds
-    the lock.
+    A thread may sleep or block while it holds the lock.
     """
 
     def __init__(self, scheduler: Scheduler) -> None:

@@ -21,17 +21,12 @@ RESTART_S: Final = 0.2
 """The default delay before a simulated worker restarts after its process has exited."""
 
 _BACKOFF_S: Final = 0.1
-"""The scale factor of the extra delay before a crashed simulated worker restarts.
-
-After n crashes, the extra delay is this value times (n - 1) squared. The growing delay keeps crash
-loops cheap to simulate.
-"""
+"""Scales the restart delay that grows with each crash, to keep crash loops cheap to simulate."""
 
 _NAMES: Final = "names"
 """The subdirectory of a worker's data directory in which the worker's name is stored.
 
-A simulated backup or restore of the data directory skips this subdirectory. The stored name is
-valid only in a file with the original inode, so a copy of the file would not work.
+Simulated backups skip it, because the name is valid only in the file with the original inode.
 """
 
 

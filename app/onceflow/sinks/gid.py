@@ -99,11 +99,9 @@ def derive_sink_name(kind: str, *identity: str) -> str:
 
 
 def format_gid(scope: Scope, branch: BranchId, name: str) -> str:
-    """Return the global id (gid) under which a sink transaction is prepared.
+    """Return the global id (gid) under which the sink ``name`` prepares a transaction.
 
-    ``scope`` identifies the application and its Kafka cluster. ``branch`` identifies the worker
-    instance and the epoch. ``name`` is the name of the sink. The id is ASCII and has at most 64
-    bytes.
+    The id is ASCII and has at most 64 bytes.
     """
     gid = f"{scope.gid_prefix}{branch.incarnation}.{branch.commit_epoch}.{name}"
     invariant(
@@ -116,11 +114,7 @@ def format_gid(scope: Scope, branch: BranchId, name: str) -> str:
 
 
 def parse_gid(gid: str, scope: Scope, name: str) -> BranchId | None:
-    """Parse the global id (gid) of a prepared sink transaction.
-
-    Return the transaction's worker instance and epoch. Return None unless the id belongs to the
-    application in ``scope`` and to the sink called ``name``.
-    """
+    """Parse a prepared transaction's global id; return None for another scope or sink name."""
     found = _GID_PATTERN.fullmatch(gid)
     if found is None or found["scope"] != scope.scope or found["name"] != name:
         return None

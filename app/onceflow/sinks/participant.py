@@ -60,10 +60,7 @@ class FinishOutcome(StrEnum):
     """
 
     DONE = "done"
-    """The prepared transaction is committed, either by this call or by an earlier call.
-
-    An earlier commit is recognized by the epoch that the sink has stored for the worker instance.
-    """
+    """The prepared transaction is committed, either by this call or by an earlier call."""
     MISSING = "missing"
     """The sink has no prepared transaction with this id, and no record of its commit.
 

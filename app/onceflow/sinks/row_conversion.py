@@ -241,8 +241,7 @@ def needs_json_storage(value: object) -> bool:
 def prepare_for_msgspec(value: Any) -> Any:
     """Convert a value to dicts and lists if it contains a pydantic dataclass.
 
-    Without this conversion, msgspec would encode the dataclass's fields directly, and bypass
-    pydantic's serializer. Other values are returned unchanged.
+    msgspec would otherwise bypass pydantic's serializer.
     """
     is_affected = may_contain_custom_objects(value) and _has_pydantic_dataclass(value)
     return PlainDataConverter(SerializedFieldSet.ALL)(value) if is_affected else value
@@ -260,11 +259,7 @@ def _has_pydantic_dataclass(value: Any) -> bool:
 
 
 def to_json_text_rejecting_nan(value: object, encoded: bytes) -> str:
-    """Decode JSON bytes to a string, after checking the original value for NaN and infinity.
-
-    ``encoded`` is the JSON encoding of ``value``. Raise SerializationError if ``value`` contains
-    NaN or infinity, which JSON cannot represent.
-    """
+    """Return the JSON ``encoded`` as a string, after `reject_non_finite_floats` accepts it."""
     reject_non_finite_floats(value, encoded)
     return encoded.decode()
 
@@ -272,8 +267,7 @@ def to_json_text_rejecting_nan(value: object, encoded: bytes) -> str:
 def reject_non_finite_floats(value: object, encoded: bytes) -> None:
     """Raise SerializationError if ``value`` contains NaN or infinity.
 
-    JSON cannot represent these numbers, and encoders silently write null for them. ``encoded`` is
-    the JSON encoding of ``value``. The check is skipped if it contains no null.
+    ``encoded`` is the value as JSON, in which these numbers have silently become null.
     """
     if b"null" in encoded and _may_contain_non_finite_float(value := prepare_for_msgspec(value)):
         try:

@@ -194,11 +194,8 @@ class SqlOutbox(OutboxSink):
         return {number: Progress(topic_id, offset) for number, topic_id, offset in rows}
 
     def _write_batches_and_offsets(self, runs: Sequence[OutboxRun]) -> None:
-        """Write batches of outbox messages and their new offsets in the open transaction.
-
-        The offsets are updated first, in partition order. This lock order keeps two workers from
-        deadlocking.
-        """
+        """Write batches of outbox messages and their new offsets in the open transaction."""
+        # Locking the offsets first, in partition order, keeps two workers from deadlocking.
         for run in sorted(runs, key=lambda run: run.number):
             self._advance_stored_offset(run)
         for run in runs:

@@ -149,9 +149,7 @@ class SqlSession(ABC, Generic[E]):
     def _get_error_unless_retriable(self, error: E, should_retry: Callable[[E], bool]) -> E | None:
         """Return None if a failed call should be retried, or the error to raise if not.
 
-        After a lost connection, the call is always retried. For other errors, ``should_retry``
-        decides. If ``should_retry`` itself raises a driver error, that error is returned instead of
-        ``error``.
+        A lost connection is always retried. For other errors, ``should_retry`` decides.
         """
         if not self.is_lost():
             try:

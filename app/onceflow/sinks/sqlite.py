@@ -164,10 +164,9 @@ def get_column_affinity(type_name: str) -> ColumnAffinity | None:
 
 
 def _convert_losslessly_for_affinity(affinity: ColumnAffinity, plain: Any, value: object) -> Any:
-    """Return ``plain`` in a form that a column of this type affinity stores without loss.
+    """Return ``plain`` in a form that a column of this affinity stores without loss, or None.
 
-    Return None if there is no such form. ``value`` is the original Python value. ``plain`` is the
-    same value, already converted to an int, float, str or bytes.
+    ``plain`` is the original ``value``, converted to a type that SQLite supports.
     """
     if type(plain) is float:
         # SQLite's own text would be shorter, so that two keys might become one.
@@ -184,11 +183,9 @@ def _convert_losslessly_for_affinity(affinity: ColumnAffinity, plain: Any, value
 
 
 def _is_text_preserved(affinity: ColumnAffinity, text: str, value: object) -> bool:
-    """Return whether a numeric SQLite column would store ``text`` without changing it.
+    """Return whether a numeric SQLite column keeps ``text`` intact; ``"007"`` would become 7.
 
-    SQLite converts text that looks like a number, so ``"007"`` becomes 7. ``value`` is the Python
-    value that ``text`` came from. For a Decimal, only the numeric value must stay the same. For
-    other types, every character must stay the same.
+    If the original ``value`` is a Decimal, only the number must stay the same.
     """
     if _NUMBER.fullmatch(text.strip()) is None:
         return True
@@ -375,12 +372,9 @@ class SQLite(SqlOutbox):
         return str(identity)
 
     def _open_with_retries(self) -> list[SqliteColumn]:
-        """Open the database file and set up its tables, retrying while the file is locked.
-
-        The retries are needed because SQLite's busy timeout does not apply when it switches to WAL
-        mode.
-        """
+        """Open the database file and set up its tables, retrying while the file is locked."""
         deadline_s = env.monotonic() + SINK_OPEN_S_MAX
+        # SQLite's busy timeout does not apply when it switches to WAL mode.
         while True:
             try:
                 return self._set_up_tables(self._get_connection())

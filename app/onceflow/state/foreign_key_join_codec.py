@@ -87,17 +87,13 @@ A subscriber is a left-table entry that refers to a right-table key.
 PENDING_RANGE: KeyRange = b'["left",', b'["left-'
 """The range of store keys under which a foreign-key join tracks unsent notifications.
 
-When a right-table key changes, the join must notify every left-table entry that refers to it. Until
-all those entries are notified, the store keeps one entry for the changed key in this range. This
-range sorts after `SUBSCRIBER_RANGE`.
+A changed right-table key stays here until all left-table entries that refer to it are notified.
+This range sorts after `SUBSCRIBER_RANGE`.
 """
 
 
 def pack_pending_notification_key(right_key: bytes) -> bytes:
-    """Return the store key that tracks the unsent notifications for a right-table key.
-
-    When a right-table key changes, the join must notify every left-table entry that refers to it.
-    """
+    """Return the store key that tracks the unsent notifications for a right-table key."""
     return b'["left",%b]' % _key_to_json(right_key)
 
 
@@ -117,11 +113,10 @@ def unpack_key_ranges(row: bytes) -> tuple[KeyRange, ...]:
 
 
 def pack_subscription_state(state: SubscriptionState) -> bytes:
-    """Encode the state of one left-table entry in a foreign-key join.
+    """Encode a left-table entry's subscription to a right-table key in a foreign-key join.
 
-    The entry subscribes to the right-table key that it refers to, and receives that key's value as
-    a response. The first line of the result identifies the subscription. The second line has the
-    status of the response. The value from the right table follows.
+    Line 1 identifies the subscription, and line 2 has the response status. The right-table value
+    follows.
     """
     (key, number, version), status, right = state
     return b"%d %d %b\n%b\n%b" % (

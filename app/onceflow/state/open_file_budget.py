@@ -26,11 +26,7 @@ def raise_open_file_limit() -> int:
 
 
 def compute_open_files_per_store(allowed: int, stores_max: int) -> int:
-    """Return how many SST files each state store may keep open.
-
-    ``allowed`` is the process's limit on open files. ``stores_max`` is the number of stores that
-    share this limit.
-    """
+    """Return how many SST files each store may keep open, if the process limit is ``allowed``."""
     share = (allowed - OTHER_FILES) // max(1, stores_max)
     return min(STORE_OPEN_FILES_MAX, max(STORE_OPEN_FILES_MIN, share))
 

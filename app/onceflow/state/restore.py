@@ -125,11 +125,9 @@ class RestoreLoader:
         *,
         now_ms: int,
     ) -> Iterator[int]:
-        """Write any number of changelog records, in chunks of limited size.
+        """Call `load` on chunks of changelog records, and yield the next offset after each chunk.
 
-        ``keys``, ``values`` and ``offsets`` have one item per record. The next changelog offset to
-        read is yielded after each chunk. The caller should let the event loop run between chunks.
-        Raises the same errors as `load`.
+        The caller should let the event loop run between chunks.
         """
         start = 0
         while start < len(keys):

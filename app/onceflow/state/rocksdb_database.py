@@ -58,18 +58,14 @@ _MISSING = "No such file or directory"
 
 
 def translate_rocksdb_error(error: Exception, path: Path) -> Exception:
-    """Convert an error from rocksdict to the onceflow error that should be raised.
-
-    ``path`` is the store's directory. This function also clears the frames in the error's
-    traceback. Otherwise the traceback could keep a RocksDB iterator alive, and the iterator would
-    keep the database locked. The store could then not be reopened while the error is handled.
+    """Convert a rocksdict error of the store at ``path``, and clear its traceback's frames.
 
     Returns:
-        ConfigError if the store is open elsewhere. TaskCorrupted if files are damaged or missing;
-        the store must then be wiped and restored. StorageFailed if the disk is full, read-only or
-        broken. An error that is not from RocksDB, such as a programming error or an interrupt, is
-        returned unchanged.
+        ConfigError if the store is open elsewhere. TaskCorrupted if the store must be wiped and
+        restored. StorageFailed if the disk has failed or is full. An error that is not from RocksDB
+        is returned unchanged.
     """
+    # A frame may hold a RocksDB iterator, whose lock would prevent reopening the store.
     traceback.clear_frames(error.__traceback__)
     text = str(error)
     if isinstance(error, OnceflowError) or type(error) is not Exception:
@@ -101,10 +97,9 @@ def build_store_locked_error(path: Path, details: str) -> ConfigError:
 
 
 _MEMTABLE_SHARE = 4
-"""The divisor that gives the memtables' share of the memory budget for state stores.
+"""The memtables may use at most the state stores' memory budget divided by this number.
 
-The memtables may use at most the budget divided by this number. The rest goes to the block cache,
-where memory speeds up reads more.
+The rest goes to the block cache, where memory speeds up reads more.
 """
 
 _STALL_STEP_S = 0.001
@@ -112,21 +107,15 @@ _STALL_STEP_S = 0.001
 
 _ARENA_BYTES = 64 * 1024
 _ARENA_BYTES_MIN = 4 * 1024
-"""The lower limit of the arena block size, the unit in which a RocksDB memtable allocates.
+"""The smallest block in which a memtable allocates. A tight budget shrinks blocks to this size.
 
-onceflow normally uses blocks of ``_ARENA_BYTES``. It uses smaller blocks if one block per memtable
-would take more than half of the memory budget for memtables.
-
-RocksDB's default of 1 MB is too large. A few rows in each table would exceed the budget, and every
-write would wait for flushes.
+With RocksDB's default of 1 MB, a few rows per table would exceed the budget and stall every write.
 """
 
 _MEMTABLE_BYTES = 4 * 1024 * 1024
 """The maximum size that a memtable reaches before RocksDB flushes it.
 
-The actual limit is the smaller of this value and a quarter of the memory budget for all memtables.
-The value is small so that a memtable stays in the CPU cache. A random insert then takes 0.8 us,
-compared with 1.7 us in a memtable of 32 MB.
+A small memtable stays in the CPU cache: a random insert takes 0.8 us, against 1.7 us at 32 MB.
 """
 
 _FILTER_SHARE = 0.01
@@ -137,10 +126,9 @@ the time of an agent that mostly sees new keys.
 """
 
 _FILTERS_SHARE = 4
-"""The divisor that limits the total size of the memtables' Bloom filters.
+"""The memtables' Bloom filters may use at most the memtable budget divided by this number.
 
-The filters may use at most the memory budget for memtables, divided by this number. The limit is
-needed because even an idle memtable has a filter.
+The limit is needed because even an idle memtable has a filter.
 """
 
 _MEMTABLES_MAX = 8
@@ -153,26 +141,19 @@ memtables long before that.
 _L0_MERGE_FILES = 8
 _L1_BYTES = 16 * 1024 * 1024
 _FILE_BYTES = 8 * 1024 * 1024
-"""The target size of an SST file in RocksDB's level 1.
+"""The target size of a level-1 SST file, tuned with ``_L0_MERGE_FILES`` and ``_L1_BYTES``.
 
-It is tuned together with ``_L0_MERGE_FILES`` and ``_L1_BYTES``. These settings keep level 1 about
-as small as the data that one compaction adds to it. With RocksDB's default of 256 MB for level 1,
-every compaction would rewrite the whole table.
-
-Measured with 12 tables of 16 MB, the settings reduce the CPU time per row from 1.8 to 1.1 us. They
-reduce write stalls to a third.
+With RocksDB's default level 1 of 256 MB, every compaction would rewrite the whole table. For 12
+tables of 16 MB, this tuning cuts CPU time per row from 1.8 to 1.1 us, and write stalls to a third.
 """
 
 _L1_BYTES_MAX = 64 * 1024 * 1024
 _L1_TOTAL_BYTES = 512 * 1024 * 1024
-"""The total size that all tables share for level 1 of their RocksDB files.
+"""The total size of RocksDB's level 1 for all tables. One table gets at most ``_L1_BYTES_MAX``.
 
-One table gets at most ``_L1_BYTES_MAX``.
-
-A large level 1 helps a busy table, because the table then needs one level fewer. In a table of 0.8
-GB, compactions then rewrite 250 instead of 550 bytes for each changed 80-byte row. A large level 1
-is wasteful for a rarely written table, because each compaction rewrites the whole level for a few
-rows. This waste grows with the number of tables, so the total is limited.
+A large level 1 saves a busy table one level: at 0.8 GB, compactions rewrite 250 instead of 550
+bytes per changed 80-byte row. The total is limited because a rarely written table rewrites its
+whole level 1 for a few rows.
 """
 
 _RESERVED_FILES = 10
@@ -247,11 +228,7 @@ class StoreMemoryBudget:
         """
         self._checked_ms: int | None = None
         self._registry_lock: Final = env.lock()
-        """Protects the collection of open stores, which several threads use.
-
-        The event loop adds stores. The thread that closes a store removes it. A restore thread
-        iterates over all stores.
-        """
+        """Protects the collection of open stores, which several threads use."""
 
     def register(self, flush: Callable[[], None], flush_if_old: Callable[[int], None]) -> None:
         """Register a store's flush callbacks, so that the memory budget can flush the store.
@@ -273,41 +250,31 @@ class StoreMemoryBudget:
     def flush_stores_if_needed(self, now_ms: int) -> None:
         """Flush state stores whose unflushed rows are too old or use too much memory.
 
-        Call this method after every write to any store.
-
-        A store with old unflushed rows is flushed in the background, even if the store is idle.
-        This limits how much a killed worker must restore from the changelog.
-
-        If the memtables exceed their share of the memory budget, all stores are flushed. The call
-        then waits for the flushes, without holding the GIL. So a slow disk or a busy machine slows
-        the worker down instead of filling its memory.
+        Call this after every write to any store. If memory is short, the call waits for the flushes
+        without holding the GIL.
         """
         is_known, self._checked_ms = now_ms == self._checked_ms, now_ms
         if is_known and self.memtable_bytes() <= self.memtable_bytes_max:
             return  # a commit writes to each of its stores, at the same time
         with self._registry_lock:
             stores = dict(self._stores)
+        # Idle stores too: this limits how much a killed worker must restore from the changelog.
         for flush_if_old in stores.values():
             flush_if_old(now_ms)
         if self.memtable_bytes() <= self.memtable_bytes_max:
             return
         for flush in stores:
             flush()
+        # Wait, so that a slow disk slows the worker down instead of filling its memory.
         until_s = monotonic() + limits.STORE_STALL_S_MAX
         while self.memtable_bytes() > self.memtable_bytes_max and monotonic() < until_s:
             sleep(_STALL_STEP_S)
 
     @contextmanager
     def force_flush_on_write(self) -> Generator[None, None, None]:
-        """Make a write inside the ``with`` block flush all column families of its store.
-
-        The block temporarily sets RocksDB's write buffer limit to one byte. RocksDB responds to the
-        full buffer with an atomic flush in the background.
-
-        rocksdict's ``flush`` method is unsafe, because it flushes only one column family, even with
-        ``atomic_flush``. A changelog offset could then reach the disk without its rows. This was
-        seen with rocksdict 0.3.29: after a kill, the offset was stored but the tables were empty.
-        """
+        """Make a write in the ``with`` block start an atomic background flush of its store."""
+        # A full write buffer triggers an atomic flush. flush() in rocksdict 0.3.29 covers only one
+        # column family, even with atomic_flush, so an offset could reach the disk without its rows.
         self._write_buffers.set_buffer_size(1)
         try:
             yield

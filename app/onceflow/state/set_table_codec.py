@@ -64,9 +64,7 @@ Earlier versions of onceflow wrote the set's key as raw bytes instead of JSON.
 def build_set_key_prefix(inner: bytes, bounds: bytes = b"") -> bytes:
     """Return the prefix that the store keys of all members of one set share.
 
-    ``inner`` is the set's table key, as JSON. ``bounds`` is the encoded window start and end, or
-    empty for a table without windows. The prefix consists of ``bounds``, the length of ``inner``,
-    and ``inner``.
+    ``inner`` is the set's table key, as JSON. ``bounds`` is the encoded window, or empty.
     """
     return bounds + len(inner).to_bytes(_LENGTH_BYTES, "big") + inner
 
@@ -101,11 +99,7 @@ def quote_raw_bytes(text: bytes) -> bytes:
 
 
 def unquote_raw_bytes(text: bytes) -> bytes:
-    """Convert a JSON string such as ``"b'ann'"`` back to the raw bytes ``ann``.
-
-    This reverses `quote_raw_bytes`. JSON that does not hold the ``repr`` of bytes is returned
-    unchanged.
-    """
+    """Reverse `quote_raw_bytes`: ``"b'ann'"`` becomes ``ann``. Other JSON is returned unchanged."""
     if not text.startswith(BYTES_REPR_PREFIXES):
         return text
     printed = cast("str", read_json(text))
@@ -117,10 +111,9 @@ def unquote_raw_bytes(text: bytes) -> bytes:
 
 
 def encode_operation_key(operation: int, bounds: bytes, inner: bytes) -> bytes:
-    """Return Faust's changelog key for an operation on a set.
+    """Return Faust's changelog key for an operation, such as ``ADD``, on a set.
 
-    ``operation`` is ``ADD``, ``DISCARD`` or ``UPDATE``. ``bounds`` is the encoded window start and
-    end, or empty for a table without windows. ``inner`` is the set's table key.
+    ``inner`` is the set's table key. ``bounds`` is the encoded window, or empty.
     """
     inner = quote_raw_bytes(inner)
     key = to_changelog_key(bounds + inner) if bounds else inner
@@ -130,10 +123,9 @@ def encode_operation_key(operation: int, bounds: bytes, inner: bytes) -> bytes:
 def set_operations_to_rows(
     keys: Sequence[bytes], values: Sequence[bytes | None], *, windowed: bool
 ) -> dict[bytes, bytes | None]:
-    """Convert the changelog records of a set table to writes and deletions for the store.
+    """Convert a set table's changelog records to one store row per affected member.
 
-    The result has one store key for each affected set member. The value is ``PRESENT`` if the
-    member's last operation added it, and None if that operation removed it.
+    The value is ``PRESENT`` for an added member, and None for a removed member.
     """
     rows: dict[bytes, bytes | None] = {}
     for key, value in zip(keys, values, strict=True):

@@ -129,13 +129,10 @@ def find_rebuild_reasons(
     now_ms: int,
     trusted_for_ms: int,
 ) -> dict[str, RebuildReason]:
-    """Find the tables whose local state cannot be trusted and must be restored again.
+    """Map each table whose local state must be restored again to the reason.
 
-    The result maps each such table to the reason. The key ``"*"`` means the whole store.
-
-    ``stored`` is the metadata on disk. It must match the application, cluster and topic ids in
-    ``identity``. A table is also not trusted if it was last caught up with its changelog at least
-    ``trusted_for_ms`` ago.
+    The key ``"*"`` means the whole store. A table is trusted for ``trusted_for_ms`` after it last
+    caught up with its changelog.
     """
     if stored.app and stored.app != identity.app:
         return {
@@ -194,10 +191,9 @@ APP_ROW = b"app"
 CLUSTER_ROW = b"cluster"
 APPLIED_ROW = b"applied_ms"
 FLUSHED_ROW = b"flushed_ms"
-"""The metadata key that a store writes only to trigger a flush of RocksDB.
+"""The metadata key that a store writes to flush, because only a write starts an atomic flush.
 
-A write is the only way to start an atomic flush of all column families. The value under this key is
-the time at which the oldest unflushed row was written.
+Its value is the time at which the oldest unflushed row was written.
 """
 
 _TOPIC_PREFIX = b"topic/"
@@ -304,11 +300,7 @@ class StoreDirectory:
             self._marker_fd = self._acquire_lock()
 
     def find_rebuild_reason(self) -> RebuildReason | None:
-        """Return the reason why the store must be rebuilt, or None if none is found.
-
-        This check runs before RocksDB is opened. It detects another format version, and damaged or
-        missing files.
-        """
+        """Return why the store must be rebuilt, or None. This check does not open RocksDB."""
         marker = self._read_marker_file()
         version = marker.get("format")
         if version != FORMAT_VERSION:
@@ -402,13 +394,11 @@ class StoreDirectory:
         return cast("dict[str, object]", contents) if isinstance(contents, dict) else {}
 
     def _write_marker_file(self, contents: dict[str, object]) -> None:
-        """Overwrite the JSON file that marks this directory as a state store.
-
-        The file is written in place, because replacing it would lose the lock on it. If a crash
-        leaves the file half written, the store is rebuilt when it is next opened.
-        """
+        """Overwrite the JSON file that marks this directory as a state store."""
         with _translate_os_errors(self.path):
             text = orjson.dumps(contents)
+            # Write in place, because replacing the file would lose its lock. If a crash leaves it
+            # half written, the store is rebuilt.
             os.ftruncate(self._marker_fd, 0)
             os.pwrite(self._marker_fd, text, 0)
             os.fsync(self._marker_fd)
@@ -485,11 +475,9 @@ def _open_database_and_metadata(
 
 
 def _check_column_families_exist(metadata: StoreMetadata, database: RocksDatabase) -> None:
-    """Raise `TaskCorrupted` if a table has a stored changelog offset but no column family.
-
-    Without this check, the restore would start at that offset, and the earlier rows would be lost.
-    """
+    """Raise `TaskCorrupted` if a table has a stored changelog offset but no column family."""
     lost = sorted(metadata.positions.keys() & database.created_tables)
+    # The restore would start at the stored offset, and the earlier rows would be lost.
     if lost:
         raise TaskCorrupted(
             f"The state store {database.path} has changelog offsets for {lost}, but not the "

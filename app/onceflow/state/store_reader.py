@@ -171,11 +171,7 @@ def _build_read_options_with_upper_bound(stop: bytes | None) -> ReadOptions:
 
 
 def _raise_if_scan_ended_early(family: Rdict, last: bytes | None, stop: bytes | None) -> None:
-    """Raise an error if a scan ended early, for example at a damaged RocksDB block.
-
-    ``last`` is the last key that the scan returned. A new iterator steps past that key, and the
-    iterator's status is checked.
-    """
+    """Raise if a scan stopped at the key ``last`` because of an error, such as a damaged block."""
     cursor = family.iter(_build_read_options_with_upper_bound(stop))
     if last is None:
         cursor.seek_to_first()

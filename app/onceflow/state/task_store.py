@@ -164,16 +164,14 @@ class TaskStore(StoreReader):
         return self._metadata.get_last_caught_up_ms(table)
 
     def validate_changelog_offset_or_clear(self, table: str, high_watermark: int) -> bool:
-        """Clear ``table`` if its stored offset is beyond the end of its changelog.
+        """Clear ``table`` if its stored offset is beyond the end of its changelog (INV-STATE-2).
 
-        Return True if the table is kept, and False if it was cleared.
-
-        The offset can be beyond the end if the changelog topic was recreated, or lost records in an
-        unclean leader election. Rows that came from the lost records must be removed (INV-STATE-2).
+        Return True if the table is kept.
         """
         position = self._metadata.positions.get(table)
         if position is None or position <= high_watermark:
             return True
+        # The changelog was recreated, or lost records in an unclean leader election.
         self.clear_table(table)
         self.rebuild_reasons[table] = RebuildReason(
             RebuildCause.AHEAD_OF_CHANGELOG,
@@ -183,13 +181,10 @@ class TaskStore(StoreReader):
         return False
 
     def apply(self, changes: Mapping[str, TableChanges], *, now_ms: int) -> None:
-        """Write the changes of one committed epoch to the store, in one atomic batch.
+        """Write the rows and changelog offsets of one epoch to the store, atomically.
 
-        The batch holds the rows and the changelog offsets of all tables. Call this only after Kafka
-        has committed the epoch, and only when every table of the store is restored.
-
-        The call marks all tables as caught up at ``now_ms``, including tables that did not change.
-        To update only that time, pass no changes.
+        Call this only after Kafka has committed the epoch and every table is restored. It marks all
+        tables as caught up at ``now_ms``, even if ``changes`` is empty.
 
         Raises:
             TaskCorrupted: RocksDB found damaged files. Close the store, open it again and restore
@@ -247,10 +242,10 @@ class TaskStore(StoreReader):
     def open_ttl_index(
         self, table: str, layout: ttl_index.TtlIndexLayout, *, now_ms: int
     ) -> Iterator[None]:
-        """Enable a table's TTL index, so that later writes to the table also update the index.
+        """Enable a table's TTL index, and first rebuild the index if it is outdated.
 
-        An outdated index is first rebuilt from the table's rows. This generator yields after each
-        chunk of rows, so that the event loop can run. Raises the same errors as ``apply``.
+        This generator yields between chunks, so that the event loop can run. It raises like
+        ``apply``.
         """
         name = ttl_index.ttl_index_name(table)
         index = self._database.add_table(name, self._budget)
@@ -302,21 +297,13 @@ class TaskStore(StoreReader):
         self._dirty_since_ms = None
 
     def flush_if_old(self, now_ms: int) -> None:
-        """Flush the store if any row has been unflushed for at least ``STORE_FLUSH_MS``.
-
-        The store is also flushed if the clock was set back. `StoreMemoryBudget` calls this method.
-        """
+        """Flush if a row has been unflushed for ``STORE_FLUSH_MS``, or the clock was set back."""
         since_ms = self._dirty_since_ms
         if since_ms is not None and not 0 <= now_ms - since_ms < STORE_FLUSH_MS:
             self.flush()
 
     def close(self) -> None:
-        """Flush and close the store, and unlock its directory. Idempotent.
-
-        Open scans are closed too. The call waits for the atomic flush, because rocksdict would
-        otherwise flush one column family at a time while closing. A kill during that could leave
-        rows without their changelog offset.
-        """
+        """Flush and close the store, end its scans, and unlock its directory. Idempotent."""
         if self._closed:
             return
         self._closed = True
@@ -326,6 +313,8 @@ class TaskStore(StoreReader):
                 scan.close()
             try:
                 self.flush()
+                # On close, rocksdict flushes one column family at a time. A kill during that could
+                # leave rows without their changelog offset.
                 self._database.wait_until_flushed()
             finally:
                 self._database.close()
@@ -398,12 +387,7 @@ class TaskStore(StoreReader):
     def _write(
         self, batch: WriteBatch, changes: Mapping[str, TableChanges], now_ms: int | None
     ) -> None:
-        """Write ``batch`` to RocksDB, and then update the changelog offsets in memory.
-
-        ``changes`` has the new offset of each table. The offsets are updated only if the write
-        succeeds. If the store had no unflushed rows, ``now_ms`` becomes the time of its oldest
-        unflushed row.
-        """
+        """Write ``batch`` to RocksDB, and then update the changelog offsets in memory."""
         try:
             self._database.write(batch)
         except TaskCorrupted as error:

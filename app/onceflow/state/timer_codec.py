@@ -48,8 +48,7 @@ before this prefix.
 LEGACY_INDEX_VALUE = b"1"
 """The constant value that earlier versions of onceflow stored in timer index entries.
 
-An index entry schedules a check of a key's timers or session windows. An entry with this value does
-not show which of the two the table holds.
+It does not show whether the table holds timers or session windows.
 """
 
 _EMPTY = -1
@@ -57,30 +56,21 @@ _PAGE = re.compile(rb'\{"":-?\d+,"of":(.*)\}', re.DOTALL)
 
 
 def session_page_key(row_key: bytes, last_ms: int) -> bytes:
-    """Return the store key of a page, which is an additional row of session windows.
+    """Return the store key of a page: a row for the sessions that overflow the row ``row_key``.
 
-    A table key with many sessions has a main row and several pages. ``row_key`` is the store key of
-    the main row. ``last_ms`` identifies the page.
+    ``last_ms`` identifies the page.
     """
     return b'%b{"":%d,"of":%b}' % (ROWS_FROM, last_ms, row_key[BOUNDS_BYTES:])
 
 
 def to_main_row_key(store_key: bytes) -> bytes:
-    """Return the store key of the main row that a page of sessions belongs to.
-
-    A table key with many sessions has a main row and additional rows (pages). The store key of a
-    main row is returned unchanged.
-    """
+    """Return the store key of a session page's main row. Other keys are returned unchanged."""
     page = _PAGE.fullmatch(store_key, BOUNDS_BYTES)
     return store_key if page is None else store_key[:BOUNDS_BYTES] + page[1]
 
 
 def timer_index_key(row_key: bytes, index_time_ms: int) -> bytes:
-    """Return the store key of the index entry that schedules a check of a row's timers.
-
-    ``row_key`` is the store key of the row that holds the timers or sessions. ``index_time_ms`` is
-    the time of the check.
-    """
+    """Return the store key of the index entry that schedules a check of a row's timers."""
     encoded_time = encode_sortable_seconds(index_time_ms / 1000)
     return encoded_time + encoded_time + row_key[BOUNDS_BYTES:]
 

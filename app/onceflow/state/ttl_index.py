@@ -37,8 +37,7 @@ The index covers all writes to its table before that offset.
 _BLOCK_KEYS_MAX: Final = 256
 """The maximum number of keys that are packed into one entry (block) of the TTL index.
 
-A block is checked when its oldest key expires. Each key of the block that has not expired yet then
-gets a separate entry.
+When a block's oldest key expires, each of its unexpired keys gets a separate entry.
 """
 
 _decode_block: Final = msgpack.Decoder(list[bytes]).decode
@@ -78,14 +77,11 @@ def stage_index_keys(batch: WriteBatch, index: ColumnFamily, keys: Iterable[byte
 
 
 def stage_index_blocks(batch: WriteBatch, index: ColumnFamily, keys: Iterable[bytes]) -> None:
-    """Add keys to a TTL index through a RocksDB write batch, with many keys per entry.
-
-    Such an entry is called a block. A block's RocksDB key ends with a hash of its contents, so a
-    block never overwrites a different block.
-    """
+    """Add keys to a TTL index through a write batch, with many keys per entry (block)."""
     ordered = sorted(keys)
     for start in range(0, len(ordered), _BLOCK_KEYS_MAX):
         block = msgpack.encode(ordered[start : start + _BLOCK_KEYS_MAX])
+        # The hash in the key keeps a block from overwriting a different block.
         digest = blake2b(block, digest_size=16).digest()
         batch.put(ordered[start][:TIME_DIGITS] + digest, block, index)
 

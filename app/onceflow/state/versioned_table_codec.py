@@ -51,8 +51,7 @@ These rows are the heads of the version trees. All other rows sort before this p
 def _encode_version_node_address(address: VersionNodeAddress) -> bytes:
     """Encode the end time and level of a version tree node as a 16-byte store key prefix.
 
-    A version tree holds the past values of one table key. The result is cached, because the nodes
-    of many table keys have the same address.
+    The result is cached, because many table keys have nodes with the same address.
     """
     return encode_window_bounds(address.end_ms / 1000, -1.0 - address.level)
 
@@ -66,10 +65,7 @@ def build_version_node_key(address: VersionNodeAddress, text: bytes) -> bytes:
 
 
 def split_version_node_key(store_key: bytes) -> tuple[VersionNodeAddress, bytes]:
-    """Split the store key of a version tree node into the node's address and the table key.
-
-    A version tree holds the past values of one table key. The table key is returned as JSON.
-    """
+    """Split a version tree node's store key into the node's address and the JSON table key."""
     end_s, level = (
         decode_sortable_seconds(store_key[:8]),
         decode_sortable_seconds(store_key[8:BOUNDS_BYTES]),
@@ -95,11 +91,7 @@ def _size_or_none(row: bytes | None) -> int | None:
 
 
 def pack_version_row(content: VersionTreeHead | VersionNode) -> bytes:
-    """Encode one part of a key's version history as a value for the state store.
-
-    The history is a tree. ``content`` is either the head, which holds the latest version, or a node
-    for older versions.
-    """
+    """Encode the head or a node of a key's version tree as a value for the state store."""
     if isinstance(content, VersionTreeHead):
         since_ms, row = content.latest
         head = [since_ms, _size_or_none(row), *content.levels]

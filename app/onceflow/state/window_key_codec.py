@@ -63,9 +63,7 @@ class WindowKeyParts(NamedTuple):
 def encode_sortable_seconds(seconds: float) -> bytes:
     """Encode a finite float exactly, as eight bytes that sort in numeric order.
 
-    This is the usual order-preserving form of IEEE doubles. A non-negative number gets its sign bit
-    set. A negative number has all its bits inverted. ``-0.0`` stays distinct from ``0.0``, and
-    sorts before it.
+    ``-0.0`` sorts before ``0.0``.
     """
     if 0.0 < seconds < math.inf:
         return _DOUBLE.pack(-seconds)  # the same with its sign bit set
@@ -73,6 +71,7 @@ def encode_sortable_seconds(seconds: float) -> bytes:
         math.isfinite(seconds), "INV-KEY-1: a window bound must be a finite number", seconds=seconds
     )
     (bits,) = cast("tuple[int]", _BITS.unpack(_DOUBLE.pack(seconds)))
+    # The usual order-preserving form: invert all bits if negative, otherwise set the sign bit.
     return _BITS.pack(bits ^ _ALL if bits & _SIGN else bits | _SIGN)
 
 
@@ -111,11 +110,7 @@ def split_window_key(store_key: bytes) -> WindowKeyParts:
 
 
 def expired_key_range(table: str, horizon_start_s: float) -> tuple[bytes, bytes]:
-    """Return the store key range of all windows that start before ``horizon_start_s``.
-
-    The range is ``(start, stop)``, and excludes ``stop``. ``table`` is used only in an error
-    message.
-    """
+    """Return the store key range ``[start, stop)`` of windows that start before the horizon."""
     invariant(
         math.isfinite(horizon_start_s),
         "INV-KEY-1: an expiry horizon must be a finite number",
@@ -181,13 +176,10 @@ def from_changelog_keys(keys: Iterable[bytes]) -> list[bytes]:
 
 
 def to_changelog_keys(store_keys: Collection[bytes]) -> list[bytes]:
-    """Convert many store keys of a windowed table to changelog keys.
-
-    Each distinct pair of window start and end is formatted once per call. The formatted pairs are
-    not cached between calls, because the times in timer index entries rarely repeat.
-    """
+    """Convert many store keys of a windowed table to changelog keys."""
     bounds = [key[:BOUNDS_BYTES] for key in store_keys]
     distinct = dict.fromkeys(bounds)
+    # Not cached between calls, because the times in timer index entries rarely repeat.
     texts = dict(zip(distinct, _format_bounds_column(distinct), strict=True))
     join = b"".join
     return [
@@ -218,10 +210,9 @@ _suffix_of_bounds: dict[bytes, bytes] = {}
 
 
 def _convert_uncached_key(key: bytes, cut: int) -> bytes:
-    """Convert a changelog key to a store key when its window bounds are not cached yet.
+    """Convert a changelog key to a store key, and cache its window bounds if possible.
 
-    ``cut`` is the index at which the bounds begin in ``key``. The bounds are added to the cache if
-    they are in Faust's exact format.
+    ``cut`` is the index at which the bounds begin in ``key``.
     """
     suffix = key[cut:]
     bounds = _parse_bounds(key, suffix)
@@ -234,10 +225,9 @@ def _convert_uncached_key(key: bytes, cut: int) -> bytes:
 
 
 def _parse_bounds(key: bytes, suffix: bytes) -> bytes:
-    """Parse the window start and end of a changelog key, and encode them for a store key.
+    """Encode a changelog key's ``suffix``, ``,[start,end]]``, as the bounds of a store key.
 
-    ``suffix`` is the end of ``key``, in the form ``,[start,end]]``. Raise DeserializationError if
-    the key does not have the format of a windowed table.
+    Raise DeserializationError if the key does not have the format of a windowed table.
     """
     try:
         parsed: object = orjson.loads(suffix.rstrip()[1:-1]) if key.startswith(b"[") else None

@@ -49,10 +49,9 @@ EXIT_NOT_NEEDED = 0
 
 
 def build_coordinator_app_args(app_path: str) -> list[str]:
-    """Return the command-line arguments that pass ``app_path`` to the coordinator process.
+    """Return the command-line arguments that make the coordinator process import ``app_path``.
 
-    That process imports the application to find out whether a coordinator is needed, and where to
-    store the coordinator's data.
+    The application determines whether a coordinator is needed, and where its data is stored.
     """
     return [f"--app={app_path}"]
 
@@ -68,8 +67,7 @@ def run_embedded_coordinator(
 ) -> Generator[str]:
     """Run a single-node coordinator during the ``with`` block, and yield its address.
 
-    The coordinator is a child process, and is restarted if it exits. ``program`` is the command
-    that starts it, and ``arguments`` are appended to that command.
+    The coordinator is a child process, and is restarted if it exits.
     """
     (port,) = find_free_ports(1)
     lifeline, writer = open_supervisor_liveness_pipe()
@@ -174,8 +172,7 @@ def run_single_worker(
 ) -> int:
     """Run a worker in this process until it stops, and return its exit code.
 
-    An application with two-phase-commit sinks needs a coordinator. If no coordinator is configured,
-    an embedded coordinator is started. Its process exits when this process exits.
+    Two-phase-commit sinks get an embedded coordinator, unless a coordinator is configured.
     """
     gc.freeze()  # the garbage collector need not scan the modules imported so far
     app = import_app(app_path)

@@ -37,11 +37,10 @@ _PER_PROCESS_CALLS: Final[dict[object, str]] = {
 _HARMLESS_PACKAGES: Final = frozenset(
     {"onceflow", "faust", "mode", "aiohttp", "logging", "prometheus_client", "rich", "_strptime"}
 )
-"""Packages that are exempt from the check for values that make forking unsafe.
+"""Packages that are safe to fork even if their import reads the clock, the pid or random numbers.
 
-These packages may read the clock, the process id or random numbers at import time. For onceflow,
-faust and mode, `reinitialize_after_fork` replaces the resulting values. For the other packages,
-workers can safely share the values.
+`reinitialize_after_fork` replaces these values for onceflow, faust and mode. Workers can share the
+values of the other packages.
 """
 
 _RESEEDED_PACKAGES: Final = frozenset({"numpy", *sys.stdlib_module_names})
@@ -131,10 +130,9 @@ def _describe_fork_unsafe_call(called: Any) -> str:
 
 
 def _find_importing_module(frame: FrameType | None) -> FrameType | None:
-    """Walk up the stack from ``frame``, and return the frame of the module being imported.
+    """Return the frame of the module being imported, searching up the stack from ``frame``.
 
-    Return None if there is no such module, or if the call comes from a package that is known to be
-    safe to fork.
+    Return None outside an import, and for calls from packages that are safe to fork.
     """
     while frame is not None:
         package = _get_package_name(frame)

@@ -253,11 +253,7 @@ def _import_app(app_path: str) -> ForkSafetyReport:
 
 
 def _describe_env_conflict(variables: set[str]) -> str:
-    """Return the message that explains why per-worker environment variables prevent forking.
-
-    ``variables`` are the variables that differ per worker and that the application read at import
-    time. Return "" if the set is empty.
-    """
+    """Explain why reading these per-worker variables prevents forking; return "" if none."""
     names = ", ".join(sorted(variables))
     return (
         f"the application reads per-worker environment variables at import time: {names}"
@@ -298,8 +294,7 @@ def _fork_worker() -> int | None:
 def _find_fork_obstacle(files: set[str]) -> str:
     """Return the reason why forking this process is unsafe, or "" if it is safe.
 
-    Forking is unsafe if importing the application has opened a file or started a thread. ``files``
-    has the files that were already open before the import.
+    ``files`` has the files that were open before the application was imported.
     """
     opened = sorted(_list_open_files() - files)
     if opened:

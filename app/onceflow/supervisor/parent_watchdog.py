@@ -24,11 +24,9 @@ def open_supervisor_liveness_pipe() -> tuple[int, int]:
 
 
 def terminate_when_supervisor_exits(descriptor: int, drain_timeout_s: float) -> None:
-    """Start a thread that terminates this process when its supervisor exits.
+    """Start a thread that terminates this process when the supervisor's pipe is closed.
 
-    This call returns immediately. The thread waits until the supervisor's end of the pipe
-    ``descriptor`` is closed. It then sends SIGTERM to this process, and SIGKILL ``drain_timeout_s``
-    later.
+    The thread sends SIGTERM, and SIGKILL ``drain_timeout_s`` later.
     """
 
     def wait_for_eof_and_terminate() -> None:

@@ -31,11 +31,9 @@ from onceflow.limits import (
 )
 
 RUN_RESTART_WINDOW_S = 3600.0
-"""The period in which a worker's restarts count toward the restart limit in a bounded run.
+"""The period in which a worker's restarts count toward the restart limit with ``--until-end``.
 
-In a bounded run (``--until-end``), a stalled worker exits only after five minutes. The usual
-period, `RESTART_WINDOW_S`, is too short for that: a worker that keeps stalling would never reach
-the limit.
+`RESTART_WINDOW_S` would be too short, because a stalled worker exits only after five minutes.
 """
 
 EXIT_FAILURE = 1
@@ -140,10 +138,9 @@ class StartWorker(Struct, frozen=True):
 
 
 class ScheduleRestart(Struct, frozen=True):
-    """Instructs the supervisor to restart a worker after a delay.
+    """Instructs the supervisor to restart worker number ``part``, which exited with ``code``.
 
-    ``part`` is the worker's number, and ``code`` is its exit code. The supervisor logs the exit,
-    waits for ``delay_s``, and then passes ``RestartBackoffElapsed`` to the restart policy.
+    After ``delay_s``, the supervisor passes ``RestartBackoffElapsed`` to the restart policy.
     """
 
     part: int
@@ -280,11 +277,7 @@ class RestartPolicy:
         return [ScheduleRestart(exited.part, exited.code, delay_s)]
 
     def _on_exit_while_stopping(self, exited: WorkerExited) -> list[SupervisorEffect]:
-        """Record that a worker has exited during a shutdown.
-
-        The supervisor exits after its last worker. If any worker exits with code 4 (data at risk),
-        the supervisor also exits with code 4.
-        """
+        """Record a worker's exit during a shutdown, and update the supervisor's exit code."""
         self._record_exit(exited)
         if exited.code == EXIT_DATA_AT_RISK:
             self.exit_code = EXIT_DATA_AT_RISK

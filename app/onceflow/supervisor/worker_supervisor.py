@@ -95,10 +95,9 @@ class WorkerPoolConfig:
 
 
 def build_worker_command(config: WorkerPoolConfig, part: int, lifeline: int) -> WorkerCommand:
-    """Return the command line and the environment variables that start one worker.
+    """Return the command line and environment that start worker number ``part``.
 
-    ``part`` is the worker's number. ``lifeline`` is the file descriptor of the pipe by which the
-    worker detects that the supervisor has exited.
+    ``lifeline`` is the pipe by which the worker detects that the supervisor has exited.
     """
     command = (
         *config.program,
@@ -137,13 +136,10 @@ def supervise(config: WorkerPoolConfig) -> int:
 
 
 def supervise_with_coordinator(config: WorkerPoolConfig) -> int:
-    """Run the workers like ``supervise``, together with an embedded coordinator.
-
-    No coordinator is started if the settings already name one. The embedded coordinator stops only
-    after the workers, because they send it their last reports while they shut down.
-    """
+    """Run the workers like ``supervise``, with an embedded coordinator if none is configured."""
     if config.settings.coordinator is not None:
         return supervise(config)
+    # The coordinator stops last, because workers send it reports while they shut down.
     with run_embedded_coordinator(build_coordinator_app_args(config.app_path)) as address:
         return supervise(replace(config, coordinator=address))
 

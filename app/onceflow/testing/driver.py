@@ -56,9 +56,8 @@ _STEP_S = 0.001
 _IDLE_STEPS_MAX = 20
 """The number of polls without progress after which the test driver forces a commit.
 
-The driver normally commits only after all records are processed. But the remaining records may
-themselves be waiting for a commit. The limit counts polls instead of seconds, so that a pause on a
-busy machine does not force a commit.
+Unprocessed records may be waiting for that commit. Counting polls instead of seconds tolerates
+pauses on a busy machine.
 """
 
 _CHECK_INTERVAL_S = 0.02
@@ -474,16 +473,13 @@ class TopologyDriver:
         return [task.watermarks for _, task in sorted(self._runtime.tasks.open.items())]
 
     async def _commit_epoch_with_retries(self) -> None:
-        """Process and commit all pending records, then commit once more to advance watermarks.
-
-        If the extra transaction is aborted, the watermarks that it carried are lost. Both steps are
-        then repeated.
-        """
+        """Process and commit all pending records, then commit once more to advance watermarks."""
         machine = self._runtime.inbox.machine
         while True:
             await self.settle()
             attempt_id = machine.attempt_id
             await self._commit_current_epoch()
+            # An aborted transaction loses the watermarks that it carried, so both steps repeat.
             if machine.attempt_id == attempt_id:
                 return
 

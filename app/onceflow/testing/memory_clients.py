@@ -187,11 +187,9 @@ class MemoryLog:
     def read(
         self, partition: Partition, offset: int, records_max: int, fetch: int
     ) -> RecordRun | None:
-        """Return up to ``records_max`` consecutive records of a partition, from ``offset`` on.
+        """Return up to ``records_max`` records from ``offset`` on, or None if there are none.
 
-        Return None if there are no such records. ``fetch`` is a counter that the consumer
-        increments when it restarts a partition. It is copied into the result, so that the consumer
-        can recognise records from before a restart.
+        ``fetch`` is copied into the result, so that the consumer can recognize stale records.
         """
         first = max(0, offset - self._starts.get(partition, 0))
         records = self._records[partition][first : first + records_max]
@@ -392,11 +390,7 @@ class MemoryOffsetReader:
         """Do nothing: there is no coordinator to find."""
 
     async def replace_invalid_probe(self, *_witness: object) -> None:
-        """Do nothing: the in-memory log has no test offset to repair.
-
-        With real Kafka, workers commit a test offset (a *probe*) to check the group coordinator.
-        The real reader overwrites that offset if its metadata would make older workers exit.
-        """
+        """Do nothing: the in-memory log has no test offset (probe) to repair."""
 
     def close(self) -> None:
         """Do nothing: there are no threads to stop."""
@@ -466,8 +460,8 @@ class MemoryTransactionalProducer:
     def savepoint(self) -> Callable[[], bool]:
         """Return a function that discards the records produced after this call.
 
-        If any of those records has headers, an explicit partition or a delivery callback, the
-        function discards nothing and returns False.
+        The function is all-or-nothing, and returns whether it succeeded. It cannot discard a record
+        with headers, an explicit partition or a delivery callback.
         """
         records, reports = len(self._entries), len(self._reports)
 
@@ -668,8 +662,7 @@ class MemoryConsumer:
     def start_at(self, offsets: Mapping[Partition, int]) -> Coroutine[object, object, int]:
         """Start delivering the records of partitions from the given offsets.
 
-        Records from earlier fetches of these partitions become stale. The returned coroutine gives
-        the new fetch generation, a number that distinguishes fresh records from stale records.
+        The coroutine returns the new fetch generation. Records of earlier generations are stale.
         """
         generation = next(self._generations)
         for partition, offset in offsets.items():

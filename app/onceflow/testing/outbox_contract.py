@@ -331,8 +331,7 @@ def _try_apply_row_once(
 ) -> bool:
     """Write and commit the test row ``number`` through ``sink``, unless it is already applied.
 
-    Return False if the target system is unavailable, and True otherwise. ``before_commit`` is
-    called between the write and the commit.
+    Return False if the target system is unavailable.
     """
     try:
         at = sink.progress().get(0)

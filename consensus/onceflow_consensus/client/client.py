@@ -82,10 +82,7 @@ _PERMANENT_REFUSALS = frozenset(
         RefusalReason.NOT_TAKEN_OVER,
     }
 )
-"""The rejection reasons that are permanent, such as a failed authentication.
-
-The client fails such a request immediately. Retrying it, even on another node, would not help.
-"""
+"""The rejection reasons for which a retry cannot help, even on another node."""
 
 _PERMANENT_REFUSAL_NAMES = frozenset(refusal.name for refusal in _PERMANENT_REFUSALS)
 

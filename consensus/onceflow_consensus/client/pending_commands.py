@@ -20,10 +20,9 @@ from onceflow_consensus.sessions import CommandStatus
 from onceflow_consensus.transport.codec import SubmitRequest
 
 _FRAME_BYTES = 128 * 1024
-"""The size limit of the commands that are sent in one frame, in bytes.
+"""The size limit of the commands in one frame. A single larger command is still sent.
 
-A single command that is larger is still sent. A burst of commands is split into several frames. The
-cluster can then process one frame while the client handles the responses to the previous frame.
+Splitting a burst lets the cluster process one frame while the client handles earlier responses.
 """
 
 _OK = int(CommandStatus.OK)
@@ -32,9 +31,8 @@ _SESSION_LOST_STATUSES = frozenset({CommandStatus.SESSION_EXPIRED, CommandStatus
 _WINDOW = MAX_UNANSWERED_COMMANDS // 2
 """The maximum number of commands that a client has in flight.
 
-The cluster stores each command's result until a later command acknowledges it. So it stores both
-the results of in-flight commands and results that the client has just received. This limit is
-therefore half the number of results that the cluster can store per session.
+It is half of the cluster's limit, because the cluster also stores results that the client has
+received but not yet acknowledged.
 """
 
 
@@ -115,11 +113,10 @@ class PendingCommands:
         return SubmitRequest(request_id, self.session, self.first_unanswered, first, commands)
 
     def resolve_outcomes(self, first_sequence: int, outcomes: list[bytes]) -> bool:
-        """Complete the futures of commands with the outcomes that the cluster returned.
+        """Complete consecutive commands, from ``first_sequence`` on, with their outcomes.
 
-        ``outcomes`` belongs to consecutive commands, starting with the sequence number
-        ``first_sequence``. Return False if the cluster rejected a command temporarily. The caller
-        must then resend the pending commands.
+        Return False if a command was rejected temporarily. The caller must then resend the pending
+        commands.
         """
         in_flight = self._in_flight
         is_complete = True

@@ -81,13 +81,9 @@ def _send_accepted(state: PaxosState, message: PaxosMessage, index: LogIndex) ->
 
 
 def handle_accept(state: PaxosState, message: PaxosMessage) -> None:
-    """Accept the proposer's entries, and update the decided (commit) index.
+    """Handle ACCEPT or DECIDE: append the entries, and update the decided (commit) index.
 
-    The entries are rejected if the local log lacks the entry that precedes them.
-
-    This function also handles DECIDE messages, which announce the decided index. A DECIDE gets a
-    response only if it is rejected, or if it is outdated. It is outdated if its log position is
-    below the local decided index.
+    The message is rejected if the local log lacks the preceding entry.
     """
     previous = message.position
     if not is_contiguous(previous, message.entries, message.term):
@@ -107,11 +103,7 @@ def handle_accept(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def _reject_accept(state: PaxosState, message: PaxosMessage) -> None:
-    """Reject an ACCEPT message because its entries do not continue the local log.
-
-    The local log lacks the entry that precedes the new entries. The response includes the highest
-    index at which the two logs may match.
-    """
+    """Reject entries that do not continue the local log, with a hint where the logs may match."""
     nearest = min(message.index, state.log.last_index)
     hint = find_conflict_by_term(state.log, nearest, message.log_term)
     state.post(
@@ -140,10 +132,9 @@ def handle_snapshot(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def install_snapshot(state: PaxosState, received: RaftSnapshot) -> bool:
-    """Replace the log and the cluster membership with a received snapshot, and return True.
+    """Replace the log and the cluster membership with a received snapshot.
 
-    Return False instead if the log already contains the snapshot's last entry, or has decided that
-    index. Also return False if the snapshot does not list this replica as a member.
+    Return False if the snapshot is not needed, or does not list this replica as a member.
     """
     if received.index <= state.log.commit_index:
         return False

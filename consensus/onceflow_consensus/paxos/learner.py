@@ -68,9 +68,7 @@ def _adapt_proposer_to_membership(state: PaxosState) -> None:
 
 
 def _advance_applied_index(state: PaxosState, index: LogIndex, entry_bytes: int) -> None:
-    """Record that the state machine has applied the entries up to ``index``.
-
-    Then resume any work that was waiting for those entries.
+    """Record that the entries up to ``index`` are applied, and resume work that waited for them.
 
     ``entry_bytes`` is the size of the newly applied entries.
     """
@@ -96,12 +94,8 @@ def handle_entries_applied(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def handle_persisted(state: PaxosState, message: PaxosMessage) -> None:
-    """Handle the log writer's report that entries or a snapshot are durable.
-
-    Entries are marked as durable only if the report belongs to the currently promised ballot. A
-    report from an older ballot is unreliable, because its entries may since have been replaced and
-    then appended again.
-    """
+    """Handle the log writer's report that entries or a snapshot are durable."""
+    # Ignore entries reported under an older ballot: they may have been replaced and appended again.
     if message.index and message.term == state.promised.number:
         state.log.unstable.stable_to(EntryId(message.log_term, message.index))
     received = message.raft_snapshot

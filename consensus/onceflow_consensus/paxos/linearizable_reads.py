@@ -35,12 +35,9 @@ def handle_read_request(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def release_early_reads(state: PaxosState) -> None:
-    """Ask a quorum to confirm this leader, so that the queued reads can be served.
-
-    Do nothing until this leader has committed an entry of its own ballot. Before that, its commit
-    index may be out of date.
-    """
+    """Ask a quorum to confirm this leader, so that the queued reads can be served."""
     index = state.log.commit_index
+    # The commit index may be stale until the leader has committed an entry of its own ballot.
     if not state.early_reads or state.log.term_at(index) != state.promised.number:
         return
     for message in state.early_reads:
@@ -108,9 +105,5 @@ def _release_confirmed_reads(state: PaxosState) -> None:
 
 
 def handle_read_index_response(state: PaxosState, message: PaxosMessage) -> None:
-    """Store the leader's response to a read that this replica forwarded.
-
-    The response contains the read index. The read can be served once the log is applied up to that
-    index.
-    """
+    """Store the read index that the leader returned for a forwarded read."""
     state.read_states.append(ConfirmedRead(message.index, message.context))

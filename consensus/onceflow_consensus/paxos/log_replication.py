@@ -36,10 +36,9 @@ from onceflow_consensus.raft.progress_tracker import FollowerProgress, FollowerR
 
 
 def advance_decided_index(state: PaxosState) -> bool:
-    """Advance the decided (commit) index, and return whether it advanced.
+    """Decide the last entry that a quorum has accepted, if it belongs to the current ballot.
 
-    The new index is the last entry that a quorum has accepted. The index advances only if that
-    entry belongs to the current ballot.
+    Return whether the decided (commit) index advanced.
     """
     index = state.tracker.committed_index()
     is_own = state.log.matches(EntryId(state.promised.number, index))
@@ -132,10 +131,7 @@ def _retransmit_to_peer(state: PaxosState, peer_id: PeerId) -> None:
 
 
 def handle_unreachable_acceptor(state: PaxosState, peer_id: PeerId) -> None:
-    """Stop pipelining entries to an acceptor after a message to it was probably lost.
-
-    The acceptor is put into the PROBE state, in which the proposer finds out which entries it has.
-    """
+    """Switch an acceptor from pipelining to probing, after a message to it was probably lost."""
     progress = state.tracker.progress.get(peer_id)
     is_running = progress is not None and progress.state is FollowerReplicationMode.REPLICATE
     if progress is not None and is_running and state.phase is ProposerPhase.ACCEPT:
@@ -143,12 +139,9 @@ def handle_unreachable_acceptor(state: PaxosState, peer_id: PeerId) -> None:
 
 
 def handle_leadership_transfer(state: PaxosState, message: PaxosMessage) -> None:
-    """Handle a request to transfer the leadership to another replica.
+    """Handle a request to transfer the leadership to the message's ``sender``.
 
-    The message's ``sender`` is the target of the transfer. A replica that is not the leader
-    forwards the request to the leader. The leader ignores the request if the target is not a voter,
-    or if a transfer to that target is already in progress. If the target is the leader itself, the
-    current transfer is cancelled.
+    A request that names the leader itself cancels the current transfer.
     """
     transferee = message.sender
     if state.phase is not ProposerPhase.ACCEPT:

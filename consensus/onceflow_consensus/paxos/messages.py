@@ -16,11 +16,10 @@ from onceflow_consensus.raft.messages import NO_PEER, Entry, EntryId, LogIndex, 
 
 
 class Ballot(msgspec.Struct, frozen=True, gc=False, order=True):
-    """A Paxos ballot: one replica's attempt to become the leader.
+    """A Paxos ballot: the attempt of the replica ``owner`` to become the leader.
 
-    Ballots are ordered by ``number`` and then by ``owner``, the id of that replica. At most one
-    replica wins a quorum for each number, because an acceptor promises each number only once. The
-    number therefore works like a Raft term, and is stored as the term of log entries.
+    Ballots are ordered by ``number``, then by ``owner``. An acceptor promises each number only
+    once, so the number serves as the Raft term of log entries.
     """
 
     number: Term = 0

@@ -31,11 +31,7 @@ def send_fetch(state: PaxosState) -> None:
 
 
 def start_acceptor_sync(state: PaxosState, to: PeerId) -> None:
-    """Start replicating the log to an acceptor that has sent its promise.
-
-    If the local log contains the acceptor's last entry, replication starts after that entry.
-    Otherwise it starts after the acceptor's last decided (committed) entry.
-    """
+    """Start replicating the log to an acceptor that has sent its promise."""
     promise = state.proposal.promises[to]
     agreed = promise.last.index if state.log.matches(promise.last) else promise.commit_index
     progress = state.tracker.progress[to]
@@ -76,11 +72,7 @@ def probe_acceptor(state: PaxosState, to: PeerId) -> None:
 
 
 def send_decide(state: PaxosState, to: PeerId) -> None:
-    """Send the decided (commit) index to an acceptor in a DECIDE message.
-
-    Nothing is sent unless the acceptor is in the REPLICATE state. The acceptor responds if it lacks
-    entries.
-    """
+    """Send the decided (commit) index to an acceptor that is in the REPLICATE state."""
     progress = state.tracker.progress[to]
     if to not in state.proposal.promises or progress.state is not FollowerReplicationMode.REPLICATE:
         return

@@ -172,12 +172,7 @@ def handle_promise(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def handle_ballot_refusal(state: PaxosState, message: PaxosMessage) -> None:
-    """Handle an acceptor's rejection of this replica's ballot.
-
-    If the acceptor has promised the same ballot number to a replica with a lower id, this replica
-    starts a higher ballot. Otherwise this replica stops proposing in two cases: too few acceptors
-    remain for a quorum, or it was copying the log of the rejecting acceptor.
-    """
+    """Handle an acceptor's rejection of this ballot, which may end or replace the ballot."""
     other = Ballot(message.term, message.vote)
     state.elections.observe(other)
     if state.phase is ProposerPhase.FOLLOW or message.index != state.promised.number:
@@ -244,12 +239,10 @@ def _fetch_best_log(state: PaxosState) -> None:
 
 
 def handle_fetched_snapshot(state: PaxosState, message: PaxosMessage) -> None:
-    """Install a snapshot that this replica requested from an acceptor.
-
-    The snapshot is installed even if this replica has since abandoned its ballot. That is safe
-    because a snapshot contains only decided entries, and it avoids repeating a long transfer.
-    """
+    """Install a snapshot that this replica requested from an acceptor."""
     proposal, received = state.proposal, message.raft_snapshot
+    # Install it even after abandoning the ballot, to avoid repeating a long transfer. That is safe,
+    # because a snapshot has only decided entries.
     is_wanted = state.phase is ProposerPhase.FOLLOW or message.sender == proposal.source
     if received is None or not is_wanted or not install_snapshot(state, received):
         return
@@ -259,10 +252,9 @@ def handle_fetched_snapshot(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def _adopt_promised_entries(state: PaxosState, message: PaxosMessage) -> None:
-    """Append the entries that an acceptor sent with its promise.
+    """Append the entries from the promise of the acceptor whose log is being copied.
 
-    The promise comes from the acceptor whose log the proposer is copying. The entries are ignored
-    unless they directly follow the last decided entry or the last copied entry.
+    Entries that would leave a gap are ignored.
     """
     proposal = state.proposal
     entries = tuple(item for item in message.entries if item.index > state.log.commit_index)

@@ -22,8 +22,7 @@ PeerId = int
 EVERY_INDEX = 2**64 - 1
 """The value that `committed_index` returns for an empty set of voters.
 
-The commit index of a joint quorum is the minimum over two sets of voters. This value is larger than
-any real index, so an empty set does not affect that minimum.
+It exceeds every real index, so that an empty set does not affect a joint quorum's minimum.
 """
 
 
@@ -72,9 +71,8 @@ def vote_result(voters: AbstractSet[PeerId], votes: Mapping[PeerId, bool]) -> Vo
 class JointVoters:
     """The voters of a cluster, including the old voters during a membership change.
 
-    ``incoming`` holds the voters of the current or new configuration. ``outgoing`` holds the voters
-    of the old configuration, and is empty unless the configuration is joint. In a joint
-    configuration, a decision needs a majority of each set.
+    ``outgoing`` has the old voters, and is otherwise empty. A decision needs a majority of each
+    non-empty set.
     """
 
     incoming: frozenset[PeerId] = frozenset()
@@ -99,11 +97,7 @@ class JointVoters:
         return min(index, committed_index(self.outgoing, acked)) if self.outgoing else index
 
     def vote_result(self, votes: Mapping[PeerId, bool]) -> VoteResult:
-        """Count the votes, and return whether the vote is won, lost or pending.
-
-        Winning needs a majority of the incoming voters and a majority of the outgoing voters. The
-        vote is lost if it is lost in either set.
-        """
+        """Count the votes. Winning needs a majority of both the incoming and outgoing voters."""
         results = {vote_result(self.incoming, votes), vote_result(self.outgoing, votes)}
         if VoteResult.LOST in results:
             return VoteResult.LOST

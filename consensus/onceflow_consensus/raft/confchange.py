@@ -276,11 +276,7 @@ def apply_single_voter_change(
 def enter_joint_configuration(
     before: MembershipConfiguration, changes: tuple[SinglePeerChange, ...], *, auto_leave: bool
 ) -> ConfChangeResult:
-    """Start a membership change in which the old and the new voters decide together.
-
-    The current voters become the outgoing (old) set. Applying ``changes`` to them gives the
-    incoming (new) set.
-    """
+    """Start a membership change in which the old and the new voters decide together."""
     if before.is_joint:
         raise ConfChangeRefused(ConfChangeRefusalReason.ALREADY_JOINT)
     if not before.voters.incoming:

@@ -55,12 +55,8 @@ def handle_timeout_now(state: RaftState, _message: Message) -> None:
 
 
 def maybe_campaign(state: RaftState, campaign: CampaignType) -> None:
-    """Start an election, unless this replica is the leader or may not be elected.
-
-    ``state.is_promotable`` says whether the replica may be elected. The replica must also have
-    applied all committed membership changes, because a change may remove the replica or alter the
-    quorum.
-    """
+    """Start an election, unless this replica is the leader or may not be elected."""
+    # An unapplied membership change may remove this replica or alter the quorum.
     if state.role is Role.LEADER or not state.is_promotable or _has_unapplied_change(state):
         return
     _become_candidate_and_request_votes(state, campaign)
@@ -103,15 +99,8 @@ def _become_candidate_and_request_votes(state: RaftState, campaign: CampaignType
 
 
 def handle_vote_request(state: RaftState, message: Message) -> None:
-    """Grant or reject a candidate's vote request.
-
-    A replica grants one vote per term. The candidate's log must be at least as up to date as the
-    local log. A learner votes too, because it may have been promoted to a voter without knowing it
-    yet.
-
-    A rejection carries the local commit index. A candidate may need that index to learn that this
-    voter was removed from the cluster. Otherwise the candidate would keep waiting for this vote.
-    """
+    """Grant or reject a candidate's vote request."""
+    # A learner votes too, because it may have been promoted without knowing it yet.
     can_vote = (
         state.vote == message.sender
         or (state.vote == NO_PEER and state.raft_leader == NO_PEER)
@@ -121,6 +110,8 @@ def handle_vote_request(state: RaftState, message: Message) -> None:
     # A grant uses the request's term. A rejection uses the local term, so that a stale candidate
     # learns of it.
     if not granted:
+        # The rejection carries the commit index, from which a candidate can learn that this voter
+        # was removed, and stop waiting for its vote.
         reject_vote(state, message)
         return
     state.post(
@@ -173,13 +164,9 @@ def handle_vote_response(state: RaftState, message: Message) -> None:
 
 
 def _adopt_commit_index_from_rejection(state: RaftState, committed: EntryId) -> bool:
-    """Adopt the commit index that a peer sent with its vote rejection.
+    """Commit up to ``committed``, a peer's last committed entry, if the local log contains it.
 
-    ``committed`` has the term and index of the peer's last committed entry. The index is adopted
-    only if the local log contains that entry, so this is safe for any sender.
-
-    Return True if the commit index advanced and a committed membership change now waits to be
-    applied.
+    Return True if the commit index advanced and a membership change now waits to be applied.
     """
     if committed.index <= state.log.commit_index or not state.log.matches(committed):
         return False

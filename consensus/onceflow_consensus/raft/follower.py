@@ -102,10 +102,9 @@ def handle_snapshot(state: RaftState, message: Message) -> None:
 
 
 def _restore_snapshot(state: RaftState, received: RaftSnapshot) -> bool:
-    """Replace the log and the cluster membership with a received snapshot, and return True.
+    """Replace the log and the cluster membership with a received snapshot.
 
-    Return False instead if the log already contains the snapshot's last entry, or has committed
-    that index. Also return False if the snapshot does not list this replica as a member.
+    Return False if the snapshot is not needed, or does not list this replica as a member.
     """
     if received.index <= state.log.commit_index:
         return False
@@ -129,10 +128,7 @@ def _restore_snapshot(state: RaftState, received: RaftSnapshot) -> bool:
 
 
 def forget_leader(state: RaftState, _message: Message) -> None:
-    """Forget the current leader, so that this replica can vote before the election timeout.
-
-    With lease reads this does nothing, because the leader relies on not being replaced during its
-    lease.
-    """
+    """Forget the current leader, so that this replica can vote before the election timeout."""
+    # With lease reads, the leader relies on not being replaced during its lease.
     if state.options.read_mode is not ReadMode.LEASE:
         state.raft_leader = NO_PEER

@@ -147,11 +147,7 @@ class InMemoryEntries:
         self._entries.extend(new)
 
     def compact_to(self, base: EntryId) -> None:
-        """Drop the entries up to and including ``base``, unless they are already dropped.
-
-        The log remembers the term and index of the last dropped entry. If ``base`` has that same
-        index, only the remembered term is updated.
-        """
+        """Drop the entries up to and including ``base``, unless they are already dropped."""
         if base.index >= self._base.index:
             del self._entries[: base.index - self._base.index]
             self._base = base
@@ -222,11 +218,8 @@ class UnstableLog:
         self.is_snapshot_in_progress = self.raft_snapshot is not None
 
     def stable_to(self, written: EntryId) -> None:
-        """Drop the entries up to ``written`` from this buffer, because they are now durable.
-
-        Do nothing if ``written`` is no longer in the buffer. A new leader may have replaced it
-        during the write.
-        """
+        """Drop the entries up to ``written`` from this buffer, because they are now durable."""
+        # A new leader may have replaced the entry during the write.
         position = written.index - self.offset
         if not 0 <= position < len(self.entries):
             return
@@ -465,13 +458,10 @@ def find_conflict(log: RaftLog, entries: tuple[Entry, ...]) -> LogIndex:
 
 
 def find_conflict_by_term(log: RaftLog, index: LogIndex, term: Term) -> EntryId:
-    """Find the last entry at which the local log could match another replica's log.
+    """Return the highest position at or below ``index`` whose term does not exceed ``term``.
 
-    Return the highest position at or below ``index`` whose term does not exceed ``term``. The
-    returned term is 0 if the log no longer knows the term at that position.
-
-    After a rejected append, both the leader and the follower call this function. It lets them skip
-    all entries of a conflicting term at once.
+    After a rejected append, this skips all entries of a conflicting term in one step. The returned
+    term is 0 if the log no longer knows it.
     """
     while index > 0:
         own_term = log.term_at(index)
@@ -529,11 +519,8 @@ class AppliedIndexTracker:
     def mark_applying(self, index: LogIndex, entry_bytes: int, *, allow_unstable: bool) -> None:
         """Record that the entries up to ``index`` were passed to the state machine.
 
-        If the byte limit has been reached, no further entries are passed on until the state machine
-        reports progress.
-
-        ``entry_bytes`` is the size of these entries. ``allow_unstable`` says whether entries may be
-        applied before they are on the local disk.
+        Their size, ``entry_bytes``, counts toward the byte limit until they are applied.
+        ``allow_unstable`` lets entries be applied before they are on the local disk.
         """
         invariant(
             self.applying_index <= index <= self._log.commit_index,
@@ -548,11 +535,7 @@ class AppliedIndexTracker:
         self._is_paused = self._applying_bytes >= self._max_bytes or index < appliable
 
     def applied_to(self, index: LogIndex, entry_bytes: int) -> None:
-        """Record that all entries up to ``index`` are applied.
-
-        ``entry_bytes`` is the size of the newly applied entries. It no longer counts toward the
-        limit on bytes that wait to be applied.
-        """
+        """Record that entries up to ``index`` are applied, freeing ``entry_bytes`` of the limit."""
         invariant(
             self.applied_index <= index <= self._log.commit_index,
             "INV-RAFT-4: what is applied is committed, and never taken back",

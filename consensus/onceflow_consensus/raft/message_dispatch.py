@@ -94,9 +94,7 @@ def step(state: RaftState, message: Message) -> None:
 def _admit_term(state: RaftState, message: Message) -> bool:
     """Check a message's term, and return whether the message should be handled.
 
-    A higher term makes this replica a follower. The exceptions are pre-vote requests, granted
-    pre-votes, and vote requests that are ignored because a leader is active. A message with a lower
-    term is not passed on, but may get a response.
+    A higher term usually makes this replica a follower. A lower term may get a response.
     """
     if message.term > state.term:
         return _admit_higher_term(state, message)

@@ -76,11 +76,7 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def encoded_bytes(self) -> int:
-        """The size that the entry would have in etcd-raft's encoding.
-
-        Byte limits use this size. They therefore mean the same as in etcd-raft, and do not depend
-        on this package's wire format.
-        """
+        """The entry's size in etcd-raft's encoding, so that byte limits mean the same as there."""
         size = 2 + _varint_size(self.term) + _varint_size(self.index)
         if self.kind is not EntryKind.NORMAL:
             size += 2

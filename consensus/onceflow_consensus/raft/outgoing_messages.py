@@ -95,17 +95,12 @@ def broadcast_pending_entries(state: RaftState) -> None:
 
 
 def broadcast_heartbeat(state: RaftState) -> None:
-    """Send a heartbeat to every other member.
-
-    The heartbeat also asks the member to confirm the leadership for the pending reads.
-
-    The commit index in the heartbeat is capped at the last entry that is known to match on the
-    follower. The follower's later entries may differ from the leader's, and must not be committed.
-    """
+    """Send every other member a heartbeat, which also asks it to confirm the pending reads."""
     context = state.reads.build_confirm_context()
     for peer_id, progress in state.tracker.progress.items():
         if peer_id == state.peer_id:
             continue
+        # The follower's entries after match_index may differ from ours, and must not be committed.
         commit_index = min(progress.match_index, state.log.commit_index)
         state.post(
             Message(

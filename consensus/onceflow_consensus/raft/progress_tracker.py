@@ -126,11 +126,7 @@ class FollowerProgress:
         return self.is_flow_paused or self.state is FollowerReplicationMode.SNAPSHOT
 
     def become_probe(self) -> None:
-        """Switch to the PROBE state, to find out how much of the follower's log matches.
-
-        Probing starts at the match index. If a snapshot was just delivered, it starts after that
-        snapshot.
-        """
+        """Switch to the PROBE state, to find out how much of the follower's log matches."""
         floor = self.match_index
         if self.state is FollowerReplicationMode.SNAPSHOT:
             floor = max(floor, self.pending_snapshot_index)
@@ -159,11 +155,7 @@ class FollowerProgress:
         self.become_probe()
 
     def handle_snapshot_report(self, *, is_delivered: bool) -> None:
-        """Switch from the SNAPSHOT to the PROBE state, because a snapshot transfer has ended.
-
-        If the snapshot was delivered, replication continues after the snapshot. Otherwise it
-        continues after ``match_index``. Sending stays paused until the follower responds.
-        """
+        """Switch from the SNAPSHOT to the PROBE state, because a snapshot transfer has ended."""
         if self.state is FollowerReplicationMode.SNAPSHOT:
             if is_delivered:
                 self.become_probe()
@@ -175,8 +167,7 @@ class FollowerProgress:
     def resume(self, first_index: LogIndex) -> None:
         """Resume replication after the follower has acknowledged entries.
 
-        ``first_index`` is the index of the first entry in the leader's log. A follower that is
-        waiting for a snapshot resumes only if it has all entries before that index.
+        ``first_index`` is the first index of the leader's log.
         """
         if self.state is FollowerReplicationMode.REPLICATE:
             self.inflights.drop_acknowledged_messages(self.match_index)
@@ -277,14 +268,12 @@ class ProgressTracker:
     def install(self, outcome: ConfChangeResult, last_index: LogIndex) -> None:
         """Switch to a new cluster membership, keeping the progress of the remaining members.
 
-        A new member counts as recently active, because it has had no time to respond. Otherwise the
-        leader could wrongly conclude that it has lost its quorum.
-
-        ``outcome`` has the new membership. ``last_index`` is the end of the local log, and is used
-        to initialize the progress of new members.
+        ``last_index`` is the end of the local log.
         """
         known = self.progress
         self.configuration = outcome.configuration
+        # A new member starts as recently active. It has had no time to respond, and the leader must
+        # not conclude that it has lost its quorum.
         self.progress = {
             peer_id: known[peer_id]
             if peer_id in known and peer_id not in outcome.fresh
@@ -302,8 +291,7 @@ class ProgressTracker:
     def reset(self, own_id: PeerId, last_index: LogIndex) -> None:
         """Discard all votes, and reset the replication progress of every member.
 
-        ``last_index`` is the end of the local log. This replica (``own_id``) counts as having the
-        whole log. The other members count as having acknowledged nothing.
+        ``last_index`` is the end of the local log.
         """
         self.votes = {}
         for peer_id in self.progress:

@@ -46,16 +46,11 @@ from onceflow_consensus.raft.state import RaftState, Role, RoleChangeCause
 
 
 def append_entries(state: RaftState, entries: tuple[Entry, ...]) -> bool:
-    """Append entries to the leader's log, or return False if too much is uncommitted.
-
-    The limit on uncommitted bytes has two exceptions. If nothing is uncommitted, a proposal of any
-    size is accepted, because a large proposal could otherwise never succeed. Entries without data
-    are always accepted, because elections and membership changes depend on them.
-
-    The leader counts its own copy of the entries toward the quorum only once it is durable.
-    """
+    """Append entries to the leader's log, or return False if too much is uncommitted."""
     proposed_bytes = payload_bytes(entries)
     total_bytes = state.uncommitted_bytes + proposed_bytes
+    # A lone proposal is exempt, or a large one could never succeed. Entries without data are
+    # exempt, because elections and membership changes depend on them.
     adds_to_others = state.uncommitted_bytes > 0 and proposed_bytes > 0
     if adds_to_others and total_bytes > state.options.max_uncommitted_bytes:
         return False
@@ -66,6 +61,7 @@ def append_entries(state: RaftState, entries: tuple[Entry, ...]) -> bool:
         tuple([Entry(term, i, each.kind, each.data) for i, each in enumerate(entries, next_index)])
     )
     own_id = state.peer_id
+    # The leader's own copy counts toward the quorum only once it is durable.
     state.post(Message(MessageKind.APP_RESP, own_id, own_id, term, index=last_index))
     return True
 
@@ -180,8 +176,7 @@ def _adjust_leader_to_config(state: RaftState) -> None:
 def applied_to(state: RaftState, index: LogIndex, entry_bytes: int) -> None:
     """Record that the state machine has applied all entries up to ``index``.
 
-    This may also complete a membership change. If a joint configuration with ``auto_leave`` is now
-    active, the leader proposes to end it. If that proposal is dropped, the next call tries again.
+    With ``auto_leave``, a leader then proposes to end the joint configuration.
     """
     state.cursor.applied_to(max(index, state.cursor.applied_index), entry_bytes)
     is_due = (
@@ -195,6 +190,7 @@ def applied_to(state: RaftState, index: LogIndex, entry_bytes: int) -> None:
             sender=state.peer_id,
             entries=(Entry(kind=EntryKind.CONF_CHANGE_V2),),
         )
+        # If the proposal is dropped, the next call tries again.
         with suppress(ProposalDropped):
             propose_as_leader(state, leave)
 
@@ -207,12 +203,8 @@ def handle_entries_applied(state: RaftState, message: Message) -> None:
 
 
 def handle_persisted(state: RaftState, message: Message) -> None:
-    """Handle the log writer's report that entries or a snapshot are durable.
-
-    Entries are marked as durable only if the report is from the current term. A report from an
-    older term is unreliable, because its entries may since have been replaced and then appended
-    again.
-    """
+    """Handle the log writer's report that entries or a snapshot are durable."""
+    # Ignore entries reported in an older term: they may have been replaced and appended again.
     if message.index and message.term >= state.term:
         state.log.unstable.stable_to(EntryId(message.log_term, message.index))
     if message.raft_snapshot is not None:

@@ -46,11 +46,7 @@ def release_early_reads(state: RaftState) -> None:
 
 
 def handle_read_ack(state: RaftState, message: Message) -> None:
-    """Count a heartbeat response as a peer's confirmation that this node still leads.
-
-    The response's ``context`` identifies the newest read that it confirms. Reads that a quorum has
-    now confirmed get their read index.
-    """
+    """Count a heartbeat response toward the quorum that confirms the pending reads."""
     if state.options.read_mode is ReadMode.LEASE or not message.context:
         return
     state.reads.acknowledge(message.sender, message.context)
@@ -108,10 +104,6 @@ def drop_read_during_election(_state: RaftState, _message: Message) -> None:
 
 
 def handle_read_index_response(state: RaftState, message: Message) -> None:
-    """Store the leader's response to a read that this replica forwarded.
-
-    The response contains the log index that must be applied before the read is served. A response
-    that does not identify its request is dropped.
-    """
+    """Store the read index that the leader returned for a forwarded read."""
     if len(message.entries) == 1:
         state.read_states.append(ConfirmedRead(message.index, message.entries[0].data))

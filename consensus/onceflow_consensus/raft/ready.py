@@ -355,14 +355,10 @@ class ConsensusEngine(ABC, Generic[S, M]):
         received: RaftSnapshot | None,
         committed: tuple[Entry, ...],
     ) -> tuple[M, ...]:
-        """Hold back the responses addressed to this replica, and return the responses for peers.
+        """Hold back this replica's messages to itself, and return the ``promises`` for peers.
 
-        ``promises`` has the votes and acknowledgements that wait for a disk write. The reports that
-        the snapshot ``received`` is written and that the entries ``committed`` are applied are held
-        back too.
-
-        ``advance`` later delivers the held responses, such as the replica's vote for itself. They
-        must wait because only ``advance`` confirms that the writes are durable.
+        ``promises`` has the votes and acknowledgements that wait for a disk write. ``advance``
+        delivers the held messages once the writes are durable.
         """
         own_id = self.state.peer_id
         reports = (
@@ -376,13 +372,12 @@ class ConsensusEngine(ABC, Generic[S, M]):
     def _build_storage_append_response(self, received: RaftSnapshot | None) -> M | None:
         """Build the message that later tells the engine that its pending write is durable.
 
-        Return None if no entries and no snapshot wait to be written. The message identifies the
-        last entry by term and index, so the engine ignores it if that entry is replaced in the
-        meantime.
+        Return None if no write is pending.
         """
         last = self.state.log.unstable.last_id
         if not last.index and received is None:
             return None
+        # The term and index let the engine ignore this report if the entry is replaced meanwhile.
         return self._message(
             kind=self._kinds.STORAGE_APPEND_RESP,
             to=self.state.peer_id,
@@ -414,12 +409,9 @@ class ConsensusEngine(ABC, Generic[S, M]):
         received: RaftSnapshot | None,
         promises: tuple[M, ...],
     ) -> M | None:
-        """Build the message that asks the log writer to persist data.
+        """Build the message that asks the log writer to persist data, or None if there is none.
 
-        Return None if there is nothing to persist.
-
-        ``received`` is a snapshot from a peer. ``promises`` has the votes and acknowledgements to
-        deliver once the data is durable.
+        ``promises`` has the votes and acknowledgements to deliver once the data is durable.
         """
         if not entries and hard_state is None and received is None and not promises:
             return None

@@ -28,10 +28,9 @@ from onceflow_consensus.raft.state import RaftState
 
 
 def advance_commit(state: RaftState) -> bool:
-    """Advance the commit index, and return whether it advanced.
+    """Commit the last entry that a quorum has persisted, if it belongs to the current term.
 
-    The new index is the last entry that a quorum has persisted. The index advances only if that
-    entry belongs to the current term.
+    Return whether the commit index advanced.
     """
     index = state.tracker.committed_index()
     if index <= state.log.commit_index or not state.log.matches(EntryId(state.term, index)):
@@ -95,11 +94,7 @@ def send_timeout_now(state: RaftState, to: PeerId) -> None:
 
 
 def handle_heartbeat_response(state: RaftState, message: Message) -> None:
-    """Handle a follower's heartbeat response on the leader.
-
-    The follower is marked as active, and is sent any entries that it lacks. The response also
-    counts toward the quorum that pending reads wait for.
-    """
+    """Handle a follower's heartbeat response, and send it the entries that it lacks."""
     progress = state.tracker.progress.get(message.sender)
     if progress is None:
         return
@@ -123,23 +118,16 @@ def handle_snapshot_report(state: RaftState, message: Message) -> None:
 
 
 def handle_unreachable_follower(state: RaftState, message: Message) -> None:
-    """Stop pipelining entries to a follower after a message to it was probably lost.
-
-    The follower is put into the PROBE state, in which the leader finds out which entries it has.
-    """
+    """Switch a follower from pipelining to probing, after a message to it was probably lost."""
     progress = state.tracker.progress.get(message.sender)
     if progress is not None and progress.state is FollowerReplicationMode.REPLICATE:
         progress.become_probe()
 
 
 def start_leadership_transfer(state: RaftState, message: Message) -> None:
-    """Start transferring leadership to the peer in the message's ``sender`` field.
+    """Start transferring leadership to the message's ``sender``, replacing any other transfer.
 
-    A running transfer to another peer is aborted. If the target is the leader itself, no new
-    transfer is started.
-
-    The request is ignored if the target is not a member, is a learner, or is already the target of
-    the running transfer.
+    A request that names the leader itself only cancels the running transfer.
     """
     transferee = message.sender
     progress = state.tracker.progress.get(transferee)

@@ -82,21 +82,14 @@ class ReadQueue(Generic[M]):
         self._unconfirmed.append(read)
 
     def build_confirm_context(self) -> bytes:
-        """Return the ``context`` value for a message that asks peers to confirm leadership.
-
-        The value encodes the number of the newest pending read. It is empty if no read is pending.
-        """
+        """Encode the newest pending read's number as a message ``context``, or return ``b""``."""
         if not self._unconfirmed:
             return b""
         number = self._confirmed_count + len(self._unconfirmed)
         return number.to_bytes(_NUMBER_BYTES, "big")
 
     def acknowledge(self, peer_id: PeerId, context: bytes) -> None:
-        """Record a peer's confirmation of the leadership, on which the queued reads wait.
-
-        ``context`` encodes the number of the newest read that the peer confirms. All earlier reads
-        are confirmed with it. An outdated confirmation is ignored.
-        """
+        """Record that a peer confirms the leadership for all reads up to the one in ``context``."""
         number = int.from_bytes(context, "big")
         self._acked[peer_id] = max(self._acked.get(peer_id, 0), number)
 

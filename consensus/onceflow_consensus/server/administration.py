@@ -52,8 +52,7 @@ _OPS = {
 _TRANSFER_TIMEOUTS = 20
 """The time limit for a leadership transfer, as a number of election timeouts.
 
-The limit is generous because of slow disks. The node that is to become the leader must write to
-disk twice: first its missing entries, and then its vote.
+It allows for a slow disk on the target, which must write its missing entries and then its vote.
 """
 
 _TRANSFER_RETRY_TIMEOUTS = 2
@@ -236,11 +235,7 @@ class AdminRequestHandler:
         return ""
 
     def on_entry_applied(self, entry: Entry) -> None:
-        """Respond to the pending membership request if ``entry`` is at its log index or later.
-
-        The request succeeds if the entry is the requested change. It is rejected if the engine or
-        another leader has replaced the change.
-        """
+        """Respond to the pending membership request if ``entry`` is at its log index or later."""
         change = self._pending_change
         if change is None or entry.index < change.index:
             return
@@ -253,11 +248,7 @@ class AdminRequestHandler:
             change.conversation.send_response(AdminResponse(change.request_id))
 
     def _reject_dropped_member_change(self, change: _PendingMemberChange) -> None:
-        """Tell the client why the engine replaced its membership change with an empty entry.
-
-        If the change is invalid, the rejection is permanent. Otherwise the client is told to retry:
-        a new leader also drops valid changes until it has applied its existing entries.
-        """
+        """Tell the client why the engine replaced its membership change with an empty entry."""
         try:
             change_configuration(self._member.replica.status.configuration, change.change)
         except ConfChangeRefused as refused:
@@ -266,14 +257,12 @@ class AdminRequestHandler:
                 change.request_id, RefusalReason.BAD_REQUEST, 0, detail
             )
         else:
+            # The client should retry: a new leader drops valid changes until it has applied its
+            # log.
             change.conversation.send_refusal(change.request_id, RefusalReason.OVERLOADED)
 
     def on_leader_changed(self, raft_leader: PeerId) -> None:
-        """Complete or reject the pending admin requests after the leader has changed.
-
-        A leadership transfer succeeds if its target is the new leader, and is rejected if a third
-        node was elected. A membership change is rejected if this node is no longer the leader.
-        """
+        """Complete or reject the pending admin requests after the leader has changed."""
         transfer = self._pending_transfer
         if transfer is not None and raft_leader not in (0, self._member.options.peer_id):
             self._pending_transfer = None
@@ -290,12 +279,7 @@ class AdminRequestHandler:
             self._pending_change = None
 
     def tick(self) -> None:
-        """Retry the pending leadership transfer, or fail it if it has taken too long.
-
-        This method is called on every tick. Retries are needed because the message that asks the
-        target to take over may be lost. The target also ignores that message while it has an
-        unapplied membership change.
-        """
+        """Retry the pending leadership transfer, or fail it if it has taken too long."""
         transfer = self._pending_transfer
         if transfer is None:
             return
@@ -308,6 +292,7 @@ class AdminRequestHandler:
                 RefusalReason.NOT_TAKEN_OVER, f"node {transfer.to} did not become the leader"
             )
         elif transfer.ticks % (_TRANSFER_RETRY_TIMEOUTS * election_ticks) == 0:
+            # The request may have been lost, or ignored because of an unapplied membership change.
             self._member.replica.transfer_leadership(transfer.to)
 
     async def _send_backup(self, connection: ClientConnection, request: BackupRequest) -> None:

@@ -34,11 +34,7 @@ DURATION_BOUNDS_S = (
     2.5,
     10.0,
 )
-"""The upper bounds of the histogram buckets for disk write durations.
-
-The lowest bound is about one sync on a fast disk. The highest bounds cover disk stalls, during
-which the node stops sending messages.
-"""
+"""The upper bounds of the histogram buckets for disk writes, from a fast sync to a disk stall."""
 
 
 @dataclass(slots=True)
@@ -120,7 +116,6 @@ class ClientConnection:
         """Queue a response that rejects a request, with the leader's address if it is known.
 
         ``count`` is the number of outstanding commands or queries that the rejection completes.
-        ``detail`` is an optional explanation for the client.
         """
         self._outbox.count_refusal(refusal)
         leader_address = self._outbox.leader_address

@@ -141,11 +141,9 @@ class ProposalQueue:
         return taken
 
     def on_entry_applied(self, index: int, term: int, outcomes: list[bytes]) -> None:
-        """Send clients the results of their commands in an applied log entry.
+        """Respond to the clients whose commands this node proposed at ``index``, if any.
 
-        ``outcomes`` has one result per command. Do nothing if this node did not propose an entry at
-        ``index``. If it proposed one in another term than ``term``, that entry was replaced, and
-        its commands are rejected.
+        ``outcomes`` has one result per command of the applied entry.
         """
         in_flight = self._in_flight.pop(index, None)
         if in_flight is None:
@@ -182,10 +180,9 @@ def _reject_submissions(submissions: list[_SubmittedCommands], refusal: RefusalR
 
 
 ROUND_TIMEOUT_S = 0.5
-"""How long a read may wait for the leader's confirmation before it is rejected.
+"""How long a read may wait for the leader's confirmation, or for the log to be applied.
 
-The same limit applies to a read that waits for the log to be applied. The client then retries, on
-another node if this node is cut off from the cluster.
+The read is then rejected, so that the client can retry on another node.
 """
 
 _CONTEXT_BYTES = 8
@@ -219,13 +216,11 @@ class _ReadsAwaitingApply:
 
 
 class QueryScheduler:
-    """Delays client queries until the state is recent enough, and then serves them.
+    """Delays client queries until the state meets their consistency level, then serves them.
 
-    Each query's consistency level determines how recent the state must be. To catch up, the node
-    asks the leader for its commit index (the *read index*), and waits until that index is applied.
-
-    The attribute ``_fresh_s`` is the time at which the node asked for the last read index that it
-    has since applied, on the event loop's clock. The state is at least as recent as that time.
+    To catch up, the node asks the leader for its commit index (the *read index*), and waits until
+    that index is applied. ``_fresh_s`` is the event loop time at which the last applied read index
+    was requested.
     """
 
     def __init__(
@@ -285,11 +280,7 @@ class QueryScheduler:
             self._reject_reads(reads)
 
     def on_read_index_confirmed(self, context: bytes, index: int) -> None:
-        """Record the log index that must be applied before the waiting reads are served.
-
-        ``context`` identifies the request that the engine answers. An answer to an abandoned
-        request is ignored.
-        """
+        """Record the log index that must be applied before the reads of ``context`` are served."""
         current = self._round
         if current is None or int.from_bytes(context, "big") != current.number:
             return

@@ -187,16 +187,13 @@ class StateFileStore:
         return self._directory / f"state-{index:020d}-{term:020d}.bin"
 
     def delete_old_files(self, newest_index: int) -> None:
-        """Delete old snapshot files, given the log index of the newest recorded snapshot.
-
-        Of the files with an index below ``newest_index``, only the most recent is kept, because a
-        peer may still be receiving it. Files with an index above ``newest_index`` are kept, because
-        they are about to be recorded in the log.
-        """
+        """Delete the snapshot files below ``newest_index``, except for the most recent of them."""
         names = sorted(path.name for path in self._directory.iterdir())
         found = [match for match in map(_NAME.fullmatch, names) if match is not None]
+        # Newer files are about to be recorded in the log.
         older = [match[0] for match in found if int(match[1]) < newest_index]
         with _convert_os_errors("remove", self._directory):
+            # A peer may still be receiving the most recent of the older files.
             for name in older[:-1]:
                 (self._directory / name).unlink(missing_ok=True)
 

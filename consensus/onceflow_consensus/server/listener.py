@@ -61,8 +61,7 @@ _HANDSHAKE_TIMEOUT_S = 5.0
 _ACCEPT_PASSES = 3
 """The number of event loop iterations to wait before the listening socket is closed.
 
-This works around a socket leak in CPython 3.11. A connection that was just accepted needs that many
-iterations to be registered, and leaks if the server closes first.
+CPython 3.11 leaks a just-accepted connection if the server closes sooner.
 """
 
 
@@ -332,8 +331,7 @@ class PeerListener(ConnectionListener):
     def _abort_earlier_snapshot_transfer(self, sender: PeerId) -> None:
         """Abort a peer's unfinished snapshot transfer, because that peer is sending a new one.
 
-        If the earlier snapshot has arrived completely, raise ``FrameRefused`` to reject the new
-        transfer instead.
+        Raise ``FrameRefused`` if the earlier snapshot is already complete.
         """
         for link, receiving in [*self._receiving.items()]:
             if receiving.sender == sender:

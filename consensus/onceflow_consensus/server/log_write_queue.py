@@ -36,10 +36,7 @@ _AVERAGE_WINDOW = 8
 _AVERAGE_AFTER_SLOW_S = 0.9 * SLOW_WRITE_MS / 1000
 """The value to which the moving average of write durations is reset after slow writes.
 
-When the average exceeds ``SLOW_WRITE_MS``, log writes move from the event loop to the writer thread
-for a while. The event loop is then tried again. This value is just below that threshold, so one or
-two slow writes are enough to detect that the disk is still slow. If the disk has recovered, a few
-fast writes lower the average.
+It is just below ``SLOW_WRITE_MS``, so that one or two writes reveal a disk that is still slow.
 """
 
 

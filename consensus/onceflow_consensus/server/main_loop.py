@@ -161,14 +161,11 @@ class NodeDriver:
 
     @property
     def _election_timeout_spread(self) -> int:
-        """The random range of the election timeout, as a multiple of the base timeout.
-
-        The range grows with each failed election. An election needs two disk syncs, which on a slow
-        disk can take longer than the election timeout. Without a growing range, each election would
-        interrupt the previous election forever.
-        """
+        """The random range of the election timeout, as a multiple of the base timeout."""
         if self._member.raft_leader:
             return 1
+        # Grow with each failed election. On a slow disk, an election's two syncs can outlast the
+        # timeout, so elections would interrupt each other forever.
         return min(1 + self._member.replica.status.term - self._led_term, ELECTION_SPREAD_MAX)
 
     def _run_scheduled_iteration(self) -> None:
@@ -188,11 +185,7 @@ class NodeDriver:
             self._schedule_commit_index_send()
 
     def _schedule_commit_index_send(self) -> None:
-        """Set a timer to send followers the delayed updates of the commit index.
-
-        These updates are delayed briefly, because the next message with entries would carry the
-        commit index anyway.
-        """
+        """Set a timer to send followers the delayed updates of the commit index."""
         oldest_s = self._member.links.oldest_deferred_append_s
         if oldest_s is not None:
             due_s = oldest_s + COMMIT_NOTICE_MS / _MS

@@ -29,11 +29,9 @@ from onceflow_consensus.transport.connection import FramedConnection
 from onceflow_consensus.transport.peer_connections import open_framed_connection
 
 _SAMPLES_PER_TAIL = 16
-"""How many times the log's size is sampled within the part that compaction keeps.
+"""How many times the log's size is sampled within the recent entries that compaction keeps.
 
-Compaction keeps the most recent entries (the *tail*), up to a limit in bytes. Each time the log has
-grown by that limit divided by this number, the log's size and last index are recorded. Compaction
-uses these samples to find the index at which the tail begins.
+Compaction uses the samples to convert its byte limit to a log index.
 """
 
 _RECEIVER_TIMEOUT_S = 60.0

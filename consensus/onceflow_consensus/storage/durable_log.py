@@ -223,10 +223,9 @@ class LogFiles:
         self._write_head()
 
     def _write_head(self) -> None:
-        """Write the first batch of a new segment, which summarizes the older segments.
+        """Write a new segment's first batch: the log's start, its end and the hard state.
 
-        The batch holds the log's start position, its end position and the hard state. Recovery
-        needs these values after the older segments have been deleted.
+        Recovery needs these values after the older segments have been deleted.
         """
         head = (
             LogBase(self._base.index, self._base.term),

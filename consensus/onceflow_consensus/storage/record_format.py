@@ -129,8 +129,7 @@ def encode_record(record: Record) -> bytes:
 def encode_batch(salt: bytes, sequence: int, payload: bytes) -> bytes:
     """Encode a batch of log records, which is written to disk with a single sync.
 
-    ``payload`` has the encoded records, and ``sequence`` is the batch's sequence number. ``salt``
-    is specific to this log, and is included in the checksum.
+    The checksum includes this log's ``salt``.
     """
     checked = _CHECKED_OF_BATCH.pack(len(payload), 0, sequence)
     checksum = crc32c(salt, checked, payload).to_bytes(4, "little")
@@ -140,8 +139,7 @@ def encode_batch(salt: bytes, sequence: int, payload: bytes) -> bytes:
 def read_record_batch(salt: bytes, data: bytes, offset: int) -> tuple[int, bytes]:
     """Return the sequence number and the payload of the batch at ``offset``.
 
-    ``data`` has the stored bytes of the log. ``salt`` is specific to this log, and is included in
-    the checksum. Raise ``CorruptDataError`` if no intact batch begins at ``offset``.
+    Raise ``CorruptDataError`` if no intact batch with this log's ``salt`` begins there.
     """
     if offset + _BATCH.size > len(data):
         raise CorruptDataError("a batch's header is truncated")

@@ -182,8 +182,7 @@ def _measure_torn_tail(
 ) -> int:
     """Return the length of the interrupted write that begins at ``offset``.
 
-    Raise ``StorageCorrupt`` if an intact batch follows the damaged data. A later batch proves that
-    the damaged data was completely written and acknowledged.
+    Raise ``StorageCorrupt`` if an intact batch follows.
     """
     written = len(data[offset:].rstrip(b"\0"))
     candidate = data.find(BATCH_MAGIC, offset + 1)
@@ -193,6 +192,7 @@ def _measure_torn_tail(
         except CorruptDataError:
             candidate = data.find(BATCH_MAGIC, candidate + 1)
             continue
+        # A later batch proves that the damaged data was completely written and acknowledged.
         raise _corruption_error(name, offset, f"{damage}, but the later batch {later} is intact")
     return written
 

@@ -67,11 +67,9 @@ def find_reads_after_last_write(
 
 
 def find_diverging_reads(operations: Sequence[ClientOperation]) -> list[ClientOperation]:
-    """Return reads which show that the replicas did not converge, or an empty list.
+    """Return final reads of one key which show that the replicas did not converge, or ``[]``.
 
-    If replicas disagree on a key, the result has one final read for each differing value. If they
-    agree on a value that was never written, the result has a single read. Only the first such key
-    is reported.
+    Agreeing on a value that was never written also counts as not converging.
     """
     of_key = group_operations_by_key(operations)
     for key, reads in sorted(find_reads_after_last_write(operations).items()):

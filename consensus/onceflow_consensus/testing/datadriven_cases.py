@@ -201,11 +201,8 @@ def _format_diff(expected: str, got: str) -> str:
 def main(kind: CaseFileType, arguments: Sequence[str]) -> int:
     """Run the test case files in ``arguments``, and print one line per test step.
 
-    ``kind`` determines how the steps are executed.
-
     Returns:
-        The exit code. It is 2 if any file is unreadable or uses an unknown directive. Otherwise it
-        is 1 if any step's output differs from the expected output, and 0 if all steps pass.
+        The exit code: 0 if all steps pass, 1 if an output differs, 2 if a file cannot be run.
     """
     if not arguments:
         sys.stderr.write(f"usage: python -m onceflow_consensus.testing.{kind.name} FILE...\n")

@@ -223,10 +223,9 @@ class ScriptedCluster:
         return len(taken)
 
     def drop_messages(self, peer_id: PeerId, kind: MessageKind | None = None) -> int:
-        """Drop the in-flight messages to a replica, and return their number.
+        """Drop the in-flight messages from peers to a replica, and return their number.
 
-        If ``kind`` is given, only messages of that kind are dropped. Messages from the replica
-        itself or from its storage threads are never dropped.
+        A ``kind`` of None matches every message.
         """
         taken = self._take_messages(
             lambda message: (

@@ -50,8 +50,7 @@ from onceflow_consensus.testing.operation_history import (
 MAX_CONFIGURATIONS = 2_000_000
 """The maximum number of search states per key. That many states take about 1 GB.
 
-Checking linearizability is NP-complete. A history with many concurrent writes of few values can
-therefore exceed any limit.
+The check is NP-complete, so many concurrent writes of few values can exceed any limit.
 """
 
 _UNSEEN = "(a value that nobody sees)"
@@ -87,11 +86,7 @@ def is_linearizable(operations: Sequence[ClientOperation]) -> bool:
 def _select_relevant_operations(
     operations: Sequence[ClientOperation],
 ) -> tuple[list[ClientOperation], list[ClientOperation]]:
-    """Return the two lists of operations that the linearizability search must consider.
-
-    The first list has the completed operations. The second list has the updates of unknown outcome
-    whose value another operation observed.
-    """
+    """Return the completed operations, and the updates of unknown outcome that were observed."""
     required = [item for item in operations if item.outcome is OperationOutcome.OK]
     optional = [
         item for item in operations if item.outcome is OperationOutcome.UNKNOWN and item.is_update
@@ -162,23 +157,19 @@ class _LinearizationSearch:
         return first.base == len(self._required)
 
     def _visit_and_check_redundant(self, at: _PartialLinearization) -> bool:
-        """Return True if the search can skip a state. Otherwise mark the state as visited.
-
-        A state can be skipped if an equivalent state was visited. That state must have ordered the
-        same completed operations and have the same value. Its operations of unknown outcome must be
-        a subset of this state's.
-        """
+        """Return True if a visited state makes ``at`` redundant. Otherwise mark it as visited."""
         met = self._visited.setdefault((at.base, at.taken, at.value), [])
+        # An otherwise equal state that used only a subset of these optional operations covers this
+        # one.
         if any(taken & ~at.optional_taken == 0 for taken in met):
             return True
         met.append(at.optional_taken)
         return False
 
     def _find_possible_next_operations(self, at: _PartialLinearization) -> tuple[list[int], int]:
-        """Return the completed operations that can come next, and their earliest end time.
+        """Return the indices of completed operations that can come next, and their earliest end.
 
-        An operation can come next in the order unless another remaining operation ended before it
-        began. Operations are returned as indices, and the time as a position in the history.
+        An operation can come next unless another remaining operation ended before it began.
         """
         enabled: list[int] = []
         first_end = -1
@@ -194,11 +185,7 @@ class _LinearizationSearch:
             left ^= bit
 
     def _linearize_matching_reads(self, at: _PartialLinearization) -> _PartialLinearization:
-        """Extend the order with all eligible reads that returned the key's current value.
-
-        A read is eligible if no remaining operation ended before it began. Return the new search
-        state.
-        """
+        """Extend the order with all possible next reads that returned the key's current value."""
         while True:
             enabled, _ = self._find_possible_next_operations(at)
             fitting = [
@@ -238,11 +225,7 @@ class _LinearizationSearch:
             yield self._linearize_matching_reads(at._replace(optional_taken=taken, value=value))
 
     def _find_operations_needing_current_value(self, at: _PartialLinearization) -> set[int]:
-        """Return the operations that would become impossible if the key were overwritten now.
-
-        These are the remaining operations that observed the key's current value. At most two are
-        returned. The result is empty if a remaining write can set that value again.
-        """
+        """Return up to two operations that would become impossible if the key were overwritten."""
         if self._find_unlinearized_operations(at, self._writers.get(at.value, ()), 1):
             return set()
         for index in self._optional_writers.get(at.value, ()):
@@ -268,13 +251,9 @@ class _LinearizationSearch:
     def _iter_useful_unconfirmed_writes(
         self, at: _PartialLinearization, enabled: list[int], first_end: int
     ) -> Iterator[int]:
-        """Yield the writes of unknown outcome that the search should try as its next step.
+        """Yield the writes of unknown outcome whose value a possible next operation needs.
 
-        A write is worth trying only if one of the possible next operations observed its value.
-
-        ``at`` is the current search state. ``enabled`` has the indices of the completed operations
-        that can come next, and ``first_end`` is their earliest end time. Only writes that began
-        before that time are considered.
+        ``enabled`` and ``first_end`` come from `_find_possible_next_operations`.
         """
         count = bisect_left(self._optional_invoked, first_end)
         open_ones = [index for index in range(count) if not at.optional_taken >> index & 1]
@@ -318,18 +297,13 @@ The checker reports the smallest of these counterexamples.
 """
 
 SHRUNK_OPERATIONS_MAX = 300_000
-"""The work limit for minimizing one counterexample, in examined operations.
+"""How many operations may be examined to minimize one counterexample: about ten seconds of work.
 
-Reaching the limit takes about ten seconds. The limit affects only the size of the counterexample,
-not whether the history is valid.
+The limit does not affect the verdict.
 """
 
 RELAXED = ", whatever it found"
-"""The text that is printed after a compare-and-set that was simplified to a plain write.
-
-The checker makes this simplification when it minimizes a counterexample. The text tells the reader
-that the history is invalid regardless of the value that the operation expected.
-"""
+"""The text printed after a compare-and-set that a counterexample simplified to a plain write."""
 
 
 def find_linearizability_violation(operations: Sequence[ClientOperation]) -> list[ClientOperation]:
@@ -410,13 +384,10 @@ class _CounterexampleShrinker:
         candidates: AbstractSet[_T],
         without: Callable[[Sequence[ClientOperation], AbstractSet[_T]], list[ClientOperation]],
     ) -> None:
-        """Shrink the counterexample by removing as many ``candidates`` as possible.
+        """Remove as many ``candidates`` as possible while the history stays non-linearizable.
 
-        Large groups of candidates are tried first. A removal is kept only if the remaining
-        operations are still not linearizable.
-
-        ``without(operations, group)`` returns the operations that remain after a group of
-        candidates is removed.
+        ``without(operations, group)`` returns the operations that remain without a group of
+        candidates.
         """
         left = sorted(candidates, key=str)
         size = max(1, len(left) // 2)

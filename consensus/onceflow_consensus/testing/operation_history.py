@@ -282,10 +282,9 @@ def group_operations_by_key(
 def run_history_checker(
     name: str, check: Callable[[list[ClientOperation]], tuple[int, str]], arguments: Sequence[str]
 ) -> int:
-    """Check a file of recorded client operations, and print the verdict.
+    """Check the file of client operations in ``arguments``, and print the verdict.
 
-    ``arguments`` must hold exactly one file name. ``check`` takes the operations, and returns the
-    exit code and the verdict. ``name`` is the checker's module name, for the usage message.
+    ``check`` returns the exit code and the verdict.
 
     Returns:
         The exit code: 0 if the history is valid, 1 if it is invalid, 2 if it cannot be checked.

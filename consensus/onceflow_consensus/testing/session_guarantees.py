@@ -85,8 +85,7 @@ A write of unknown outcome could take effect at any time, so it gets a separate,
 class _WritesSeenBySession:
     """The writes that one client session has observed.
 
-    ``known`` maps each writer to a count. For example, ``{"a": 3}`` means that this session has
-    observed the first three writes of session "a".
+    In ``known``, ``{"a": 3}`` means the first three writes of session "a".
     """
 
     writes: int = 0
@@ -231,9 +230,7 @@ def _find_shortest_cycle(constraints: Sequence[OrderConstraint]) -> list[OrderCo
 
 
 def _find_cycle_candidates(following: dict[str, dict[str, OrderConstraint]]) -> set[str]:
-    """Return the values that may be part of a cycle of ordering constraints.
-
-    Every value on a cycle is included. The result is empty if there is no cycle.
+    """Return a superset of the values on cycles of ordering constraints; empty without cycles.
 
     ``following[a][b]`` is the constraint that the value ``a`` is older than the value ``b``.
     """
@@ -251,11 +248,7 @@ def _find_cycle_candidates(following: dict[str, dict[str, OrderConstraint]]) -> 
 def _prune_nodes_without_predecessor(
     values: set[str], forwards: dict[str, set[str]], backwards: dict[str, set[str]]
 ) -> set[str]:
-    """Repeatedly remove the graph nodes without incoming edges, and return the other nodes.
-
-    ``values`` has the nodes. ``forwards`` maps each node to its successors, and ``backwards`` to
-    its predecessors. The removed nodes cannot be part of a cycle.
-    """
+    """Repeatedly remove the graph nodes without incoming edges, and return the other nodes."""
     none: set[str] = set()
     left = set(values)
     sources = {value: len(backwards.get(value, none) & left) for value in left}
@@ -273,11 +266,7 @@ def _prune_nodes_without_predecessor(
 def _find_cycle_through(
     start: str, following: dict[str, dict[str, OrderConstraint]]
 ) -> list[OrderConstraint]:
-    """Return the shortest cycle of ordering constraints that includes the value ``start``.
-
-    Return an empty list if there is no such cycle. ``following[a][b]`` is the constraint that the
-    value ``a`` is older than the value ``b``.
-    """
+    """Return the shortest cycle of ordering constraints through ``start``, or an empty list."""
     came_by: dict[str, OrderConstraint] = {}
     frontier = deque([start])
     while frontier and start not in came_by:

@@ -237,12 +237,9 @@ class ExpectedReplicaState:
         self._check_reported_state(event)
 
     def propose(self, event: TracedEvent) -> None:
-        """Append a proposed entry to the leader's expected log.
-
-        A proposal with several entries has one trace line per entry. All of these lines show the
-        state from before the proposal.
-        """
+        """Append a proposed entry to the leader's expected log."""
         self._apply_received_message()
+        # A proposal has one trace line per entry, each with the state from before the proposal.
         proposed = self.log.last_index - event.last_index
         if self.role != LEADER_ROLE or not 0 <= proposed <= self._proposed:
             event.reject(f"proposes behind {event.last_index}, the log is at {self.log.last_index}")
@@ -253,11 +250,7 @@ class ExpectedReplicaState:
         self._proposed = proposed + 1
 
     def apply_configuration(self, event: TracedEvent) -> None:
-        """Replay an ``ApplyConfChange`` trace line, which announces a new set of voters.
-
-        The line itself still shows the old voters. The new voters are expected from the next line
-        on.
-        """
+        """Replay an ``ApplyConfChange`` trace line. Its new voters apply from the next line on."""
         taken = self.last_received
         self._apply_received_message()
         self._check_reported_state(event)
@@ -265,11 +258,7 @@ class ExpectedReplicaState:
         self._is_by_snapshot = taken is not None and taken.kind == "MsgSnap"
 
     def advance_commit_index(self, event: TracedEvent) -> None:
-        """Replay a ``Commit`` trace line, and check that the new commit index is legal.
-
-        On a leader, a quorum must have acknowledged that entry, and the entry must be from the
-        current term.
-        """
+        """Replay a ``Commit`` trace line, and check that the new commit index is legal."""
         self._apply_received_message()
         self._check_reported_state(event)
         index = event.state.commit_index
@@ -328,11 +317,7 @@ class ExpectedReplicaState:
             event.reject(f"tells {message.commit_index}, has committed {self.commit_index}")
 
     def check_acknowledgement(self, event: TracedEvent, message: TracedMessage) -> None:
-        """Check that a replica's acknowledgement is possible.
-
-        The message must carry the replica's current term. It must not acknowledge entries beyond
-        the end of the replica's log.
-        """
+        """Check that an acknowledgement has the replica's term, and lies within its log."""
         if message.term != self.term:
             event.reject("acknowledges in another term")
         if not message.rejected and message.index > self.log.last_index:
@@ -356,21 +341,14 @@ class ExpectedReplicaState:
 
 
 def is_quorum(voters: JointVoters, agreeing: Collection[int]) -> bool:
-    """Return whether the agreeing replicas form a quorum.
-
-    In a joint configuration, a quorum needs a majority of both the old and the new voters. This
-    function does not use the engine's code, so that a bug in the engine cannot hide itself.
-    """
+    """Return whether the agreeing replicas form a quorum."""
+    # Independent of the engine's code, so that a bug in the engine cannot hide itself.
     halves = [half for half in (voters.incoming, voters.outgoing) if half]
     return bool(halves) and all(2 * len(half.intersection(agreeing)) > len(half) for half in halves)
 
 
 def _check_conf_transition(event: TracedEvent, before: JointVoters) -> None:
-    """Check that a change from one configuration to the next is allowed.
-
-    A direct change may add or remove at most one voter. Larger changes must go through a joint
-    configuration.
-    """
+    """Check that a change of more than one voter goes through a joint configuration."""
     after = event.voters
     if after.is_joint or before.is_joint:
         is_step = after.outgoing == (frozenset() if before.is_joint else before.incoming)

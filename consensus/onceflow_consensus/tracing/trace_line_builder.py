@@ -159,13 +159,10 @@ class StateTracer(Generic[_Message]):
         prop: dict[str, object] | None = None,
         last: EntryId | None = None,
     ) -> None:
-        """Write one trace line with an event and the replica's state.
+        """Write one trace line with the event ``name`` and the replica's last traced state.
 
-        ``tag`` is the category of the line, and ``name`` is the type of event. ``prop`` has further
-        details of the event.
-
-        The commit index, log position and configuration in the line are the last traced values, so
-        they omit changes that are not yet traced. ``last`` overrides the log position.
+        ``tag`` is the line's category, and ``prop`` has event details. ``last`` overrides the log
+        position.
         """
         last = self._traced_last if last is None else last
         term, vote, role = self.get_term_vote_role()
@@ -287,11 +284,7 @@ class TracedEngine(ConsensusEngine[S, _Message]):
         return ready
 
     def advance(self) -> None:
-        """Report that the last batch of work (``Ready``) is done; see ``ConsensusEngine.advance``.
-
-        The replica then processes messages to itself, such as its own vote. Each of these messages
-        gets a separate trace line.
-        """
+        """Run ``ConsensusEngine.advance``, with one trace line per self-addressed message."""
         reports, self._on_advance = self._on_advance, []
         super().advance()
         for report in reports:

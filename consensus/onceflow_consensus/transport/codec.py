@@ -373,20 +373,12 @@ class PeerMessageCodec:
         )
 
     def is_deferrable_empty_append(self, message: PeerMessage) -> bool:
-        """Return whether a message is an append without entries, which may be delayed.
-
-        Most empty appends only carry the commit index. The next append with entries carries that
-        index too.
-        """
+        """Return whether a message is an append without entries, which may be delayed."""
+        # Most empty appends only carry the commit index, which the next append carries too.
         return not message.entries and message.kind in self._appends
 
     def coalesce_acks(self, messages: Sequence[PeerMessage]) -> list[PeerMessage]:
-        """Merge consecutive acknowledgements, keeping only the highest.
-
-        An acknowledgement is dropped if the next message acknowledges the same or a higher index.
-        That is safe because an acknowledgement covers all lower indices, and because the engine
-        must tolerate lost messages anyway.
-        """
+        """Merge consecutive acknowledgements, keeping the highest, which covers the others."""
         kept: list[PeerMessage] = []
         for message in messages:
             if kept and self._supersedes_ack(message, kept[-1]):

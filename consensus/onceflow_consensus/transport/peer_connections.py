@@ -203,20 +203,12 @@ class PeerConnectionPool:
 
     @property
     def oldest_deferred_append_s(self) -> float | None:
-        """The time at which the oldest delayed commit index update was queued, or None.
-
-        Such an update is an append without entries. It is delayed because the next append with
-        entries would make it unnecessary.
-        """
+        """The time at which the oldest delayed commit index update was queued, or None."""
         waiting_s = [each.deferred_s for each in self._peers.values() if each.deferred is not None]
         return min(waiting_s) if waiting_s else None
 
     def queue_deferred_appends(self, until_s: float) -> None:
-        """Queue for sending the commit index updates that were delayed at or before ``until_s``.
-
-        Such an update is an append without entries. It was delayed because the next append with
-        entries would have made it unnecessary.
-        """
+        """Queue for sending the commit index updates that were delayed at or before ``until_s``."""
         for peer in self._peers.values():
             if peer.deferred is not None and peer.deferred_s <= until_s:
                 peer.queued.append(peer.deferred)

@@ -31,8 +31,7 @@ from typing import Final, NamedTuple
 OPEN_SHARE_MIN: Final = 0.25
 """The minimum processing time between two commits, as a fraction of the commit interval.
 
-Even after a very slow commit, the worker processes records for this long before the next commit is
-due.
+It ensures progress even after a very slow commit.
 """
 
 CLOSED_SHARE_MAX: Final = 0.1
@@ -47,15 +46,13 @@ Transactions stay short soon after an abort, so that another abort discards litt
 ROWS_MAX: Final = 15_000
 """The number of modified table entries at which a busy worker stops postponing its commit.
 
-A busy worker makes its transactions longer to gain throughput, but the commit must write every
-modified entry. Writing this many entries takes about 0.1 s.
+The commit must write every modified entry, and this many take about 0.1 s.
 """
 
 _OPEN_PER_CLOSED_MIN: Final = 2
 """The minimum ratio of processing time to commit time for a busy worker.
 
-With a ratio of 2, a commit that takes 1 s is followed by at least 2 s of processing. This minimum
-applies even if the transaction then modifies more than `ROWS_MAX` table entries.
+It takes precedence over `ROWS_MAX`.
 """
 
 _HISTORY_SIZE: Final = 7
@@ -65,10 +62,9 @@ _HISTORY_SIZE: Final = 7
 """
 
 _EARLY_MAX: Final = 10
-"""The maximum number of early commits that a worker can make in quick succession.
+"""The maximum burst of commits that an idle worker makes before the commit interval is over.
 
-A worker that has no work left commits early, without waiting for the commit interval. Several early
-commits in a row let one record pass through a chain of agents without delay.
+Such a burst lets one record pass through a chain of agents without delay.
 """
 
 
@@ -100,11 +96,7 @@ class CommitPacer:
         self._closed_s: Final[deque[float]] = deque([0.0], _HISTORY_SIZE)
         self._waited_s: Final[deque[float]] = deque([0.0], _HISTORY_SIZE)
         self._filled_s = inf
-        """The estimated seconds of processing after which `ROWS_MAX` table entries are modified.
-
-        The estimate is based on the write rate of the last transaction. A busy worker normally
-        commits by that time.
-        """
+        """The seconds it takes to modify `ROWS_MAX` table entries, at the last epoch's rate."""
         self._aborted_s = -inf
 
     def record_abort(self, at_s: float) -> None:
@@ -163,8 +155,8 @@ class CommitPacer:
     def earliest_idle_commit_time_s(self) -> float:
         """The earliest time at which a worker that has run out of records may commit.
 
-        Such a worker need not wait for the commit interval. These early commits are limited to one
-        per interval on average, so they do not raise the commit rate under a steady load.
+        Early commits average at most one per commit interval, so a steady load causes no extra
+        commits.
         """
         if not self.allows_early_commits:
             return inf

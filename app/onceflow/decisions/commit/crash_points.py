@@ -86,9 +86,7 @@ class CrashPoint(StrEnum):
 class CrashAt(NamedTuple):
     """The point at which a fault test makes the process kill itself.
 
-    For example, ``CrashAt(CrashPoint.BEFORE_COMMIT, 3)`` kills the process the third time that it
-    reaches ``BEFORE_COMMIT``. The second field, ``passing``, is this occurrence number. It counts
-    from 1.
+    ``CrashAt(CrashPoint.BEFORE_COMMIT, 3)`` kills it the third time that it reaches that point.
     """
 
     name: CrashPoint

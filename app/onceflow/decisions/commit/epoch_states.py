@@ -108,14 +108,10 @@ IGNORED: Final[frozenset[tuple[EpochState, type[EpochEvent]]]] = frozenset(
 
 
 def is_stale_event(event: EpochEvent, attempt_id: AttemptId, begun: CommitEpoch) -> bool:
-    """Return whether an event is outdated, so that the commit state machine must ignore it.
+    """Return whether an event belongs to an earlier transaction, attempt or assignment.
 
-    An outdated event refers to an earlier transaction, processing attempt or partition assignment.
-    ``attempt_id`` identifies the current attempt and assignment. ``begun`` is the number of the
-    latest transaction.
-
-    An event that reports the end of a sink transaction is never outdated, because a sink may finish
-    after later Kafka transactions have begun.
+    The commit state machine must ignore such an event. ``begun`` is the number of the latest
+    transaction.
     """
     match event:
         case ev.RecordFailed():
@@ -131,4 +127,6 @@ def is_stale_event(event: EpochEvent, attempt_id: AttemptId, begun: CommitEpoch)
             )
             return event.commit_epoch < begun
         case _:
+            # This includes the end of a sink transaction, which may come after later Kafka
+            # transactions have begun.
             return False

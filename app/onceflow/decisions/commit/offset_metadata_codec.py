@@ -45,12 +45,8 @@ An older onceflow refuses to start if it finds a newer format.
 PROBATION_ATTEMPTS: Final = 2
 """The number of crashes at one offset after which the record there is processed alone.
 
-One crash is ordinary, for example when a process is killed. Two crashes without progress suggest a
-poison pill, which is a record that crashes the worker. That record then gets a transaction to
-itself.
-
-Before each further attempt, the worker increases the attempt count in the offset metadata and
-commits it. A count above this number is therefore exact, and refers to that single record.
+One crash is ordinary, but two without progress suggest a poison pill. Further attempts are counted
+in advance, so a higher count is exact and refers to that one record.
 """
 
 
@@ -66,11 +62,9 @@ This time is in the year 2223.
 _WATERMARK_BASE: Final = 10**12
 _EPOCH_MODULUS: Final = 500_000
 _PACKED_EPOCH_MIN: Final = _WATERMARK_BASE * 2 * _EPOCH_MODULUS
-"""The threshold from which a transaction number in offset metadata also encodes a watermark.
+"""The lowest value at which the offset metadata's transaction number also holds a watermark.
 
-One integer field of the offset metadata (commit marker) serves both purposes. A value below this
-threshold is a plain transaction number (epoch). A value at or above it has 19 digits, and packs the
-transaction number together with a watermark.
+Such a value has 19 digits. A lower value is a plain transaction number (epoch).
 """
 
 
@@ -87,9 +81,8 @@ class PartitionReleaseState(StrEnum):
     UNFINISHED = "u"
     """The owner released the partition before the sinks had committed its last transaction.
 
-    This value is stored in the offset metadata, which is then the only evidence that the
-    two-phase-commit sinks must still commit. If these sinks were removed from the application, its
-    workers must not overwrite the metadata.
+    The offset metadata is then the only evidence that the sinks must still commit. A worker that
+    lacks these sinks must not overwrite it.
     """
 
 
@@ -123,29 +116,22 @@ class CommitMarker:
     with_participants: CommitEpoch = NO_COMMIT_EPOCH
     """The number of the worker's last committed transaction that wrote to two-phase sinks.
 
-    "Participants" is the two-phase commit term for these sinks. The number is 0 if this worker
-    instance has committed no such transaction.
+    It is 0 if this worker instance has committed no such transaction.
     """
     released: PartitionReleaseState = PartitionReleaseState.HELD
     attempts: int = 0
-    """The number of unsuccessful attempts to process the records that start at this offset.
+    """The number of unsuccessful attempts at this offset, used to detect poison pills.
 
-    The count is used to detect poison pills (records that crash the worker). Up to
-    ``PROBATION_ATTEMPTS``, it is the number of workers that crashed in a row at this offset. After
-    that, the record at the offset is processed alone, and the count is increased before each
-    attempt.
+    Up to ``PROBATION_ATTEMPTS``, it counts crashes in a row. Beyond that, each attempt to process
+    the record alone is counted in advance.
 
     Invariant: the count returns to 0 when the offset advances.
     """
     participants: tuple[str, ...] = ()
-    """The names of the sinks that took part in the worker's last two-phase commit.
+    """The names of the sinks that took part in the transaction ``with_participants``.
 
-    The field ``with_participants`` holds that transaction's number. Recovery looks for the
-    transaction in each sink, and uses this list to interpret the result:
-
-    - A listed sink that lacks the transaction has lost data, for example by a restore from backup.
-    - A sink that is not listed was added to the application later.
-    - A listed sink that the application no longer has was removed.
+    Recovery uses the list to distinguish a sink that lost data from a sink that was added later. It
+    also shows which sinks were removed.
     """
     clock: MarkerWatermark | None = None
     """The partition's watermark; None if it is not known or not needed."""
@@ -153,9 +139,8 @@ class CommitMarker:
     def is_written_by(self, incarnation: Incarnation, commit_epoch: CommitEpoch) -> bool:
         """Return whether the given worker instance and transaction committed this metadata.
 
-        Metadata that includes a watermark stores the transaction number (epoch) only modulo
-        500,000. The numbers are then compared modulo 500,000. That is precise enough, because
-        callers ask only about the current transaction and the last committed transaction.
+        Ask only about the current or the last committed transaction. Metadata with a watermark
+        stores the transaction number only modulo 500,000.
         """
         own = self.commit_epoch
         if self.clock is not None:
@@ -166,8 +151,8 @@ class CommitMarker:
     def _packed_epoch(self) -> int:
         """The transaction number (epoch) and the optional watermark, packed into one integer.
 
-        The watermark thus needs no field of its own, and the marker format does not change. An
-        older onceflow can still parse the marker, so old and new workers can run together.
+        Sharing one field lets older releases parse the marker, so old and new workers can run
+        together.
         """
         watermark = self.clock
         invariant(
@@ -264,21 +249,19 @@ def compute_attempt_count_on_takeover(
 ) -> int:
     """Return the number of failed attempts at a partition's offset, when this worker takes over.
 
-    The count is used to detect poison pills (records that crash the worker). The stored count is
-    increased by one if the previous owner crashed, but not beyond ``PROBATION_ATTEMPTS``. It is not
-    increased if that owner released the partition. A later commit of records resets the count.
+    A crash of the previous owner adds one attempt, up to ``PROBATION_ATTEMPTS``.
 
     Args:
-        previous: the offset metadata that the previous owner committed, with the stored count.
-        own: the current and earlier instance ids of this process. If the previous owner is among
-            them, this process did not crash, but only lost the partition for a while. Its last
-            attempt is then not counted.
+        previous: the offset metadata that the previous owner committed.
+        own: the current and earlier instance ids of this process.
     """
     if previous is None:
         return 0
     if previous.released is not PartitionReleaseState.HELD:
         return previous.attempts
     if previous.incarnation in own:
+        # This process only lost the partition and did not crash, so its last attempt does not
+        # count.
         return previous.attempts - (previous.attempts > PROBATION_ATTEMPTS)
     return max(previous.attempts, min(previous.attempts + 1, PROBATION_ATTEMPTS))
 
@@ -299,12 +282,7 @@ def compute_attempt_count_on_commit(present: int, *, moved: bool, is_isolating: 
 
 
 def count_single_record_attempts(attempts: int) -> int:
-    """Return how often a possible poison pill was processed alone without success.
-
-    ``attempts`` is the total count from the offset metadata. The total also includes the first
-    crashes, when the record was still processed together with other records. These crashes are
-    subtracted.
-    """
+    """Return how many of the total ``attempts`` processed a possible poison pill alone."""
     return max(0, attempts - PROBATION_ATTEMPTS)
 
 
@@ -326,19 +304,17 @@ NO_BACKUP: Final = OffsetBackupState(Offset(-1), is_last=False)
 def compute_next_backup_state(
     last: OffsetBackupState, offset: Offset, *, is_backup_due: bool
 ) -> OffsetBackupState:
-    """Decide whether the commit of ``offset`` must also write to the offset backup topic.
-
-    If so, return the new backup state to write. Otherwise return the argument ``last`` unchanged.
+    """Return the state to write to the offset backup topic, or ``last`` if no write is needed.
 
     Args:
         last: the backup state that was last written for the partition.
         offset: the offset that is being committed. It never decreases.
-        is_backup_due: whether the periodic backup is due. For an idle partition, that backup
-            records that the backed-up offset is exact (final). For a busy partition, it updates the
-            offset, so that the backup is recent if the worker is killed.
+        is_backup_due: whether the periodic backup is due.
     """
     if offset == last.offset and (last.is_last or is_backup_due):
+        # The partition is idle, so its backup can be marked as exact.
         return last if last.is_last else OffsetBackupState(offset, is_last=True)
+    # Periodic writes keep a busy partition's backup recent, in case the worker is killed.
     return OffsetBackupState(offset, is_last=False) if last.is_last or is_backup_due else last
 
 
@@ -391,9 +367,9 @@ def restore_offsets_from_backup(
 def explain_lost_offsets(committed: Mapping[Partition, CommittedOffset]) -> str | None:
     """Return an error message if Kafka has deleted offsets that the backup cannot restore.
 
-    In ``committed``, an affected partition still has its metadata (``marker``), but its ``offset``
-    is None. Return None if no partition is affected.
+    Return None if no partition is affected.
     """
+    # An inexact backup restores the metadata, but not the offset.
     lost = [p for p, at in sorted(committed.items()) if at.offset is None and at.marker is not None]
     if not lost:
         return None

@@ -43,18 +43,15 @@ class OwnedPartitionPosition:
     attempts: int = 0
     released: PartitionReleaseState = PartitionReleaseState.HELD
     is_attempt_recorded: bool = False
-    """Whether the count ``attempts`` already includes an attempt that has not finished yet.
+    """Whether ``attempts`` already includes an attempt that has not finished yet.
 
-    Before a worker processes a possible poison pill, it commits an increased attempt count. The
-    attempt is then counted even if the process crashes. This flag is cleared when the offset
-    advances.
+    An attempt on a possible poison pill is counted in advance, because it may crash the process.
     """
     survived_attempts: int = 0
     """The number of attempts at this offset that were aborted without crashing this process.
 
-    This number is subtracted from the total, ``attempts``, when the offset metadata is written.
-    Otherwise the partition's next owner would mistake these attempts for crashes. It would treat
-    the record as a poison pill, and withhold it even from agents that never failed on it.
+    They are left out of the committed count. Otherwise the next owner would mistake them for
+    crashes, and withhold the record even from agents that never failed on it.
     """
     backup: OffsetBackupState = NO_BACKUP
     """The last offset backup record that this worker wrote for the partition."""
@@ -206,12 +203,9 @@ def mark_positions_released(
 ) -> dict[Partition, OwnedPartitionPosition]:
     """Return a copy of ``positions`` with the partitions in ``leaving`` marked as released.
 
-    "Released" tells the next owner that this worker gave up the partition cleanly.
-
-    The worker increases a partition's attempt count before it processes a possible poison pill. If
-    that attempt is still outstanding, this function undoes the increase. Otherwise the next owner
-    would mistake it for a crash.
+    The mark shows the next owner that this worker did not crash.
     """
+    # Undo an attempt that was counted in advance, or the next owner would mistake it for a crash.
     return {
         partition: replace(
             position,
@@ -243,9 +237,8 @@ def build_commit_offsets(
 ) -> dict[Partition, PositionToCommit]:
     """Return the offset and encoded metadata that ``pending`` commits for each partition.
 
-    ``own`` is this worker's instance id, and ``committed`` holds the positions of its previous
-    commit. If a partition's offset backup must be updated, its entry also has the record for the
-    backup topic.
+    ``committed`` holds the positions of the previous commit. An entry also has an offset backup if
+    one must be written.
     """
     invariant(
         pending.positions and all(at.offset >= 0 for at in pending.positions.values()),

@@ -128,9 +128,12 @@ class ReadUnstableCommitMarkers(Struct, frozen=True):
 class ReadStableCommitMarkers(Struct, frozen=True):
     """Asks the engine to read committed offsets and their metadata, with read_committed.
 
-    The engine waits ``after_s`` seconds first. The response is ``StableCommitMarkersRead``, or
-    ``OffsetsStillPending`` if the read times out. ``waited_reads`` is the number of earlier tries
-    that timed out, because an unknown worker had an open transaction.
+    The response is ``StableCommitMarkersRead``, or ``OffsetsStillPending`` if an open transaction
+    blocks the read.
+
+    Fields:
+        after_s: how long to wait before the read.
+        waited_reads: the number of earlier reads that were blocked.
     """
 
     partitions: frozenset[Partition]
@@ -148,31 +151,25 @@ class ReadLogBounds(Struct, frozen=True):
 
 
 class RestoreStateStores(Struct, frozen=True):
-    """Asks the engine to open the state stores of these partitions and restore them.
+    """Asks the engine to open all state stores of these partitions' tasks, and restore them.
 
-    The request covers all stores of the partitions' tasks. Each store is restored from its
-    changelog, up to the high watermark.
+    Each store is restored from its changelog, up to the high watermark.
     """
 
     partitions: frozenset[Partition]
 
 
 class TakeoverReadyToCommit(Struct, frozen=True):
-    """Tells the engine that a partition takeover is complete, except for the first commit.
+    """Reports that a partition takeover is complete, except for the first commit.
 
-    The field ``starts`` holds the start position of each new partition. The engine passes it to the
-    commit state machine in a ``TakeoverCompleted`` event.
+    The engine passes ``starts`` to the commit state machine in a ``TakeoverCompleted`` event.
     """
 
     starts: Mapping[Partition, PartitionStartPosition]
     settled: Mapping[Incarnation, CommitEpoch] = field(
         default_factory=dict["Incarnation", "CommitEpoch"]
     )
-    """Maps each fenced previous owner of the partitions to the number of its last sink commit.
-
-    That is the owner's last committed transaction that wrote to two-phase sinks. The mapping is
-    copied from ``PreviousSinkTxnsResolved.settled``.
-    """
+    """Maps each fenced previous owner to the number of its last committed sink transaction."""
 
 
 class TakeoverFailed(Struct, frozen=True):
@@ -197,11 +194,7 @@ TakeoverEffect = (
 T = TypeVar("T")
 
 TakeoverSteps: TypeAlias = Generator[TakeoverEffect, object, T]
-"""The type of the generators that carry out a partition takeover.
-
-Such a generator yields requests (effects) to the engine. The engine sends each response back into
-the generator.
-"""
+"""A generator that carries out a takeover: it yields requests, and is sent the responses."""
 
 
 class TakeoverOptions(Struct, frozen=True):

@@ -36,10 +36,9 @@ class PendingAssignmentChanges:
         A partition is removed after the worker's first commit on it, or when it is lost or revoked.
         """
         self.membership: int | None = None
-        """Identifies the consumer group metadata of a new assignment that is not applied yet.
+        """The sequence number of a new assignment's consumer group metadata.
 
-        The engine saves the group metadata at each assignment, and numbers the copies. This value
-        is such a number. It returns to None when the commit state machine starts to use that copy.
+        It returns to None when the commit state machine starts to use that metadata.
         """
         self.leaving: frozenset[Partition] | None = None
         """The partitions that the group is revoking, or None if no revocation is pending."""
@@ -54,8 +53,8 @@ class PendingAssignmentChanges:
         self.release_chance = CleanHandoverPossibility.POSSIBLE
         """Whether the worker can still make a last commit that marks its partitions as released.
 
-        The value is POSSIBLE or ABANDONED. It becomes ABANDONED if that commit fails, or if a
-        revocation or shutdown times out. It returns to POSSIBLE when the revocation ends.
+        It becomes ABANDONED if that commit fails or time runs out. It is reset when the revocation
+        ends.
         """
 
     def on_assigned(
@@ -81,8 +80,7 @@ class PendingAssignmentChanges:
     ) -> None:
         """Record that the consumer group is revoking ``partitions`` from this worker.
 
-        Any planned takeover of these partitions is dropped, unless they are in ``in_transaction``.
-        That set holds the partitions of the commit in progress, which must finish first.
+        ``in_transaction`` holds the partitions of the commit in progress.
         """
         invariant(
             not self.leaving,
@@ -97,8 +95,7 @@ class PendingAssignmentChanges:
     def on_lost(self, partitions: frozenset[Partition], held: AbstractSet[Partition]) -> None:
         """Record that the worker has lost partitions without an orderly revocation.
 
-        ``held`` is the set of partitions that the worker owns. It includes new partitions on which
-        the worker is making its first commit.
+        ``held`` must list all owned partitions, even if their first commit is still running.
         """
         self.lost |= partitions & held
         self.joining -= partitions
@@ -107,11 +104,7 @@ class PendingAssignmentChanges:
             self.leaving -= partitions
 
     def schedule_repeated_takeover(self, claimed: AbstractSet[Partition]) -> None:
-        """Make the worker drop its partitions and take them over again, after it was fenced.
-
-        ``claimed`` is the set of partitions that the worker owns. They are marked as lost, and also
-        as newly assigned.
-        """
+        """Make a fenced worker drop its partitions (``claimed``) and take them over again."""
         self.joining |= claimed - self.lost
         self.lost |= claimed
 
@@ -133,9 +126,7 @@ class PendingAssignmentChanges:
     ) -> set[Partition]:
         """Return the partitions in ``departing`` that still need a commit to mark them as released.
 
-        ``departing`` holds the partitions that the worker is giving up. ``claimed`` holds the last
-        committed position of each partition that it owns. Return an empty set if the worker has
-        given up on that commit, for example after a timeout.
+        The result is empty if that commit was abandoned, for example after a timeout.
         """
         if self.release_chance is CleanHandoverPossibility.ABANDONED:
             return set()

@@ -107,10 +107,9 @@ class FenceIncarnations(Struct, frozen=True):
 
 
 class ListPreparedSinkTxns(Struct, frozen=True):
-    """Asks the engine to list the prepared transactions in all two-phase sinks.
+    """Asks the engine to list the sinks' prepared transactions, after ``after_s`` seconds.
 
-    The engine waits ``after_s`` seconds first. It lists only the transactions of the worker
-    instances in ``incarnations``, or of all instances if that field is None. The response is
+    ``incarnations`` selects the worker instances; None selects all. The response is
     ``PreparedSinkTxnsListed``.
     """
 
@@ -130,8 +129,7 @@ class ReadAllCommitMarkers(Struct, frozen=True):
 class CommitOrRollBackSinkTxns(Struct, frozen=True):
     """Asks the engine to commit or roll back prepared transactions in the two-phase sinks.
 
-    ``commits`` holds the transactions to commit, and ``roll_backs`` holds the transactions to roll
-    back. The response is ``SinkTxnsCommittedOrRolledBack``.
+    The response is ``SinkTxnsCommittedOrRolledBack``.
     """
 
     commits: frozenset[ParticipantBranch]
@@ -141,12 +139,10 @@ class CommitOrRollBackSinkTxns(Struct, frozen=True):
 class FenceIncarnationsInSinks(Struct, frozen=True):
     """Asks the engine to block these worker instances from preparing transactions in any sink.
 
-    Each two-phase sink has one bookkeeping row (marker row) per worker instance. The engine marks
-    that row as fenced.
+    The engine marks each instance's marker row in the sinks as fenced. It does not retry, because a
+    prepared transaction may hold a lock on that row.
 
-    The engine does not retry on failure. A prepared transaction may hold a lock on the row, and
-    that transaction must be committed or rolled back first. The response is
-    ``IncarnationsFencedInSinks`` or ``SinkFenceRejected``.
+    The response is ``IncarnationsFencedInSinks`` or ``SinkFenceRejected``.
     """
 
     incarnations: frozenset[Incarnation]
@@ -162,15 +158,10 @@ class ReadLastSinkCommits(Struct, frozen=True):
 
 
 class PreviousSinkTxnsResolved(Struct, frozen=True):
-    """Reports that the sink transactions of the partitions' previous owners are resolved.
+    """Reports that no prepared sink transaction affects the newly assigned partitions anymore.
 
-    Every prepared transaction that affects the newly assigned partitions is now committed or rolled
-    back.
-
-    Fields:
-        settled: maps previous owners to the number of their last committed transaction that wrote
-            to the sinks, or to 0. It contains only the owners that did not release their partitions
-            cleanly. These owners are now fenced in the sinks.
+    ``settled`` lists the previous owners that did not release their partitions, and are now fenced
+    in the sinks. It maps each owner to the number of its last committed sink transaction, or to 0.
     """
 
     settled: Mapping[Incarnation, CommitEpoch] = field(
@@ -203,8 +194,7 @@ class SinkKafkaMismatchFound(Struct, frozen=True):
 class RemovedSinksStillNeeded(Struct, frozen=True):
     """Reports that a sink was removed from the application, but may hold a prepared transaction.
 
-    A partition's previous owner wrote to that sink, and did not stop cleanly. Without the sink,
-    this worker cannot finish the transaction, so it exits with code 2.
+    This worker cannot finish that transaction, so it exits with code 2.
     """
 
     message: str
@@ -288,11 +278,10 @@ class SinkFenceRejected(Struct, frozen=True):
 
 
 class LastSinkCommitsRead(Struct, frozen=True):
-    """The last transaction that each requested worker instance has committed in each sink.
+    """The response to ``ReadLastSinkCommits``: each worker instance's last commit in each sink.
 
-    This event answers ``ReadLastSinkCommits``. ``rows`` maps ``(sink name, worker instance)`` to
-    the transaction's number (epoch). It has an entry for every configured sink and every requested
-    instance. The number is 0 if the instance never committed in that sink.
+    ``rows`` maps every configured sink and requested instance to a transaction number (epoch). The
+    number is 0 if the instance never committed in that sink.
     """
 
     rows: Mapping[tuple[str, Incarnation], CommitEpoch]
@@ -313,10 +302,9 @@ BranchEvent = (
 def collect_committed_epochs(
     markers: Mapping[Partition, CommittedOffset],
 ) -> dict[Incarnation, frozenset[CommitEpoch]]:
-    """Return the transaction numbers (epochs) that Kafka shows as committed, by worker instance.
+    """Return the sink transaction numbers that the offset metadata shows as committed.
 
-    The numbers come from the metadata of the committed offsets. Each offset's metadata names the
-    worker's last committed transaction that wrote to two-phase sinks.
+    The result is keyed by worker instance.
     """
     named: dict[Incarnation, frozenset[CommitEpoch]] = {}
     for committed in markers.values():
@@ -346,13 +334,12 @@ def resolve_previous_sink_txns(
 ]:
     """Commit or roll back the prepared sink transactions of previous partition owners.
 
-    ``acquired`` holds the committed offsets of the newly assigned partitions. Their metadata names
-    the previous owners, which may include this worker. This worker has no open transaction while
-    the function runs.
+    ``acquired`` holds the committed offsets of the new partitions. This worker may itself be a
+    previous owner, and must have no open transaction.
 
     Returns:
-        The result of the recovery, or None if the offsets or their metadata changed in the
-        meantime. After None, the takeover must begin again.
+        The result of the recovery, or None if ``acquired`` is outdated. After None, the takeover
+        must begin again.
     """
     named, held = (
         frozenset(each.incarnation for each in extract_commit_markers(acquired)),
@@ -503,18 +490,14 @@ def extract_commit_markers(offsets: Mapping[Partition, CommittedOffset]) -> list
 def explain_missing_sinks(
     markers: Iterable[CommitMarker], configured: AbstractSet[str]
 ) -> str | None:
-    """Return an error message if a removed sink may still hold a prepared transaction.
+    """Return an error message if a removed sink may hold a prepared transaction, else None.
 
-    ``markers`` is the offset metadata of the partitions' previous owners, which lists the sinks
-    that they wrote to. ``configured`` holds the names of the application's current sinks.
-
-    A removed sink is harmless if the owner finished its sink transactions and released the
-    partition. If all removed sinks are harmless, return None. Otherwise this worker must not
-    continue. Its first commit would overwrite the metadata, which is the only evidence of whether
-    the prepared transaction must commit.
+    After an error, this worker must not commit. A commit would overwrite ``markers``, the only
+    evidence of whether the prepared transaction must commit.
     """
     for marker in sorted(markers, key=lambda each: each.incarnation):
         gone = sorted(frozenset(marker.participants) - configured)
+        # A removed sink is harmless if the owner finished its sink transactions before it left.
         if gone and marker.released is not PartitionReleaseState.RELEASED:
             return (
                 f"worker {marker.incarnation} wrote to sinks that are no longer configured in this "
@@ -557,10 +540,9 @@ def _build_sink_ahead_outcome(
 def resolve_orphaned_sink_txns(
     own: Incarnation,
 ) -> Generator[BranchEffect | OrphanedSinkTxnScanFinished, object]:
-    """Scan the sinks for orphaned prepared transactions, and commit or roll back each of them.
+    """Commit or roll back the prepared sink transactions that no takeover would find.
 
-    A transaction is orphaned if no partition takeover would find it. Workers run this scan
-    periodically. The generator yields requests to the engine. Its last item reports the number of
+    Workers run this scan periodically. It yields requests to the engine, and finally the number of
     rollbacks.
     """
     found = check_response_type((yield ListPreparedSinkTxns(None)), PreparedSinkTxnsListed)

@@ -11,11 +11,7 @@ from typing import Final
 from onceflow.limits import PARTICIPANT_RETRY_S, PARTICIPANT_RETRY_S_MAX, REFUSED_BACKOFF_S
 
 _DOUBLINGS_MAX: Final = 10
-"""The maximum number of times that the exponential back-off doubles the retry delay.
-
-This cap only prevents a huge exponent. The delay has its own maximum, which it reaches after fewer
-doublings.
-"""
+"""The cap on the back-off's exponent. The delay reaches its own maximum sooner."""
 
 
 class RetryBackoff:

@@ -68,8 +68,7 @@ class SinkTxnTracker:
         self._dropped: set[CommitEpoch] = set()
         """The numbers of the sink transactions that were aborted since the last sink commit.
 
-        The set is cleared when the sinks commit a later transaction. From then on, the sinks
-        themselves reject transactions with lower numbers.
+        Older numbers are not needed, because the sinks reject any number below their last commit.
         """
         self.left_unreleased = False
         """Whether this worker ever lost a partition without first marking it as released.
@@ -90,13 +89,11 @@ class SinkTxnTracker:
 
     @property
     def commit_marker_fields(self) -> tuple[CommitEpoch, tuple[str, ...], PartitionReleaseState]:
-        """The information about two-phase sinks that the next commit stores in its offset metadata.
+        """The fields about two-phase sinks that the next commit stores in its offset metadata.
 
         Returns:
-            A tuple of three values. The first is the number of the last transaction that wrote to
-            the sinks. The second holds the names of the sinks, and is empty if there is no such
-            transaction. The third is the release state for partitions that the worker gives up:
-            UNFINISHED if the sinks still have to commit, and RELEASED otherwise.
+            The number of the last sink transaction, the names of its sinks, and the state for
+            partitions that the worker releases.
         """
         last = self.number if self.phase is SinkTxnPhase.PREPARE_SENT else self.last_committed
         unfinished = self.phase in (SinkTxnPhase.PREPARE_SENT, SinkTxnPhase.FINISHING)
@@ -108,12 +105,10 @@ class SinkTxnTracker:
 
     @property
     def dropped(self) -> frozenset[CommitEpoch]:
-        """The numbers of the sink transactions that this worker has aborted.
+        """The numbers of this worker's aborted sink transactions, which it may safely roll back.
 
-        If a sink still lists one of them as prepared, the worker rolls it back. The worker never
-        rolls back any of its transactions that is not in this set. Such a transaction may have
-        committed, and may appear as prepared again only because the sink was restored from a
-        backup.
+        Any other transaction may have committed, and look prepared only because the sink was
+        restored from a backup.
         """
         return frozenset(self._dropped)
 
@@ -145,12 +140,9 @@ class SinkTxnTracker:
         return [fx.CommitSinkTxn(commit_epoch)]
 
     def on_partition_handed_over(self, released: PartitionReleaseState) -> None:
-        """Record that this worker no longer owns a partition.
-
-        If ``released`` is HELD, the worker did not release the partition cleanly. The next owner
-        will then fence this worker in the sinks, so the method sets the flag ``left_unreleased``.
-        """
+        """Record that this worker no longer owns a partition, and whether it was released."""
         if released is PartitionReleaseState.HELD:
+            # The next owner will fence this worker in the sinks.
             self.left_unreleased = True
 
     def drop(self) -> None:
@@ -165,13 +157,11 @@ class SinkTxnTracker:
     def abandon(self) -> None:
         """Stop tracking the sink transaction, because its Kafka commit has an unknown outcome.
 
-        The next owners of the partitions determine the outcome, and then commit or roll back in the
-        sinks.
-
-        If the commit succeeded, Kafka may show this worker as the owner of new partitions that it
-        never released. Their next owner would fence this worker in the sinks. So the method also
-        sets the flag ``left_unreleased``, after which this worker instance must not prepare again.
+        The partitions' next owners resolve the transaction. This worker instance must not prepare
+        again.
         """
+        # If the commit succeeded, this worker may own new partitions that it never releases. Their
+        # next owner would fence it in the sinks.
         self.left_unreleased = True
         if self.phase is SinkTxnPhase.PREPARE_SENT:
             self.phase = SinkTxnPhase.NONE

@@ -89,12 +89,10 @@ from onceflow.ids import AttemptId, CommitEpoch, Incarnation, Offset, Partition
 class CommitStateMachine:
     """Decides when a worker commits or aborts, and when it takes over or releases partitions.
 
-    The engine passes every event to ``handle``, always on the same thread. It then performs the
-    returned actions (effects) in order. The first transactional producer must be ready before the
-    first event.
+    The engine passes every event to ``handle`` on one thread, and performs the returned effects in
+    order. The first transactional producer must be ready before the first event.
 
     ``own`` is this worker's instance id, and ``participants`` names the app's two-phase sinks.
-    These values are written to the metadata of the committed offsets.
     """
 
     def __init__(self, own: Incarnation, participants: tuple[str, ...] = ()) -> None:
@@ -121,16 +119,14 @@ class CommitStateMachine:
         self._claimed: dict[Partition, OwnedPartitionPosition] = {}
         """Maps each partition that this worker owns to its committed offset and metadata.
 
-        Commits update the entries, and ``_forget_partitions`` removes them. Invariant
-        (INV-EPOCH-2): offsets only grow.
+        Invariant (INV-EPOCH-2): offsets only grow.
         """
         self._committed_epoch = CommitEpoch(0)
         """The number of the last committed epoch. It is updated together with ``_claimed``."""
         self._membership = 0
-        """Identifies the consumer group metadata that commits send with their offsets.
+        """The sequence number of the consumer group metadata that commits send.
 
-        The engine saves the group metadata at each assignment, and numbers the copies. This value
-        is such a number. It changes only between transactions (INV-EPOCH-4).
+        It changes only between transactions (INV-EPOCH-4).
         """
         self._is_txn_open = False
         """Whether a transaction is open on the producer. Invariant: False while RESOLVING."""
@@ -198,10 +194,9 @@ class CommitStateMachine:
 
     @property
     def membership(self) -> int:
-        """Identifies the consumer group metadata that commits currently send with their offsets.
+        """The sequence number of the consumer group metadata that commits currently send.
 
-        The engine saves the group metadata at each assignment, and numbers the copies. This value
-        is such a number. Copies with a lower number are obsolete.
+        Saved metadata with a lower number is obsolete.
         """
         return self._membership
 
@@ -241,8 +236,7 @@ class CommitStateMachine:
     def _handle_rebalance_or_stop(self) -> list[EpochEffect]:
         """Carry out a rebalance or stop request as soon as no transaction is running.
 
-        If records are being processed, this method starts a commit. If a commit or abort is already
-        in progress, the request waits for it.
+        If records are being processed, start a commit first.
         """
         if self.state in BETWEEN_EPOCHS:
             return [*self._cancel_takeover(), *self._apply_pending_requests()]
@@ -254,10 +248,9 @@ class CommitStateMachine:
     def _on_handover_drain_timeout(
         self, _: ev.HandoverDrainTimedOut | ev.RevokeTimedOut
     ) -> list[EpochEffect]:
-        """Abort the transaction, because it is delaying a revocation or shutdown for too long.
+        """Abort a transaction that delays a revocation or shutdown for too long.
 
-        The abort leaves time to release the partitions cleanly. Nothing happens if no revocation or
-        shutdown is pending.
+        The abort leaves time to release the partitions cleanly.
         """
         return self._abort_epoch() if self._requests.is_handing_over else []
 
@@ -319,18 +312,15 @@ class CommitStateMachine:
     # Between two epochs.
 
     def _apply_pending_requests(self) -> list[EpochEffect]:
-        """Carry out the waiting rebalance and stop requests, now that a transaction has ended.
-
-        The worker forgets lost partitions, and releases the partitions that it is giving up. It
-        then stops, takes over new partitions, or resumes processing. The steps are safe only in
-        this order.
-        """
+        """Carry out the waiting rebalance and stop requests, now that a transaction has ended."""
         invariant(
             self._pending is None, "INV-EPOCH-4: the assignment may change only between epochs"
         )
         if self._stop_message is not None:
             return self._stop_worker_after_record_failure(self._stop_message)
         requests = self._requests
+        # Only this order is safe: forget lost partitions, release departing partitions, and then
+        # stop or continue.
         effects = [*self.branch.roll_back_if_aborted(), *self._forget_partitions(requests.lost)]
         requests.lost.clear()
         if requests.select_partitions_to_release(
@@ -359,13 +349,10 @@ class CommitStateMachine:
         ]
 
     def _replace_incarnation(self) -> list[EpochEffect]:
-        """Drop all partitions, and take them over again under a new worker instance id.
-
-        If the sinks are still committing or rolling back, the worker waits for them first. The wait
-        costs nothing, because the takeover needs the sinks anyway.
-        """
+        """Drop all partitions, and take them over again under a new worker instance id."""
         self._requests.joining |= self._claimed.keys()
         effects = self._forget_partitions(set(self._claimed))
+        # Waiting for the sinks costs nothing, because the takeover needs them anyway.
         if self.branch.is_pending:
             self.state = EpochState.FINISHING
             return effects
@@ -377,21 +364,12 @@ class CommitStateMachine:
         return self._apply_pending_requests()
 
     def _on_fenced(self) -> None:
-        """React to being fenced: schedule a new takeover of all this worker's partitions.
-
-        The takeover starts after a delay. It skips any partitions that a rebalance removes in the
-        meantime.
-        """
+        """Schedule a delayed new takeover of all this worker's partitions, after it was fenced."""
         self._requests.schedule_repeated_takeover(self._claimed.keys())
         self._backoff.on_stale_membership()
 
     def _stop_worker_after_record_failure(self, message: str) -> list[EpochEffect]:
-        """Stop the worker, because a record has failed under ``on_error="stop"``.
-
-        If possible, the worker first releases its partitions. Otherwise the next owner would
-        mistake the exit for a crash. After a few such exits, the record would count as a poison
-        pill, even if the agent has been fixed.
-        """
+        """Stop the worker, because a record has failed under ``on_error="stop"``."""
         requests = self._requests
         if (
             requests.lost
@@ -399,6 +377,8 @@ class CommitStateMachine:
             or not requests.select_partitions_to_release({*self._claimed}, self._claimed)
         ):
             return self._fail_worker(message, exit_code=1)
+        # Release the partitions first, or the next owner would count the exit as a crash. A few
+        # such exits would make the record a poison pill, even after the agent is fixed.
         positions = mark_positions_released(
             reset_attempt_counts(self._claimed), self._claimed.keys()
         )
@@ -410,8 +390,7 @@ class CommitStateMachine:
     def _select_departing_partitions(self) -> set[Partition]:
         """Return the partitions that the worker can give up now, in a revocation or shutdown.
 
-        Revoked partitions can always be given up. In a shutdown, the other partitions are included
-        only after the worker's transaction in the two-phase sinks has ended.
+        While a sink transaction is pending, only revoked partitions are returned.
         """
         departing = self._requests.select_departing_partitions(self._claimed.keys())
         return (
@@ -664,10 +643,7 @@ class CommitStateMachine:
         return [*self._drop_attempt(), *self._replace_producer()]
 
     def _on_send_failed_between_epochs(self, _: ev.SendFailed) -> list[EpochEffect]:
-        """Replace the producer, because it failed while no records were being processed.
-
-        A running partition takeover is cancelled. The producer's transaction contains no records.
-        """
+        """Cancel any takeover and replace the producer, which failed with no records in flight."""
         self._outcome_check.reason = CommitOutcomeCheckReason.ABORTED
         return [*self._cancel_takeover(), *self._replace_producer()]
 
@@ -753,19 +729,12 @@ class CommitStateMachine:
         return [*effects, *self._apply_pending_requests()]
 
     def _on_commit_marker_read_blocked(self, _: ev.CommitMarkerReadBlocked) -> list[EpochEffect]:
-        """Retry or skip a read of the committed offsets that an open transaction has blocked.
-
-        The worker reads the offsets after a producer failure, to learn what was committed. A
-        blocked read is normally retried. It is skipped if the worker already knows that its last
-        commit succeeded.
-
-        Skipping the read avoids a hang in Kafka 4.4. If Kafka considers a partition's only broker
-        offline, it may never write a committed transaction's end marker to that partition. The
-        transaction then appears open until the same producer runs its next transaction on the
-        partition. So this worker must continue, because any other worker would wait forever.
-        """
+        """Retry a blocked read of the committed offsets, unless the commit is known to be done."""
         if self._outcome_check.reason is not CommitOutcomeCheckReason.COMMITTED:
             return self._read_commit_markers()
+        # Retrying could hang: Kafka 4.4 may never write a commit's end marker to a partition whose
+        # only broker it considers offline. The transaction then blocks every worker's read until
+        # this producer runs its next transaction there.
         self._outcome_check.finish_check()
         return self._apply_pending_requests()
 

@@ -30,12 +30,12 @@ class EpochScopedEffect(Struct, frozen=True):
 class BeginPartitionTakeover(Struct, frozen=True):
     """Asks the engine to take over these partitions from their previous owners.
 
-    The engine reports ``TakeoverCompleted`` on success. On ``TakeoverFailed``, the worker exits. At
-    most one takeover runs at a time. The field ``assignment`` is the sequence number of the
-    partition assignment, and identifies the takeover.
+    At most one takeover runs at a time. The engine reports ``TakeoverCompleted`` on success. On
+    ``TakeoverFailed``, the worker exits.
 
-    The takeover starts after ``after_s`` seconds. This delay is used when a rebalance is expected,
-    because the worker was fenced or the group rejected its first commit.
+    Fields:
+        assignment: the sequence number of the partition assignment. It identifies the takeover.
+        after_s: the delay before the takeover, used when a rebalance is expected.
     """
 
     assignment: int
@@ -59,12 +59,8 @@ class ResumeRecordDelivery(Struct, frozen=True):
 
     A ``PauseAndDrainRecords`` effect during the delay cancels the request.
 
-    ``attempt_id`` is a pair of counters that changes after each abort or rebalance. The engine
-    labels work with this id, so that it can reject work left over from before such a change.
-
-    When delivery resumes, all remaining work gets this id, including the running agents and the
-    batches that they have not read yet. This is safe because the records that were being processed
-    under an earlier id are already finished or discarded.
+    On resuming, the engine labels the running agents and their unread batches with ``attempt_id``.
+    That is safe, because the records in flight under earlier ids are finished or discarded.
     """
 
     attempt_id: AttemptId
@@ -81,10 +77,9 @@ class PauseAndDrainRecords(Struct, frozen=True):
 
 
 class ProduceEpochOutputs(EpochScopedEffect, frozen=True):
-    """Asks the engine to produce the records that are written just before each commit.
+    """Asks the engine to produce the changelog records and the once-per-commit results.
 
-    These are the changelog records and the results that are emitted once per commit. The engine
-    then reports ``EpochOutputsProduced``.
+    The engine then reports ``EpochOutputsProduced``.
     """
 
 
@@ -123,13 +118,11 @@ class CommitSinkTxn(EpochScopedEffect, frozen=True):
 class RollBackSinkTxn(EpochScopedEffect, frozen=True):
     """Asks the engine to roll back an aborted transaction in every two-phase sink.
 
-    ``commit_epoch`` is the transaction's number. The engine retries failures forever.
+    A failed PREPARE may still take effect later. So the engine then also rolls back this worker's
+    prepared transactions up to ``commit_epoch``. That is safe, because the worker neither prepares
+    nor commits in the sinks meanwhile.
 
-    A PREPARE that failed or has an unknown outcome may still take effect later. So after the
-    rollback, the engine lists this worker's prepared transactions, and rolls back any with a number
-    up to ``commit_epoch``. That is safe, because the worker neither prepares nor commits anything
-    in the sinks meanwhile. The engine reports ``SinkTxnRolledBack`` when no such transaction is
-    left.
+    The engine retries forever, and reports ``SinkTxnRolledBack`` when none is left.
     """
 
 
@@ -192,10 +185,9 @@ class AbortedSendAction(StrEnum):
 
 
 class DiscardUncommittedWork(Struct, frozen=True):
-    """Asks the engine to discard uncommitted writes, caches and buffers, and restart the agents.
+    """Asks the engine to discard uncommitted writes, caches and buffers after an abort.
 
-    This effect follows an abort. ``attempt_id`` identifies the new attempt to process the records,
-    to which the restarted agents belong. Work from any other attempt is rejected from now on.
+    The agents restart under ``attempt_id``. Work from any other attempt is then rejected.
     """
 
     attempt_id: AttemptId
@@ -229,8 +221,8 @@ class FinishRevoke(Struct, frozen=True):
 class ReplaceProducer(Struct, frozen=True):
     """Asks the engine to create a new producer with the same transactional id.
 
-    The new producer calls ``init_transactions``. That call fences the old producer and ends its
-    open transaction. The engine then reports ``ProducerReady``.
+    This fences the old producer and ends its open transaction. The engine reports
+    ``ProducerReady``.
     """
 
 

@@ -102,11 +102,10 @@ class EpochScopedEvent(Struct, frozen=True):
 
 
 class PartitionsAssigned(Struct, frozen=True):
-    """The consumer group has assigned additional partitions to this worker.
+    """The consumer group has assigned additional partitions, possibly none, to this worker.
 
-    ``partitions`` may be empty. The engine saves the consumer group metadata at each assignment,
-    and ``membership`` is the sequence number of that metadata. ``CommitTransaction`` uses the
-    number to select the metadata that is sent with the offsets.
+    ``membership`` is the sequence number of the group metadata that the engine saved for this
+    assignment.
     """
 
     partitions: frozenset[Partition]
@@ -172,9 +171,8 @@ class PartitionStartPosition(Struct, frozen=True):
     is_new: bool = False
     """Whether onceflow has never committed an offset for the partition.
 
-    The flag is True even if another consumer, such as plain Faust, has committed an offset. Such a
-    partition has no stored watermark. It starts with the watermark of its task, the group of
-    co-partitioned partitions that it belongs to.
+    Commits by other consumers, such as plain Faust, do not count. A new partition starts with the
+    watermark of its task.
     """
     last_owner: Incarnation | None = None
     """The worker instance that last committed an offset for the partition.
@@ -188,11 +186,8 @@ class PartitionStartPosition(Struct, frozen=True):
 class TakeoverCompleted(Struct, frozen=True):
     """The worker is ready to make its first commit on newly assigned partitions.
 
-    It has fenced the previous owners, chosen the start offsets and restored the state stores.
-
-    The field ``assignment`` is the sequence number of the partition assignment, copied from the
-    request ``BeginPartitionTakeover``. The event is ignored if the assignment has changed since
-    that request.
+    It has fenced the previous owners, chosen the start offsets and restored the state stores. The
+    event is ignored if ``assignment`` is no longer the current assignment's number.
     """
 
     assignment: int
@@ -212,11 +207,9 @@ class CommitDue(Struct, frozen=True):
 
 
 class SingleRecordAttemptDue(Struct, frozen=True):
-    """A possible poison pill is about to be processed alone, so the worker must commit first.
+    """The first uncommitted record of ``partition`` is a possible poison pill, and is due next.
 
-    The record is the first uncommitted record of ``partition``. The commit stores an increased
-    attempt count in the offset metadata, so that the attempt is counted even if the process
-    crashes. The record may be delivered only after that commit.
+    The worker must first commit an increased attempt count, so that a crash is counted too.
     """
 
     partition: Partition
@@ -270,10 +263,9 @@ class RecordFailed(Struct, frozen=True):
 
 
 class EpochOutputsProduced(EpochScopedEvent, frozen=True):
-    """The records that are written just before a commit have been passed to the Kafka producer.
+    """The changelog records and the once-per-commit results were passed to the Kafka producer.
 
-    These are the changelog records and the results that are emitted once per commit. ``watermarks``
-    holds the current watermark of each partition that has one.
+    ``watermarks`` holds the current watermark of each partition that has one.
     """
 
     rows: SinkRowPresence = SinkRowPresence.NONE
@@ -325,11 +317,8 @@ class PreparedSinkTxnMissing(Struct, frozen=True):
 class SendFailed(EpochScopedEvent, frozen=True):
     """A Kafka producer call failed, and the transaction was not committed.
 
-    The call was producing a record, flushing, sending offsets, or making a commit that Kafka
-    rejected.
-
-    ``stop_message`` is set if the worker must stop because a record was rejected. The worker then
-    aborts the transaction, and exits with that message.
+    ``stop_message`` is set if a rejected record must stop the worker. The worker then aborts, and
+    exits with that message.
     """
 
     kind: SendFailureKind

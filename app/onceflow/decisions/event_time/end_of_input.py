@@ -49,20 +49,19 @@ class BoundedRunTracker:
     def is_complete(self, ends: Mapping[Partition, int], sent_to: AbstractSet[str]) -> bool:
         """Return whether the worker has read all input, and remember the current end offsets.
 
-        Call this method after each round of reading. If the result is False, read up to ``ends``
-        and call it again. The number of rounds is limited, because external producers may never
-        stop.
+        If the result is False, read up to ``ends`` and call again. The number of such rounds is
+        limited, because external producers may never stop.
 
         Args:
             ends: the current end offsets of all input partitions. It must not be empty.
-            sent_to: the topics that the application itself has produced to. A round does not count
-                towards the limit if only these topics grew, because an agent may keep sending work
-                to itself.
+            sent_to: the topics that the application itself has produced to.
         """
         advanced_topics = {
             each.topic for each, end in ends.items() if self._previous_ends.get(each) != end
         }
         self._previous_ends = ends
+        # Do not count a round in which only the app's own topics grew: an agent may keep sending
+        # work to itself.
         self._rounds += not advanced_topics <= sent_to
         return (
             not advanced_topics or self._rounds > len({partition.topic for partition in ends}) + 1
@@ -98,8 +97,7 @@ class WindowClosingSchedule(NamedTuple):
 EACH_SECOND = WindowClosingSchedule(1, _SECOND_MS)
 """A schedule that closes windows once per second of event time.
 
-It is used for sessions, timers and joins, which can end at any time. Everything that is due within
-the same second closes together.
+It is used for sessions, timers and joins, which can end at any time.
 """
 
 
@@ -107,17 +105,14 @@ the same second closes together.
 class WindowClosingTargetWatermark:
     """The next watermark to advance to, when an ``--until-end`` worker closes remaining windows.
 
-    The watermark advances in steps, because one window can feed another. A closing window may send
-    its result to a topic that a downstream window reads. The downstream window must stay open until
-    that result has been processed. So each step stops before the downstream window would close.
-    Topics that feed no window do not limit the step.
+    The watermark advances in steps, because one window can feed another through a topic. Each step
+    stops before the downstream window would close.
 
     Attributes:
         until_ms: the watermark at which this step ends.
         awaited: maps each topic to the times at which the windows that read it can close.
-        limits_ms: the highest watermark that each table may reach, keyed by the table's set of
-            input topics. A table has such a limit while an upstream table can still emit results
-            with later timestamps.
+        limits_ms: the highest watermark that each table may reach, keyed by the table's input
+            topics. The limit exists while an upstream table can still emit later results.
     """
 
     until_ms: int
@@ -129,10 +124,9 @@ class WindowClosingTargetWatermark:
         return min(self.until_ms, self.limits_ms.get(feeds, self.until_ms))
 
     def limit_after_callback(self, due_ms: int, sent_to: Iterable[str]) -> None:
-        """Lower the target watermark, after a window or timer callback has sent a result.
+        """Lower the target watermark, after a callback due at ``due_ms`` has sent a result.
 
-        The callback was due at ``due_ms``, and sent its result to the topics in ``sent_to``.
-        Windows that read these topics must stay open until the result arrives.
+        Windows that read the topics in ``sent_to`` must stay open until the result arrives.
         """
         for topic in self.awaited.keys() & sent_to:
             watermarks_ms = [

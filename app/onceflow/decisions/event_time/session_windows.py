@@ -100,18 +100,14 @@ The timestamps of each session take up to 40 bytes.
 BYTES_MAX: Final = 320_000
 """The maximum total size of the session window values that share one state store row.
 
-A session whose value alone exceeds this size soon gets a separate row.
-
-A whole row must fit in one Kafka record, which librdkafka limits to 1 MB. ``BYTES_MAX`` is far
-below 1 MB, because the size check (`_is_row_full`) does not account for timestamps and small
-values.
+A row must fit in a 1 MB Kafka record, and the size check ignores timestamps and small values. A
+session that alone exceeds the limit soon gets a separate row.
 """
 
 _SMALL_BYTES: Final = BYTES_MAX // ENTRIES_MAX
 """The largest value that a session window can add to a stored row without a size check.
 
-A state store row holds at most ``ENTRIES_MAX`` sessions and ``BYTES_MAX`` bytes. With values this
-small, a row reaches the session limit first, so its bytes need not be counted.
+With values this small, a row reaches ``ENTRIES_MAX`` before ``BYTES_MAX``.
 """
 
 HEAD_PAGE: Final = 1 << 62
@@ -212,13 +208,10 @@ def replace_newest_sessions(
     removed: Sequence[tuple[int, TimerOrSession]],
     added: TimerOrSession,
 ) -> tuple[TimerOrSession, ...] | None:
-    """Return a key's session windows after ``added`` has replaced the ``removed`` sessions.
+    """Return a key's sessions, ``spans``, after ``added`` has replaced the ``removed`` sessions.
 
-    ``spans`` holds the key's current sessions, which must all be stored in one state store row.
-
-    This function is a fast path of `PagedSessionRows.plan_session_replacement`, for records that
-    arrive in order. It returns None if the fast path does not apply: ``added`` would not be the
-    newest session, or the row would have to be split.
+    This is the fast path for in-order records of a key whose sessions are all in one row. None
+    means that the caller must use `PagedSessionRows.plan_session_replacement`.
     """
     kept = len(spans) - len(removed)
     if kept <= 0:
@@ -241,10 +234,7 @@ def _is_row_full(row: Sequence[TimerOrSession], added: TimerOrSession) -> bool:
 def _split_session_row(
     row: list[TimerOrSession], added: TimerOrSession
 ) -> tuple[list[TimerOrSession], list[TimerOrSession]]:
-    """Split a full row of sessions into an earlier and a later part.
-
-    The row is normally split in half. If the added session is the last one, the split is just
-    before that session, because the older sessions no longer change.
-    """
+    """Split a full row of sessions into an earlier and a later part."""
+    # If the added session is the newest, split just before it: the older sessions no longer change.
     cut = len(row) - 1 if row[-1] is added else len(row) // 2
     return row[:cut], row[cut:]

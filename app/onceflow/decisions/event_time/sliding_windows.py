@@ -38,11 +38,7 @@ limit needs more rows.
 """
 
 SUB_BLOCKS_MAX: Final = 32
-"""The maximum number of rows into which a full row of sliding-window values is split.
-
-Each state store row holds a key's values for one time interval (a block). A split divides that
-interval into shorter intervals (sub-blocks).
-"""
+"""The maximum number of shorter time intervals into which a full row of values is split."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,8 +61,7 @@ class SlidingWindows:
     def due_ms(self, start_s: float) -> int:
         """Return the watermark at which the stored row that starts at ``start_s`` can be deleted.
 
-        Each row holds the values of one time interval (block). If a block was split, all its parts
-        are deleted together.
+        All parts of a split row are due together.
         """
         start_ms = round(start_s * 1000)
         return start_ms - start_ms % self.size_ms + 2 * self.size_ms + self.grace_ms
@@ -178,10 +173,9 @@ class SlidingBlockUpdater:
     def compute_changed_blocks(
         self, at_ms: int, change: Callable[[Any], Any]
     ) -> dict[TimeBlock, TimeBlockContent]:
-        """Apply ``change`` to the value at time ``at_ms``, and return the rows to store.
+        """Apply ``change`` to the value at ``at_ms``, and return the new content of each block.
 
-        The result maps each affected time interval (block) to its new content. ``change`` receives
-        the old value, or None if there is no value. The existing blocks are not modified, so an
+        ``change`` receives None if there is no value yet. Existing blocks are not modified, so an
         error leaves them intact.
         """
         block = (at_ms - at_ms % self.size_ms, self.size_ms)
@@ -213,11 +207,9 @@ class SlidingBlockUpdater:
         change: Callable[[Any], Any],
         written: dict[TimeBlock, TimeBlockContent],
     ) -> TimeBlockContent:
-        """Apply ``change`` to the sliding-window value at time ``at_ms``, in an unsplit block.
+        """Apply ``change`` to the value at ``at_ms`` in an unsplit block; return the new content.
 
-        A block is a time interval whose values are stored in one row. ``content`` holds the block's
-        current values, if any. Return the new content, and also add it to ``written``, which
-        collects the rows to store.
+        The rows to store are added to ``written``.
         """
         if content is None:
             times, values = [at_ms], [change(None)]
@@ -238,11 +230,9 @@ class SlidingBlockUpdater:
         values: list[Any],
         written: dict[TimeBlock, TimeBlockContent],
     ) -> TimeBlockContent:
-        """Build and return the row that stores ``values`` for the time interval ``block``.
+        """Return the row that stores ``values`` for ``block``, splitting the block if it is full.
 
-        ``times`` holds the timestamp of each value. If there are too many values for one row, the
-        interval is split into shorter intervals (sub-blocks). The new rows are added to
-        ``written``, which collects the rows to store.
+        The rows to store are added to ``written``.
         """
         if len(times) <= VALUES_MAX:
             after = TimeBlockContent(times, times, values)

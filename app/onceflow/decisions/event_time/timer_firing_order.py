@@ -38,10 +38,9 @@ class DueWindowOrTimerQueue(Generic[Key]):
     """The windows or timers of one table that are due at a watermark, earliest first.
 
     Fields:
-        complete_until_ms: the queue holds every window or timer that is due by this time. The queue
-            skips those that are due after the watermark, and this time is just before the earliest
-            skipped due time.
-        earliest_ms: a lower bound on the due time of the next window or timer in the queue.
+        complete_until_ms: the queue holds everything that is due by this time. It is just before
+            the earliest due time that the queue skipped for being after the watermark.
+        earliest_ms: a lower bound on the next due time.
     """
 
     def __init__(
@@ -129,10 +128,9 @@ class DueWindowOrTimerQueue(Generic[Key]):
 
 
 class FiringOrderKey(NamedTuple):
-    """The sort key that determines the order in which windows and timers fire.
+    """The sort key by which windows and timers fire: due time first, then ``rank``.
 
-    They are sorted by due time first. Ties are broken by ``rank``, which is the position of their
-    table in the task's list of tables.
+    ``rank`` is the position of their table in the task's list of tables.
     """
 
     due_ms: int
@@ -152,11 +150,7 @@ class FiringQueue(Generic[Key]):
         self._tables = tables
 
     def peek_next(self) -> FiringOrderKey | None:
-        """Return the sort key of the next due window or timer, or None if nothing is due.
-
-        The worker also uses the result when it commits: the offset metadata records whether any due
-        window or timer has not fired yet.
-        """
+        """Return the sort key of the next due window or timer, or None if nothing is due."""
         while self._tables:
             least_ms = [each.earliest_ms for each in self._tables]
             due_ms = min(least_ms)
@@ -191,10 +185,9 @@ class FiringQueue(Generic[Key]):
     def get_watermarks_during_callback_ms(self) -> list[int]:
         """Return the watermark that each table has while a window or timer callback runs.
 
-        These watermarks decide whether the callback's writes are late. Tables fire in a fixed
-        order. The firing table and all tables before it get the callback's due time as their
-        watermark. The tables after it get 1 ms less, so their windows with the same due time are
-        still open.
+        These watermarks decide whether the callback's writes are late.
         """
         due_ms, now = self.now
+        # Tables that fire later get 1 ms less, so that their windows with the same due time are
+        # still open.
         return [due_ms if rank <= now else due_ms - 1 for rank in range(len(self._tables))]

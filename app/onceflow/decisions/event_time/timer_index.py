@@ -56,16 +56,14 @@ def total_value_bytes(spans: Iterable[TimerOrSession]) -> int:
 def timer_due_ms(wanted_ms: int, watermark_ms: int | None, closing_ms: int | None) -> int:
     """Return the watermark at which a timer that is set for ``wanted_ms`` fires.
 
-    A timer that is set in the past fires as soon as possible. But its due time is moved forward, so
-    that it is not before the windows and timers that have already fired. Otherwise its callback
-    would see closed windows as open.
-
     Args:
         wanted_ms: the timer's time plus its grace period.
         watermark_ms: the watermark that currently decides which writes are late; None if unknown.
-        closing_ms: if a window or timer callback is setting this timer, the watermark up to which
-            windows and timers are being fired. Otherwise None.
+        closing_ms: the watermark up to which windows and timers are being fired; None outside their
+            callbacks.
     """
     if watermark_ms is None or wanted_ms > watermark_ms:
         return wanted_ms
+    # A timer in the past must not be due before the windows and timers that have already fired.
+    # Otherwise its callback would see closed windows as open.
     return watermark_ms if closing_ms is None else max(closing_ms, watermark_ms + 1)

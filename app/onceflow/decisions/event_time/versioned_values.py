@@ -27,24 +27,21 @@ from onceflow.errors import ConfigError
 ENTRIES_MAX: Final = 32
 """The maximum number of entries in one node of the tree that stores a key's past values.
 
-A leaf's entries are versions of the value, and an inner node's entries are child nodes. A higher
-limit slows writes, and a lower limit needs more rows.
+A higher limit slows writes, and a lower limit needs more rows.
 """
 
 BYTES_MAX: Final = 64_000
-"""The maximum total size of the past values (versions) that share one leaf of a version tree.
+"""The maximum total size of the past values that share one leaf of a key's version tree.
 
-Each leaf is written as one Kafka record, and must stay below Kafka's record size limit. A larger
-value soon gets a separate leaf.
+A leaf is one Kafka record, so it must stay below the record size limit. A larger value soon gets
+its own leaf.
 """
 
 LEAF: Final = 0
 TOMBSTONE_LEVEL: Final = -1
-"""The tree level of a special row that schedules the cleanup of a deleted key's history.
+"""The tree level of the empty row that is written when a key is deleted.
 
-A key's past values are stored in a tree, whose real nodes have the level ``LEAF`` or higher. When
-the key is deleted, an empty row with ``TOMBSTONE_LEVEL`` is written. When that row expires, the
-root of the tree is removed.
+When this row expires, the root of the key's version tree is removed.
 """
 
 
@@ -69,10 +66,9 @@ class HistoryRetention:
         return round(end_s * 1000) + self.grace_ms
 
     def bounds(self, watermark_ms: int | None) -> LatenessCutoffs:
-        """Return the cutoff time for a key's old values, at this watermark.
+        """Return the cutoff time for past values: those replaced before it have expired.
 
-        Values that were replaced before the cutoff have expired. If the watermark is None
-        (unknown), no value has expired.
+        Nothing has expired if ``watermark_ms`` is None.
         """
         if watermark_ms is None:
             return NOTHING_LATE
@@ -82,17 +78,14 @@ class HistoryRetention:
     def choose_new_leaf_end_ms(self, end_ms: int, watermark_ms: int | None) -> int:
         """Choose the end time of a new leaf in the tree that stores a key's past values.
 
-        A leaf holds the values that were replaced by its end time, and these values expire
-        together. ``end_ms`` is the time at which the leaf's first value was replaced. The result is
-        ``end_ms`` rounded up, so that later values can share the leaf.
-
-        The rounding delays the expiry of the first value. The delay is at most an eighth of the
-        retention time that the value has left at ``watermark_ms``.
+        ``end_ms`` is the time at which the leaf's first value was replaced. The result is later,
+        which delays that value's expiry by at most an eighth of its remaining retention time.
         """
         stays_ms = self.grace_ms + max(
             0, end_ms - (end_ms if watermark_ms is None else watermark_ms)
         )
         step_ms = max(1, 1 << stays_ms.bit_length() >> 4)
+        # Round up, so that values that are replaced later can share the leaf.
         return end_ms - end_ms % step_ms + step_ms
 
 
@@ -140,8 +133,7 @@ class VersionNode:
     def split(self, at: int) -> VersionNode:
         """Remove the earlier entries from this node, and return them as a new node.
 
-        The node normally keeps its later half. ``at`` is the index of the entry that was just
-        written. If that entry is the last entry, the node keeps only that entry.
+        ``at`` is the index of the entry that was just written.
         """
         cut = at if at == len(self.ends_ms) - 1 else len(self.ends_ms) // 2
         earlier = VersionNode(self.ends_ms[:cut], self.versions[:cut])
@@ -177,11 +169,7 @@ class VersionTreeHead:
         return self.latest.row is None and self.get_latest_end_time_ms() <= retained_from_ms
 
     def get_latest_end_time_ms(self) -> int:
-        """Return the latest time that occurs in this tree of a key's current and past values.
-
-        That is either the timestamp of the current value or the latest end time of a tree node,
-        whichever is later.
-        """
+        """Return the latest of the current value's timestamp and the nodes' end times."""
         return max([self.latest.since_ms, *[ends[-1] for ends in self.levels if ends]])
 
 
@@ -316,8 +304,8 @@ class VersionTreeWriter:
     ) -> None:
         """Store a past version of the key's value in the child node that covers ``end_ms``.
 
-        ``ends_ms`` lists the end times of the candidate nodes, which are at tree level ``level``.
-        If a node becomes full, it is split, and the new node is added to ``ends_ms``.
+        ``ends_ms`` lists the end times of the child nodes at ``level``. It is updated in place if a
+        node is split.
         """
         child_index = bisect_left(ends_ms, end_ms)
         address = VersionNodeAddress(ends_ms[child_index], level)

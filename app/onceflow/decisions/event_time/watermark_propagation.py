@@ -42,9 +42,7 @@ from onceflow.ids import Partition
 _PENDING_MAX = 64
 """The maximum number of upstream watermarks that are queued for one partition.
 
-A watermark stays queued until the partition's earlier records are processed. If the queue
-overflows, every second watermark in it is dropped. The partition's watermark then advances in
-larger steps.
+Beyond this limit, every second watermark is dropped, so the watermark advances in larger steps.
 """
 
 
@@ -165,10 +163,9 @@ class SourceWatermarks:
         return _SourcePartitionState(snapshot, before.since_ms, before.is_idle_advancing)
 
     def find_blocking_source(self) -> WatermarkBlockingPartition | None:
-        """Return the source partition that keeps the combined watermark from advancing.
+        """Return the source partition that holds the combined watermark back, or None.
 
-        Return None if there is no such partition. Also return None if the slowest source is idle
-        and its watermark already advances without records.
+        An idle source whose watermark advances without records does not count as blocking.
         """
         holder = self.holder
         return (
@@ -176,11 +173,7 @@ class SourceWatermarks:
         )
 
     def with_failed_poll(self) -> SourceWatermarks:
-        """Return a copy in which no source partition counts as idle, after a poll has failed.
-
-        Without a poll result, the worker cannot know whether idle sources have received new
-        records.
-        """
+        """Return a copy in which no source counts as idle, since a failed poll may miss records."""
         sources = {
             each: _SourcePartitionState(at.snapshot, None) for each, at in self._sources.items()
         }
@@ -196,16 +189,11 @@ class PendingWatermarks:
 
     def __init__(self) -> None:
         self._pending: list[tuple[int, int]] = []
-        """The queued (offset, watermark) pairs.
-
-        Each watermark takes effect when the partition is read up to its offset. Invariant: offsets
-        and watermarks increase along the list.
-        """
+        """The queued (offset, watermark) pairs. Invariant: both increase along the list."""
         self._idle: tuple[int, int] | None = None
-        """The pair (end offset, idle start time) while all upstream partitions are idle.
+        """This partition's last known end offset, and the time when all its sources became idle.
 
-        The offset is the last known end of this partition. The time is when the upstream partitions
-        became idle. The value is None if they are not known to be idle.
+        None if the sources are not known to be idle.
         """
 
     def add(self, end: int, sources: SourceWatermarks) -> None:

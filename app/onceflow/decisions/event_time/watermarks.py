@@ -43,15 +43,12 @@ from onceflow.ids import Partition
 HOLD_MS_MAX: Final = 3_600_000
 """The longest time for which an idle partition holds back the watermark.
 
-The time is long enough for data that arrives every half hour. The limit keeps an abandoned topic
-from delaying results forever.
+It allows for data that arrives every half hour, but an abandoned topic cannot delay results
+forever.
 """
 
 _AGES_MAX: Final = 10
-"""The number of samples used to estimate how far a partition's event times lag behind.
-
-Each sample is the age of a record: the wall-clock time minus the record's event time.
-"""
+"""The number of samples used to estimate how far event time lags the wall clock."""
 
 _AGE_SAMPLE_INTERVAL_MS: Final = 60_000
 """How often a busy partition measures the lag of its event times behind the wall clock.
@@ -232,13 +229,11 @@ class InputWatermark:
     ) -> bool:
         """Return whether the tables that this partition feeds must still wait for its watermark.
 
-        Tables stop waiting for a partition after it has been idle for long enough.
-
         Args:
             now_ms: the current monotonic time.
             idle_timeout: the idle timeout of the partition's topic.
-            peer_delay_ms: how far the event times of the other partitions lag behind the wall
-                clock. It is used if this partition has never had a record.
+            peer_delay_ms: the event-time lag of the other partitions behind the wall clock. It is
+                used if this partition has never had a record.
         """
         if self.idle_since_ms is None:
             return True
@@ -250,22 +245,16 @@ class InputWatermark:
         )
 
     def _idle_duration_ms(self, now_ms: int, idle_timeout: PartitionIdleTimeout) -> int:
-        """Return how long the partition has been idle.
-
-        The result can include idle time from before this worker took over the partition. That time
-        is added only after this worker has itself seen the partition idle for the idle timeout.
-        """
+        """Return how long the partition has been idle, possibly under its previous owner too."""
         idle_ms = now_ms - (now_ms if self.idle_since_ms is None else self.idle_since_ms)
+        # Idle time from before the takeover counts only once this worker has itself seen the
+        # partition idle for the timeout.
         return idle_ms + (self.prior_idle_ms if idle_ms >= idle_timeout.idle_after_ms else 0)
 
     def after_epoch(
         self, progress: Progress, now_ms: int, idle_timeout: PartitionIdleTimeout
     ) -> InputWatermark:
-        """Return the partition's new watermark state after one transaction (epoch).
-
-        The watermark advances with the processed records, with idle time, or with the upstream
-        watermark.
-        """
+        """Return the partition's new watermark state after one transaction (epoch)."""
         if progress.upstream is not None:
             watermark_ms = max_ignoring_none(self.watermark_ms, progress.upstream.watermark_ms)
             idle_since_ms = progress.upstream.idle_since_ms
@@ -307,11 +296,7 @@ class InputWatermark:
     def _with_age_sample(
         self, progress: Progress, now_ms: int, idle_timeout: PartitionIdleTimeout
     ) -> InputWatermark:
-        """Return a copy with an updated estimate of how far event time lags the wall clock.
-
-        The estimate uses the records that were just processed. A new sample is stored only after an
-        idle period, or when the sampling interval has passed.
-        """
+        """Return a copy with an updated estimate of how far event time lags the wall clock."""
         idle_since_ms, age_ms = self.idle_since_ms, progress.first_age_ms
         if idle_since_ms is None:
             # These records belong to a backlog. Estimate the delay from the last record, because
@@ -389,14 +374,11 @@ class WatermarkState:
         return after
 
     def table_watermark_ms(self, feeds: FeedingTopics) -> int | None:
-        """Return the watermark of a table, which is identified by its input topics ``feeds``.
-
-        Right after a rebalance, the table has no watermark yet. The lowest watermark of the table's
-        input partitions is returned instead.
-        """
+        """Return the watermark of the table whose input topics are ``feeds``; None if unknown."""
         known_ms = self.table_watermarks.get(feeds)
         if known_ms is not None:
             return known_ms
+        # Right after a rebalance, the table has no watermark of its own yet.
         return min_watermark(
             watermark.watermark_ms
             for watermark in _select_table_input_watermarks(self.inputs, feeds).values()
@@ -423,11 +405,9 @@ class WatermarkState:
         return max_ignoring_none(known_ms, min_watermark(watermarks_ms))
 
     def with_final_watermarks(self, watermarks_ms: Mapping[FeedingTopics, int]) -> WatermarkState:
-        """Return a copy whose table watermarks are advanced because the input has ended.
+        """Return a copy whose table watermarks advance to ``watermarks_ms``, at the end of input.
 
-        ``watermarks_ms`` holds the target watermark of each table, keyed by the table's set of
-        input topics. A watermark that is already higher is kept. Tables that are not listed have no
-        watermark in the copy.
+        A watermark that is already higher is kept. Tables that are not listed lose their watermark.
         """
         reached = {
             each: max(self.table_watermarks.get(each, at), at) for each, at in watermarks_ms.items()
@@ -462,10 +442,9 @@ class WatermarkState:
     def find_blocking_partitions(
         self, feeds: FeedingTopics, now_ms: int, idle_timeout: Callable[[str], PartitionIdleTimeout]
     ) -> set[Partition]:
-        """Return the input partitions that a table's watermark must wait for.
+        """Return the partitions of the topics ``feeds`` that a table's watermark must wait for.
 
-        The table is identified by its input topics, ``feeds``. Partitions that have been idle for
-        long enough are left out.
+        Partitions that have been idle for long enough are left out.
         """
         return {
             *_select_inputs_blocking_watermark(
@@ -474,10 +453,10 @@ class WatermarkState:
         }
 
     def with_tables_capped(self, watermark_ms: int, read: WatermarkState) -> WatermarkState:
-        """Return a copy in which table watermarks are lowered to at most ``watermark_ms``.
+        """Return a copy in which table watermarks are lowered to ``watermark_ms``.
 
-        The argument ``read`` holds the watermarks that the tables reached by reading input records.
-        No table is lowered below that value, even if it is higher than ``watermark_ms``.
+        No table is lowered below its watermark in ``read``, which it reached by reading input
+        records.
         """
         bounds = {
             each: max(watermark_ms, read.table_watermarks.get(each, watermark_ms))
@@ -502,10 +481,9 @@ class WatermarkState:
     def find_slowest_partition(
         self, feeds: FeedingTopics, now_ms: int, idle_timeout: Callable[[str], PartitionIdleTimeout]
     ) -> WatermarkBlockingPartition | None:
-        """Return the slowest partition that keeps a table's watermark from advancing.
+        """Return the slowest partition that holds a table's watermark back.
 
-        Return None if there is no such partition. Also return None if the slowest partition is idle
-        and its watermark already advances with the wall clock.
+        Return None if there is none, or if its watermark already advances with the wall clock.
         """
         holding = _select_inputs_blocking_watermark(
             _select_table_input_watermarks(self.inputs, feeds), now_ms, idle_timeout

@@ -94,12 +94,10 @@ class WindowsWithGracePeriod:
         check_grace_not_negative(self.grace_ms)
 
     def due_ms(self, start_s: float) -> int:
-        """Return the watermark at which the window that starts at ``start_s`` closes.
-
-        An earlier application version may have stored windows with another step. The end of such a
-        window is rounded down to a multiple of the current step.
-        """
+        """Return the watermark at which the window that starts at ``start_s`` closes."""
         end_s, step_s = int(start_s) + int(self.windows.size_s), int(self.windows.step_s)
+        # Round down, because an earlier application version may have stored windows with another
+        # step.
         return end_s // step_s * step_s * 1000 + self.grace_ms
 
     def bounds(self, watermark_ms: int | None) -> LatenessCutoffs:
@@ -159,11 +157,7 @@ def _window_start_s(window: WindowRange) -> float:
 def lateness_watermark_ms(
     closed_ms: int | None, grace_ms: int, watermark_ms: int | None
 ) -> int | None:
-    """Return the watermark to use for deciding whether a record is late.
-
-    The result is normally ``watermark_ms``. But it is never lower than ``closed_ms + grace_ms``, so
-    that closed windows never reopen. This lower limit matters if an earlier application version
-    read other topics or had a shorter grace period.
+    """Return the watermark that decides lateness, raised so that no closed window reopens.
 
     Args:
         closed_ms: the time up to which windows have already been closed, or None.
@@ -172,6 +166,8 @@ def lateness_watermark_ms(
     """
     if closed_ms is None or (watermark_ms is not None and watermark_ms >= closed_ms + grace_ms):
         return watermark_ms
+    # An earlier application version may have closed more windows, if it read other topics or had a
+    # shorter grace period.
     return closed_ms + grace_ms
 
 

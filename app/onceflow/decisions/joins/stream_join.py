@@ -110,11 +110,8 @@ class JoinInterval:
 
     @property
     def _retention_ms(self) -> int:
-        """How long a block of buffered records is kept, counted from the block's start time.
-
-        A block holds the records of a fixed length of event time. The block is kept for as long as
-        a new record that is not late could match one of its records.
-        """
+        """How long a block of buffered records is kept, counted from the block's start time."""
+        # Keep a block for as long as a new record that is not late could match one of its records.
         return max(self.block_ms, self.longest_ms) + max(self.last_ms, -self.first_ms, 0)
 
     def due_ms(self, start_s: float) -> int:
@@ -125,11 +122,10 @@ class JoinInterval:
         return round(start_s * 1000) + self._retention_ms + self.grace_ms
 
     def bounds(self, watermark_ms: int | None) -> LatenessCutoffs:
-        """Return two cutoff times for a watermark: for late records and for the join buffer.
+        """Return the cutoff times for late records and for expired blocks of the join buffer.
 
-        Records before the first cutoff are late. Buffered records are grouped into time blocks, and
-        blocks that start before the second cutoff have expired. If ``watermark_ms`` is None,
-        nothing is late or expired.
+        A block has expired if it starts before the second cutoff. Nothing is late or expired if
+        ``watermark_ms`` is None.
         """
         if watermark_ms is None:
             return NOTHING_LATE
@@ -145,8 +141,7 @@ def block_starts_between(first_ms: int, last_ms: int, block_ms: int) -> range:
 class BlockAlignedRange(NamedTuple):
     """A range of event times whose records a stream-stream join can process together.
 
-    The join buffers its records in blocks, each covering a fixed length of time. All records in
-    this range are stored in the same block. They also search the same blocks for matches.
+    These records go into the same block of the join buffer, and search the same blocks for matches.
     """
 
     since_ms: int
@@ -158,15 +153,11 @@ def find_block_aligned_range(
 ) -> BlockAlignedRange:
     """Return the time range around ``at_ms`` whose records a join can process together.
 
-    A stream-stream join buffers its records in blocks, each covering a fixed length of time. All
-    records in the returned range are stored in the same block, and search the same blocks for
-    matches.
-
     Args:
         at_ms: The timestamp of one record.
         distances_ms: The times of a record's earliest and latest possible match, relative to the
             record.
-        lengths_ms: The lengths of all stored blocks.
+        lengths_ms: The lengths of all blocks in the join buffer.
     """
     since_ms: list[int] = []
     until_ms: list[int] = []

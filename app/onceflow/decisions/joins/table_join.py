@@ -79,11 +79,7 @@ class SubscriptionResponseStatus(StrEnum):
 
 
 class SubscriptionState(NamedTuple):
-    """The state that a foreign-key join stores for one entry of the left table.
-
-    The left entry subscribes to a key of the right table. The state consists of that subscription,
-    the status of the response, and the value that the right table returned.
-    """
+    """A left entry's subscription in a foreign-key join, and the right table's response to it."""
 
     subscription: ForeignKeySubscription
     status: SubscriptionResponseStatus
@@ -118,20 +114,16 @@ def plan_foreign_key_join_actions(
     now: SubscriptionState | None,
     last_result: JoinedPair | None,
 ) -> ForeignKeyJoinActions:
-    """Decide what a foreign-key join does for one entry of the left table.
-
-    The entry has either changed, or received a response from the right table. A left entry
-    *subscribes* to a key of the right table in order to receive that key's value.
+    """Decide what a foreign-key join does for a left entry that changed or got a response.
 
     Args:
         kind: The join type, inner or left.
         row: The value of the left entry.
-        subscription: The subscription that the entry needs now. None if the entry does not exist or
-            has no foreign key.
+        subscription: The subscription to the right table that the entry needs now. None if the
+            entry does not exist or has no foreign key.
         before: The entry's subscription state at the last commit.
         now: The entry's subscription state after the responses of the current transaction.
-        last_result: The entry's join result at the last commit (see `last_emitted_result`), or None
-            if it had no result.
+        last_result: The result of `last_emitted_result` for the entry.
     """
     if subscription is None:
         state = None
@@ -182,12 +174,7 @@ KeyRange = tuple[bytes, bytes]
 def plan_subscriber_ranges_to_notify(
     pending: tuple[KeyRange, ...], all_subscribers: KeyRange
 ) -> tuple[KeyRange, ...]:
-    """Return the key ranges of the left entries to notify after a right entry changed.
-
-    In a foreign-key join, many left entries may subscribe to the same right entry. All of them are
-    notified of each change. The result starts at the first subscriber that still waits for the
-    previous change, and wraps around. If it always started at the lowest key, frequent changes
-    would keep the last subscribers from ever being notified.
+    """Return the key ranges of the left entries to notify of a right entry's change, in order.
 
     Args:
         pending: The subscribers that have not yet been notified of the previous change.
@@ -195,6 +182,8 @@ def plan_subscriber_ranges_to_notify(
     """
     if not pending:
         return (all_subscribers,)
+    # Start at the first subscriber that still waits, and wrap around. Starting at the lowest key
+    # would let frequent changes starve the last subscribers.
     resume_key = pending[0][0]
     key_ranges = (resume_key, all_subscribers[1]), (all_subscribers[0], resume_key)
     return tuple([each for each in key_ranges if each[0] < each[1]])

@@ -117,11 +117,7 @@ class WindowClosingProgress(NamedTuple):
         return end_ms // step_ms * step_ms if step_ms else end_ms
 
     def watermark_limit_ms(self, number: int, partitions: int, windows: Windows) -> int | None:
-        """Return how far the other version's watermark may advance in a blue/green upgrade.
-
-        The other version must not close windows ahead of this version. For example, if this version
-        has closed its windows up to 12:00, the other version may close only windows that end by
-        12:00. A window that ends later stays open, and is closed later as a whole.
+        """Return the watermark limit that keeps the other version from closing windows first.
 
         Return None if this version's watermark is not known yet.
 
@@ -134,14 +130,15 @@ class WindowClosingProgress(NamedTuple):
         if partitions == self.partitions:
             watermark_ms = self.clocks_ms.get(number)
             end_ms = None if watermark_ms is None else self._last_closed_window_end_ms(watermark_ms)
+        # A window of the other version that ends after `end_ms` stays open, and is closed later as
+        # a whole.
         return None if end_ms is None else end_ms + windows.lag_ms
 
 
 def window_overlap_ms(active: WindowClosingProgress, windows: Windows) -> int:
     """Return how far the new version's first window overlaps the old version's closed windows.
 
-    An overlap can arise when a blue/green upgrade changes a table's window size. The result is 0 if
-    the new version's windows begin exactly where the closed windows end.
+    An overlap can arise when a blue/green upgrade changes the window size.
 
     Args:
         active: How far the old version has closed the table's windows.

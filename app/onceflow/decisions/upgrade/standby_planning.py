@@ -107,12 +107,9 @@ class UpgradeVersionPair(NamedTuple):
 def match_tables_across_versions(pairing: UpgradeVersionPair) -> dict[str, StandbyTablePlan]:
     """Decide for each table of the standby version whether it is copied, rebuilt or new.
 
-    In a blue/green upgrade, a table can be copied from its counterpart in the active version if the
-    two tables are compatible.
-
     Raises:
         ConfigError: A table of a new version cannot be copied, and ``rebuild=`` does not list it.
-            Or ``renamed=`` gives two tables the same source table.
+            Also raised if ``renamed=`` gives two tables the same source.
     """
     sources = _resolve_source_table_names(pairing)
     tables = {name: _plan_standby_table(name, source, pairing) for name, source in sources.items()}
@@ -135,9 +132,7 @@ def match_tables_across_versions(pairing: UpgradeVersionPair) -> dict[str, Stand
 def _resolve_source_table_names(pairing: UpgradeVersionPair) -> dict[str, str]:
     """Map each table of the standby version to its name in the active version.
 
-    A table maps to "" if ``renamed=`` gives its name's state to another table. For example, the
-    standby has renamed ``a`` to ``b``, and declares a new table ``a``. Then ``b`` maps to "a", and
-    ``a`` maps to "".
+    A table maps to "" if ``renamed=`` gives the state under its name to another table.
     """
     tables = pairing.standby.tables
     sources = {
@@ -183,9 +178,8 @@ def _build_rebuild_error(
 def plan_standby(pairing: UpgradeVersionPair, flow: StandbyDataflow, period: int) -> StandbyPlan:
     """Plan how the standby version of a blue/green upgrade builds its state.
 
-    The plan says which tables are copied from the active version, which tables are computed from
-    the input, which agents run, and which topics are read. ``period`` is the number of the cutover
-    at which the standby last became inactive, or 0 if it was never active.
+    ``period`` is the number of the cutover at which the standby last became inactive, or 0 if it
+    was never active.
 
     Raises:
         ConfigError: A table of a new version must be computed from the input, but ``rebuild=`` does
@@ -232,9 +226,7 @@ def _mark_dormant_tables(
 ) -> dict[str, StandbyTablePlan]:
     """Return the table plans, with ``DORMANT`` set on tables that stay empty until cutover.
 
-    A dormant table is an internal table that the standby version adds to an existing join or table.
-    The existing state is copied from the active version. The dormant table starts to fill after the
-    cutover, just as if a rolling restart had added it.
+    These are new internal tables of a join or table that is copied from the active version.
     """
     carried = {name for name, table in tables.items() if table.treatment is TableTreatment.CARRIED}
     joined = _union_names(each.driven_by for each in flow.processors if each.driven_by & carried)
@@ -251,18 +243,13 @@ def _mark_dormant_tables(
 def _mark_required_tables_computed(
     pairing: UpgradeVersionPair, flow: StandbyDataflow, tables: dict[str, StandbyTablePlan]
 ) -> tuple[dict[str, StandbyTablePlan], list[DataflowProcessor]]:
-    """Decide which agents, callbacks and joins the standby runs, and which tables it recomputes.
+    """Decide which processors the standby version runs, and which tables it must recompute.
 
-    The standby is the inactive version of a blue/green upgrade. A table that it copies from the
-    active version triggers no callbacks or joins. So if such a callback or join has to run, its
-    table is computed from the input instead.
-
-    In a rollback, this change is always allowed, because the standby has its own state as of the
-    cutover. In an upgrade, the change discards the old version's state, so the user must request it
-    with ``rebuild=``.
+    ``tables`` is updated in place. Raise `ConfigError` if an upgrade must recompute a table that
+    ``rebuild=`` does not list.
 
     Returns:
-        The updated table plans, and the agents, callbacks and joins that run.
+        The table plans, and the agents, callbacks and joins that run.
     """
     replaced: dict[str, StandbyTablePlan] = {}
     while True:
@@ -271,6 +258,8 @@ def _mark_required_tables_computed(
             name for name, table in tables.items() if table.treatment is TableTreatment.DORMANT
         }
         running = _find_running_processors(computed, dormant, flow)
+        # A copied table triggers no callbacks or joins. If they must run, their table is computed
+        # from the input instead.
         driving = _union_names(each.driven_by for each in running) - computed
         if not driving:
             break
@@ -281,6 +270,8 @@ def _mark_required_tables_computed(
                 tables[name] = replaced[name] = replace(
                     tables[name], treatment=TableTreatment.REBUILT
                 )
+    # In an upgrade, recomputing discards the old version's state, so it needs rebuild=. In a
+    # rollback, the standby has its own state as of the cutover.
     if replaced and not pairing.is_rollback:
         raise _build_rebuild_error(
             f"Tables that are new or rebuilt depend on the results of {', '.join(sorted(replaced))}"
@@ -297,11 +288,7 @@ def _find_running_processors(
 ) -> list[DataflowProcessor]:
     """Return the agents, callbacks and joins that must run to fill the ``computed`` tables.
 
-    These are the tables that the standby version of a blue/green upgrade builds from the input. The
-    result holds everything that uses such a table, and everything upstream of that.
-
-    The ``dormant`` tables stay empty until the cutover. A callback or join that they trigger does
-    not count as using a computed table.
+    The ``dormant`` tables stay empty until the cutover, so they trigger no callback or join.
     """
     found = [
         each
@@ -318,11 +305,9 @@ def _add_upstream_processors(
     candidates: Sequence[DataflowProcessor],
     flow: StandbyDataflow,
 ) -> list[DataflowProcessor]:
-    """Return the processors in ``found``, plus all ``candidates`` that are upstream of them.
+    """Return ``found``, plus the ``candidates`` that feed it directly or indirectly.
 
-    A processor is an agent, a table callback or a join. A candidate is upstream if its output
-    reaches a processor in ``found``, directly or through other candidates. The search stops at
-    topics that both versions of a blue/green upgrade read.
+    The search stops at topics that both versions of a blue/green upgrade read.
     """
     while True:
         topics = _union_names(each.reads for each in found) - flow.shared
@@ -366,32 +351,24 @@ def _is_read_before_cutover(
 ) -> bool:
     """Return whether the standby version reads ``topic`` before it becomes active.
 
-    ``topic`` is a topic that the active version does not read. Until the cutover, the standby
-    discards its output, and cannot write to the tables that it copies from the active version. So
-    the standby reads the topic only if the topic's readers (agents, callbacks or joins) meet all of
-    these conditions:
-
-    - They are all in ``running``.
-    - They use at least one table, and none of their tables is copied.
-    - They have no output that would be lost, or they use an event-time table. An event-time table
-      needs the topic, because its windows could otherwise close without the topic's records.
+    ``topic`` must be a topic that the active version does not read.
     """
     readers = [each for each in flow.processors if topic in each.reads]
     used = _union_names(each.uses for each in readers)
+    # Until the cutover, the standby cannot write to tables that it copies from the active version.
     if not used or not used.isdisjoint({*tables} - computed):
         return False
     if any(each not in running for each in readers):
         return False
+    # The readers' output would be discarded. An event-time table needs the topic anyway, or its
+    # windows could close without the topic's records.
     return bool(used & flow.timed) or not any(each.has_output for each in readers)
 
 
 def find_invalidated_tables(published: StandbyPlan, plan: StandbyPlan) -> list[str]:
-    """Return the tables whose state would be wrong if the standby version changed its plan.
+    """Return the tables whose state would be wrong if the standby switched to ``plan``.
 
-    The standby of a blue/green upgrade has followed the plan ``published`` so far, and would switch
-    to ``plan``. A table that is computed from the input is wrong if it needs input that the standby
-    has skipped. A table that is copied from the active version is wrong if it already has computed
-    entries.
+    ``published`` is the plan that the standby has followed so far.
     """
     has_skipped = bool(published.skipped or published.idle_agents)
 
@@ -399,6 +376,7 @@ def find_invalidated_tables(published: StandbyPlan, plan: StandbyPlan) -> list[s
         before = published.tables.get(name)
         if before is not None and before.is_computed != table.is_computed:
             return True
+        # A computed table is wrong if it needs input that the standby has skipped.
         lacks_input = has_skipped if before is None else bool(published.skipped & {*table.inputs})
         return table.is_computed and lacks_input and not plan.period
 

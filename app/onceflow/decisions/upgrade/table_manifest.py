@@ -179,11 +179,7 @@ class StandbyPlan(Struct, frozen=True):
 
     @property
     def expendable_topics(self) -> frozenset[str]:
-        """The topics whose records Kafka may delete without harming the standby version.
-
-        These are the input topics that the standby skips. If the standby has never been active, the
-        topics in ``deferred`` are included too.
-        """
+        """The topics whose records Kafka may delete without harming the standby version."""
         return self.skipped if self.period else self.skipped | self.deferred
 
     @property
@@ -212,14 +208,12 @@ class ActiveVersionPosition(NamedTuple):
 class ChangelogCopyPosition(Struct, frozen=True):
     """How far a standby version has copied one partition of the active version's changelog.
 
-    The standby's table contains at least the records before ``offset``. Copying a record twice is
-    harmless. So the position is normally saved only periodically. During a cutover, it is saved at
-    every commit.
+    The copy may be ahead of this position, because copying a record twice is harmless. The position
+    is saved periodically, and at every commit during a cutover.
 
     Attributes:
-        period: The number of the cutover at which the standby had last become inactive when it made
-            the copy (`StandbyPlan.period`). If that number has changed since, this position is
-            obsolete.
+        period: The value of `StandbyPlan.period` when the copy was made. The position is obsolete
+            once that value changes.
         topic_id: The topic id of the active version's changelog.
         offset: The next offset to copy.
         complete_ms: The Unix time at which the copy began or last caught up. If this time is too
@@ -233,15 +227,12 @@ class ChangelogCopyPosition(Struct, frozen=True):
 
 
 class Deactivation(Struct, frozen=True):
-    """Describes the blue/green cutover at which an application version last became inactive.
-
-    The upgrade command writes this description.
+    """The upgrade command's record of the cutover at which a version last became inactive.
 
     Attributes:
-        period: The number that identifies the cutover. It is the value that the counter of role
-            changes, `UpgradeRole.number`, had at that time.
-        allows_calls: Whether a rollback was requested with ``--with-calls``, which lets the
-            version's agents call external services while it catches up.
+        period: The number of the cutover: the value of `UpgradeRole.number` at that time.
+        allows_calls: Whether the version's agents may call external services while it catches up
+            for a rollback (``--with-calls``).
     """
 
     period: int

@@ -204,9 +204,7 @@ class Agent(faust.Agent):
     def declare_hidden_state(self) -> None:
         """Declare the state table for the agent's ``deduplicate`` call, if it is still missing.
 
-        onceflow finds the ``deduplicate`` call by inspecting the agent's code. It normally does so
-        when the agent is declared, but that early inspection can miss the call. This method is the
-        second try.
+        The code inspection that runs when the agent is declared can miss the call.
         """
         if self.deduplication is None:
             declare_state(self, self.referenced_objects.deduplication)
@@ -250,11 +248,7 @@ class Agent(faust.Agent):
 
     @property
     def join_tables(self) -> tuple[Any, ...]:
-        """The state table of the join that this agent reads with ``at_once()``, as a tuple.
-
-        With ``at_once()``, the agent runs the join itself, without an intermediate topic. For any
-        other input, the tuple is empty.
-        """
+        """The state table of the join that this agent reads with ``at_once()``; otherwise empty."""
         return self.channel.join_tables if isinstance(self.channel, Topic) else ()
 
     async def _delegate_to_sinks(self, value: Any) -> None:
@@ -331,10 +325,7 @@ class Agent(faust.Agent):
         return stream
 
     def register_async_calls(self, calls: AsyncCallManager) -> None:
-        """Register the agent's ``ahead=`` function with the worker's manager of async I/O calls.
-
-        The worker calls that function for each record before the agent receives the record.
-        """
+        """Register the agent's ``ahead=`` function with the worker's manager of async I/O calls."""
         if not isinstance(self.channel, Topic):
             raise ConfigError(
                 f"Agent {self.name}: ahead= (async I/O) needs a Kafka topic, but {self.channel} is "
@@ -471,23 +462,23 @@ class Agent(faust.Agent):
                     await self._replace_actors(self.get_live_actors())
 
     def replace_actor_for_record(self, record: object) -> Coroutine[Any, Any, None]:
-        """Replace only the agent instance (actor) that last received ``record``.
+        """Replace the agent instance (actor) that last received ``record``.
 
-        The other instances keep running. If several asyncio tasks read the same stream, it may be
-        unknown which instance received the record. All instances are then replaced.
+        If that instance is unknown, replace all instances.
         """
         live = self.get_live_actors()
         own = [aref for aref in live if aref.stream.get_active_stream().current_event is record]
+        # If several asyncio tasks read the same stream, `own` may be empty.
         return self._replace_ended_actors(own or live)
 
     async def _replace_ended_actors(self, ended: list[ActorRef]) -> None:
         """Start new agent instances (actors) in place of those that failed or returned.
 
-        Instances that a transaction abort has already replaced are skipped. Without a replacement,
-        the next records would have no reader, and every commit would wait.
+        Otherwise the next records would have no reader, and every commit would wait.
         """
         async with self._changing_actors:
             if not self.should_stop:
+                # Skip instances that a transaction abort has already replaced.
                 present = self._actors - self._cancelled
                 await self._replace_actors([aref for aref in ended if aref in present])
 
@@ -550,19 +541,16 @@ class Agent(faust.Agent):
             await super().restart()
 
     async def _cancel_actors(self, actors: list[asyncio.Task[Any]]) -> None:
-        """Cancel the asyncio tasks of agent instances, retrying until the tasks end.
-
-        Retries are needed because user code or ``asyncio.wait_for`` may swallow a cancellation.
-        Tasks that survive all retries are logged and abandoned. They do no harm, because writes and
-        sends that belong to an aborted transaction are rejected.
-        """
+        """Cancel the asyncio tasks of agent instances, and log and abandon any that do not end."""
         left = {actor for actor in actors if not actor.done()}
+        # Retry, because user code or `asyncio.wait_for` may swallow a cancellation.
         for _ in range(_CANCELS):
             if not left:
                 return
             for actor in left:
                 actor.cancel()
             _, left = await asyncio.wait(left, timeout=_CANCEL_S)
+        # The abandoned tasks do no harm: writes and sends of an aborted transaction are rejected.
         log.error(
             LogEvent.RECORD_FAILED,
             agent=self.name,
@@ -778,13 +766,7 @@ class Agent(faust.Agent):
         )
 
     def _check_request_would_not_deadlock(self, sender: OutputRecordSender) -> None:
-        """Raise `OutsideRecord` if an ``ask`` request to this agent would never get a reply.
-
-        This happens if the caller is processing a record, and the open transaction has already
-        written to this agent's topic. The request would land behind the uncommitted records, so the
-        agent could not read it before the commit. But the commit waits for the caller, and the
-        caller waits for the reply.
-        """
+        """Raise `OutsideRecord` if an ``ask`` request to this agent would never get a reply."""
         if current_record() is None or not sender.produced.get(self._get_strtopic(self.channel)):
             return
         raise OutsideRecord(
@@ -822,11 +804,7 @@ def _check_ask_not_in_callback() -> None:
 
 
 def _keep_subscriptions_for_new_actor(stream: Stream) -> None:
-    """Mark a stream so that its topic subscriptions are kept when the stream stops.
-
-    The stream's agent instance (actor) is being replaced, and the new instance reuses the
-    subscriptions.
-    """
+    """Mark a stream to keep its subscriptions when it stops, for the next agent instance."""
     for each in cast("Stream", stream.get_root_stream()).chain():
         each.is_replaced = True
 

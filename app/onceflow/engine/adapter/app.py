@@ -81,11 +81,9 @@ The decorated function reads a stream of values of type ``V``.
 
 
 def attach_table_sinks(table: Table, sinks: Any) -> None:
-    """Connect sinks to a table, so that they receive the rows that its callback yields.
+    """Route the rows that a table's callback yields to ``sinks``, which is one sink or a list.
 
-    The callback is, for example, ``on_window_close``. ``sinks`` is one sink or a list of sinks.
-    This function declares an internal topic for the rows, and an agent that writes them to the
-    sinks.
+    This declares an internal topic for the rows, and an agent that writes them to the sinks.
     """
     callback, app, name = table.callback_function, table.app, f"{table.name}-rows"
     if callback is None or inspect.iscoroutinefunction(callback):

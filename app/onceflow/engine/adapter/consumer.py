@@ -251,11 +251,7 @@ class Consumer(FaustConsumer):
 
     @Service.task
     async def _scan_branches(self) -> None:
-        """Periodically commit or roll back orphaned prepared transactions in the sinks.
-
-        "Branch" is the XA term for a sink's prepared transaction. Do nothing if the app has no
-        two-phase commit sinks.
-        """
+        """Periodically resolve the sinks' orphaned prepared transactions (XA branches)."""
         if self.runtime.inbox.is_running and self.runtime.participants.handles:
             with _exit_on_fatal_error(self.runtime):
                 await resolve_orphaned_txns_periodically(self.runtime.branches)
@@ -375,11 +371,9 @@ class TableManager(FaustTableManager):
         self._tables_registered.set()
 
     async def add_leftover_outer_join_timers(self, admin: KafkaAdmin) -> None:
-        """Register the timer tables that remain from joins that used to be outer joins.
+        """Register the timer tables of former outer joins, if their changelog topics still exist.
 
-        An outer join uses timers to emit its unmatched records. If the user changes it to an inner
-        join, the timers' changelog topic may still exist. The timer table is registered only in
-        that case.
+        An outer join uses these timers to emit its unmatched records.
         """
         joins = {
             f"{self.app.conf.id}-{each.name}-alone-changelog": each
@@ -442,14 +436,10 @@ class Conductor(FaustConductor):
                 await self.sleep(self._resubscribe_sleep_lock_seconds)
 
     async def _update_indices(self) -> Iterable[str]:
-        """Rebuild Faust's index of subscribed topics, and return the topics to subscribe to.
-
-        The result always includes the topics of agents with ``isolated_partitions``. Such an agent
-        has no running instance while this worker owns none of its partitions, so Faust would
-        unsubscribe. That would break co-partitioning, because Kafka's range assignor needs all
-        members to subscribe to the same topics.
-        """
+        """Rebuild Faust's index of subscribed topics, and return the topics to subscribe to."""
         await super()._update_indices()
+        # Faust would unsubscribe an isolated agent that has no partitions here. That would break
+        # co-partitioning: the range assignor needs all members to subscribe to the same topics.
         for agent in self.app.agents.values():
             if agent.isolated_partitions:
                 for name in get_topic_names(agent.channel):
@@ -473,11 +463,8 @@ class Conductor(FaustConductor):
     def _add_late_reader(self, topic: Topic) -> None:
         """Register a subscription that starts after its partitions were already assigned.
 
-        The subscription receives only the records that are fetched from now on. Commits wait for it
-        only after it has received its first record.
-
-        If this is a partition's only subscription, nothing has read the records that were fetched
-        earlier. These records are fetched again.
+        It misses earlier records, except in partitions that had no other subscription. Commits wait
+        for it only after its first record.
         """
         unread: set[Partition] = set()
         for tp in cast("Any", self.app)._assignment or ():  # noqa: SLF001 - Faust's record of it

@@ -24,11 +24,7 @@ from onceflow.engine.api_types import (
 from onceflow.engine.execution.topic_subscription import SubscribedTopic
 
 EmptyValue: TypeAlias = list[Never] | dict[Never, Never] | set[Never] | tuple[Never, ...] | None
-"""The type of a table default that says nothing about the values: an empty container, or None.
-
-For example, ``default=list`` returns ``[]``. A type checker cannot infer the table's value type
-from such a default.
-"""
+"""A table default, such as ``[]`` or None, that tells a type checker no value type."""
 
 
 class RareTopicOptions(TypedDict, total=False):

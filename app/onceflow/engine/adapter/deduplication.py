@@ -51,9 +51,8 @@ from onceflow.kafka.errors import ProducerFull
 ORIGIN_HEADER: Final = "onceflow-origin"
 """The header that stores a record's original partition and key during ``deduplicate``.
 
-``deduplicate`` repartitions records by their id, and uses this header to send them back afterwards.
-The value is the partition number, a space, and the key. For a record without a key, the value is
-only the number.
+The value is the partition number, a space, and the original key. Without a key, it is only the
+number.
 """
 
 _GUIDE: Final = "See app/docs/deduplication.md."
@@ -256,10 +255,9 @@ class _DeduplicationSteps:
     get_id: Callable[[Any], Any] | None
 
     async def check_in_place(self, value: Any) -> Any:
-        """Check whether the current record is a duplicate, without repartitioning it.
+        """Return ``value``, or raise `Skip` if the current record is a duplicate.
 
-        Raise `Skip` for a duplicate. If a topic for late records is configured, send a late record
-        there, and raise `Skip` too. Otherwise return ``value``.
+        If there is a topic for late records, a late record is sent there and skipped too.
         """
         event = _get_current_record()
         key = event.batch.run.keys[event.index]
@@ -295,10 +293,9 @@ class _DeduplicationSteps:
         return value
 
     async def check_and_send_to_origin(self, value: Any) -> Any:
-        """Drop the current record if it is a duplicate, or send it back to its original partition.
+        """Send a repartitioned record back to its original partition, unless it is a duplicate.
 
-        The record has been repartitioned by its deduplication id. A late record goes to the topic
-        for late records instead, if that topic is configured.
+        If there is a topic for late records, a late record is sent there instead.
         """
         event = _get_current_record()
         verdict = self.table.check_record(event, b"", self.interval)
@@ -337,11 +334,7 @@ class _DeduplicationSteps:
 
 
 def check_value_unchanged(value: Any) -> Any:
-    """Raise `ConfigError` if a stream processor replaced the value before ``deduplicate``.
-
-    ``deduplicate`` repartitions each record with its original value, so the replacement would be
-    lost. If the value is unchanged, return it.
-    """
+    """Return ``value``; raise `ConfigError` if it was replaced before ``deduplicate``."""
     event = _get_current_record()
     if value is not event.value and not isinstance(event.value, ReqRepRequest):
         raise ConfigError(
@@ -362,12 +355,8 @@ def _get_headers(event: RecordEvent) -> list[Any]:
 
 
 def _readdress_key_header(event: RecordEvent, target: str) -> list[Any]:
-    """Return a record's headers, adjusted for forwarding the record to the topic ``target``.
-
-    A record may have a header that describes the type of its key. That header includes the name of
-    the topic in which it is valid. This function changes that name to ``target``, and leaves all
-    other headers unchanged.
-    """
+    """Return a record's headers, adjusted for forwarding the record to the topic ``target``."""
+    # The header that gives the key's type starts with the name of the topic in which it is valid.
     own = f"{event.batch.run.topic} ".encode()
     return [
         (name, f"{target} ".encode() + value.removeprefix(own))

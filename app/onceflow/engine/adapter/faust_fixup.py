@@ -26,8 +26,7 @@ from onceflow.ids import SCHEME
 FAUST_FIRST, FAUST_END = (0, 15, 3), (0, 16)
 """The bounds of the supported Faust versions: ``FAUST_FIRST <= version < FAUST_END``.
 
-``FAUST_FIRST`` is the oldest supported version, and ``FAUST_END`` is the first version that is too
-new. Only this range is tested, and Faust's internals change between minor releases.
+Only this range is tested, and Faust's internals change between minor releases.
 """
 
 

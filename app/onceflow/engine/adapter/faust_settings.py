@@ -154,13 +154,11 @@ _OLD_NAMES = {
 def check_argument_spelling(names: Iterable[str], settings: type = faust.Settings) -> None:
     """Raise `ConfigError` for a misspelt argument of `App`. Faust would silently ignore it.
 
-    ``names`` holds the argument names that the user passed. A name counts as misspelt if it is
-    unknown, but resembles an onceflow setting or a Faust argument.
-
-    ``settings`` is the app's Faust settings class. A custom class may define additional arguments.
-    So with a custom class, only a resemblance to an onceflow setting counts.
+    ``settings`` is the app's Faust settings class.
     """
     of_faust = {*FaustAppOptions.__annotations__, "broker"}
+    # A custom settings class may define more arguments, so then only a resemblance to an onceflow
+    # setting counts as a typo.
     known = SETTING_NAMES if settings is not faust.Settings else (*SETTING_NAMES, *of_faust)
     check_spelling("onceflow.App", (name for name in names if name not in of_faust), known)
 
@@ -189,13 +187,12 @@ def is_setting_explicit(app: AppT, name: str, conf: Any = None) -> bool:
 def resolve_replication_factor(app: AppT, wanted: int | None = None) -> int:
     """Return the replication factor for a new topic. -1 means the brokers' default.
 
-    ``wanted`` is the factor that is declared for the topic, if any. Faust's default factor is 1,
-    with which the loss of one broker would lose state. So the result is -1 instead of that default,
-    unless the user has set ``topic_replication_factor`` explicitly.
+    ``wanted`` is the factor that is declared for the topic, if any.
     """
     if is_setting_explicit(app, "topic_replication_factor"):
         return wanted or int(app.conf.topic_replication_factor)
     if wanted is None or wanted == app.conf.topic_replication_factor:
+        # Faust's default factor is 1, with which the loss of one broker would lose state.
         return -1
     return wanted
 
@@ -235,11 +232,7 @@ def translate_faust_settings(app: AppT) -> dict[str, object]:
 
 
 def format_setting_origins(app: AppT, message: str) -> str:
-    """Return a hint to append to an error message about a translated setting.
-
-    ``message`` may mention an onceflow setting whose value came from a Faust setting. The hint then
-    names that Faust setting. Otherwise the result is "".
-    """
+    """Return a hint that names the Faust settings behind the settings in ``message``, or ""."""
     found = [
         f"{becomes.name} comes from the app's Faust setting {name}."
         for name, becomes in TRANSLATIONS.items()

@@ -82,17 +82,13 @@ class JoinInputTopics(Topic):
 
 
 def find_declared_topic(app: AppT, name: str) -> Topic:
-    """Return the app's `Topic` object for the Kafka topic ``name``.
+    """Return the app's `Topic` object for the Kafka topic ``name``, declaring it if needed.
 
-    The app may have several objects for one Kafka topic. The order of preference is:
-
-    1. An object that is an agent's input, whether or not the agent is running.
-    2. An object that is the input of a stream outside an agent, if that stream is running now.
-    3. Any other object that the app has declared.
-
-    If the app has no object for ``name``, declare a new topic.
+    If the app has several such objects, an agent's input is preferred.
     """
     agents = [each.channel for each in app.agents.values()]
+    # An agent's input counts even if the agent is not running. A stream outside an agent counts
+    # only while it runs.
     topics = [each for each in (*agents, *app.topics) if isinstance(each, Topic)]
     found = next((each for each in topics if name in each.topics), None)
     if isinstance(found, JoinInputTopics):
@@ -191,8 +187,7 @@ class Pairs(Topic[K, V]):
     def read_only_decoder(self) -> Callable[[Any], Any]:
         """A decoder for join pairs that decodes the left or right value only when it is used.
 
-        The decoder is meant for functions that only read a pair, such as key functions. Most of
-        these functions need just one of the two values.
+        It is for read-only functions such as key functions, which mostly need just one value.
         """
         return partial(
             LazilyDecodedJoinPair, cast("PairCodec", self.schema.value_serializer).topics
@@ -238,12 +233,10 @@ class Pairs(Topic[K, V]):
 
 
 class DirectJoinInput(JoinInputTopics):
-    """The input of an agent that reads a join with ``at_once()``, without an intermediate topic.
+    """The input of an agent that reads a join with ``at_once()``, and so runs the join itself.
 
-    The agent reads both input topics itself, and receives the matching pairs directly.
-
-    The agent still reads the join's result topic too. That topic carries the unmatched records of
-    outer joins. It may also hold pairs from before ``at_once()`` was used.
+    The agent reads both input topics. It also reads the join's result topic, for unmatched records
+    and for pairs from before ``at_once()`` was used.
     """
 
     def __init__(
@@ -279,10 +272,9 @@ class DirectJoinInput(JoinInputTopics):
         )
 
     def columns(self, event: RecordEvent, stop: int) -> tuple[int, RecordBatch]:
-        """Join a slice of one polled batch with the other input, and return the resulting pairs.
+        """Join the records from ``event`` to before the batch index ``stop`` with the other input.
 
-        The slice starts at the record ``event``, and ends before the index ``stop``. The result is
-        (index after the last processed record, batch of pairs). The batch of pairs may be empty.
+        Return (index after the last processed record, batch of pairs). The batch may be empty.
         """
         run = event.batch.run
         if run.topic in self.pairs.topics:

@@ -17,10 +17,9 @@ from onceflow.settings import PREFERRED_NAMES, SIMILAR
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 _KNOWN_PACKAGES = frozenset({"onceflow", "faust", "mode", "abc", "builtins", "typing"})
-"""The packages whose classes are known to use no keyword arguments beyond their signatures.
+"""The packages whose classes use no keyword arguments beyond their signatures.
 
-For these classes, onceflow can safely reject an unknown argument. A class from any other package
-might read further arguments from its ``**kwargs``.
+Only for these classes is it safe to reject an unknown argument.
 """
 
 
@@ -57,11 +56,7 @@ def _build_error(call: str, name: str, known: Collection[str]) -> UnknownArgumen
 
 
 def has_custom_method(classes: Iterable[type], name: str) -> bool:
-    """Return whether a user-defined or third-party class in ``classes`` has the method ``name``.
-
-    The class must define the method itself. Classes from onceflow, Faust and their base libraries
-    do not count.
-    """
+    """Return whether any of ``classes`` outside `_KNOWN_PACKAGES` itself defines ``name``."""
     return any(
         name in vars(each) and each.__module__.partition(".")[0] not in _KNOWN_PACKAGES
         for each in classes
@@ -110,16 +105,14 @@ def _check_unknown_options(
 ) -> None:
     """Raise `UnknownArgumentError` for options that an `App` method does not know.
 
-    The method may pass its options on to a class, such as a table class. No error is raised if that
-    class might accept them, for example because it is the user's own subclass.
+    Nothing is raised if the class that the method creates might accept them.
 
     Args:
         app: The app on which the method was called.
         method: The called method.
-        names: The options that the caller passed, but that are not in ``known``.
+        names: The passed options that are not in ``known``.
         known: The options that the method declares.
-        creates: The name of the Faust setting that holds the class, or None if there is no such
-            class.
+        creates: The name of the Faust setting that holds the created class, or None.
     """
     call = f"onceflow.{method.__qualname__}"
     if creates is None:
@@ -157,9 +150,7 @@ def _add_named_options(
 ) -> inspect.Signature:
     """Return an `App` method's ``signature`` with its ``**options`` listed as parameters.
 
-    The ``TypedDict`` class ``named`` describes the options. Each of its keys becomes a keyword
-    parameter, unless the ``TypedDict`` class ``rare`` has that key too. Default values come from
-    the `faust.App` method whose name is ``method``, or from `Table`.
+    The options are the keys of the ``TypedDict`` ``named``, except the keys of ``rare``.
     """
     *own, options = signature.parameters.values()
     inherited = {

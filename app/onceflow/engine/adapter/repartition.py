@@ -52,11 +52,7 @@ If such a topic has no explicit serializer either, Faust accepts only str and by
 """
 
 _TEXT_KEY_TYPES = (None, str, bytes)
-"""The values of a repartition topic's ``key_type`` for which string keys are simply encoded.
-
-With other key types, ``group_by`` checks that a key decodes back to the same value. If it does not,
-a header that gives the key's type is added.
-"""
+"""The ``key_type`` values of a repartition topic whose string keys need no type header."""
 
 _RECORDS_PER_TURN = 512
 """The number of records that ``group_by`` handles before it yields to the event loop.
@@ -169,21 +165,16 @@ class _RepartitionKeyEncoder:
             )
 
     def encode_without_header(self, key: Any) -> Any:
-        """Encode a record's new key for forwarding in bulk, where headers cannot be attached.
+        """Encode a new key for forwarding in bulk, where headers cannot be attached.
 
-        Some keys can be decoded only with a header that gives their type. For such a key, return
-        the sentinel `_NEEDS_HEADER` instead of bytes.
+        Return `_NEEDS_HEADER` if the key can be decoded only with a header that gives its type.
         """
         raw, header = self.encode_key(key)
         return raw if header is None else _NEEDS_HEADER
 
     @property
     def string_encoder(self) -> Callable[[str], Any]:
-        """The function that encodes string keys for a repartition topic.
-
-        It returns the same results as `encode_without_header`, but skips the checks if the topic's
-        key type allows that.
-        """
+        """A faster equivalent of `encode_without_header` for string keys."""
         is_text = self._kind in _TEXT_KEY_TYPES
         return self._codecs.encode_key if is_text else self.encode_without_header
 
@@ -251,9 +242,8 @@ class Repartitioner:
     def rekey_records(self, batch: InFlightBatch, start: int) -> RekeyedRecords:
         """Compute the new keys of a batch's records from index ``start`` on, for bulk forwarding.
 
-        Records for which the key function raises `Skip` are left out. The method stops before a
-        record that cannot be forwarded in bulk, for example because its key function fails. The
-        caller processes that record alone, so that any error is attributed to the right record.
+        The method stops before a record that cannot be forwarded in bulk. The caller must process
+        that record alone.
 
         Raises:
             Exception: The key function failed after it had sent a record or written to a table.
@@ -275,6 +265,8 @@ class Repartitioner:
             except Skip:
                 key = _SKIPPED
             except Exception:
+                # The caller repeats a failed record alone, so that the error is attributed to it.
+                # That is not possible after a send or write.
                 if not event.has_no_sends_or_writes:
                     raise
             if key.__class__ is not bytes and key is not None and key is not _SKIPPED:
@@ -355,11 +347,7 @@ def build_key_function(key: Any, operation: str = "group_by") -> Callable[[Any],
 
 
 def _is_stock_field(key: Any) -> bool:
-    """Return whether ``key`` is a field of a Faust model, such as ``Order.customer``.
-
-    Return False if the field's class overrides Faust's ``getattr`` method, which reads the field's
-    value.
-    """
+    """Return whether ``key`` is a Faust model field that does not override ``getattr``."""
     return isinstance(key, FieldDescriptor) and type(key).getattr is FieldDescriptor.getattr
 
 

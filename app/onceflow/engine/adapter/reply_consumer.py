@@ -36,19 +36,14 @@ _POLL_RECORDS = 1000
 _POLL_S = 0.05
 _RETRY_S = 1.0
 _NO_ATTEMPT = AttemptId(-1, -1)
-"""The dummy attempt id that is attached to replies of ``ask`` requests.
-
-An attempt id normally identifies the transaction in which a record is processed. Replies are read
-outside of transactions.
-"""
+"""The dummy attempt id of ``ask`` replies, which are read outside transactions."""
 
 
 class ReplyConsumer(FaustReplyConsumer):
     """Delivers the replies of agents to the callers that are waiting in ``ask``.
 
-    This class differs from Faust's class in three ways. It starts without Faust's pause of 3 s. It
-    forgets requests that have been answered. If a request cannot be sent, it passes the error to
-    the waiting caller.
+    Unlike Faust's class, it starts without a 3 s pause and forgets answered requests. It also
+    passes a send error to the waiting caller.
     """
 
     def __init__(self, app: AppT, **options: Any) -> None:

@@ -54,8 +54,7 @@ class GuardedSensor:
 class GuardedSensors(SensorDelegate):
     """A replacement for ``app.sensors`` that logs the sensors' exceptions instead of raising.
 
-    Each sensor is called through a `GuardedSensor`. The sensors themselves stay in Faust's original
-    collection, because the user's code may still refer to that collection.
+    The sensors stay in Faust's original collection, because user code may still refer to it.
     """
 
     def __init__(self, app: AppT) -> None:
@@ -121,10 +120,9 @@ class SensorHooks:
             self._span = self._traces.begin_span(self._stream, events)
 
     def on_records_out(self, *, is_done: bool = True) -> None:
-        """Notify the sensors that the agent is done with its current records.
+        """Notify the sensors that the agent is done with its records, and end their tracing span.
 
-        This also ends the records' tracing span. ``is_done`` is True if the records were processed,
-        and False if processing was aborted.
+        ``is_done`` is False if processing was aborted.
         """
         begun, self._begun = self._begun, []
         if begun and self._traces is not None and self._span is not None:

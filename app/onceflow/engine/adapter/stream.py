@@ -70,15 +70,11 @@ T = TypeVar("T")
 TURN_S = 0.005
 """The seconds for which an agent processes records before it yields to the event loop.
 
-The limit gives all agents equal time, however slow their records are. It also limits how long an
-agent keeps timers and commits waiting.
+The limit gives all agents equal time, and keeps timers and commits from waiting long.
 """
 
 _RECORDS_PER_TIME_CHECK = 8
-"""How many records an agent processes between two readings of the clock.
-
-The agent reads the clock to decide whether to yield to the event loop. The value is a power of two.
-"""
+"""How many records an agent processes between two checks of `TURN_S`. A power of two."""
 
 _UNWRAP = cast("Any", faust.Agent)._maybe_unwrap_reply_request  # noqa: SLF001
 """The stream processor that Faust adds to every agent, to unwrap requests sent by ``ask``."""
@@ -171,10 +167,9 @@ class Stream(faust.Stream[V_co]):
         return self._copy_reader_state_to(cast("Stream", super().clone(**options)))
 
     def get_active_stream(self) -> StreamT:
-        """Return the last stream derived from this stream by ``group_by`` or ``through``.
+        """Return the last stream derived from this one by ``group_by`` or ``through``, or itself.
 
-        Return this stream itself if nothing was derived from it. This method overrides Faust's
-        version, which is slower because it allocates lists and sets.
+        Faust's version is slower, because it allocates lists and sets.
         """
         stream: Any = self
         while (following := stream._next) is not None:  # noqa: SLF001 - all are of this class
@@ -199,12 +194,11 @@ class Stream(faust.Stream[V_co]):
     def _set_current_event(self, event: EventT | None = None) -> None:
         """Set the stream's current event. Faust calls this for inputs that are not Kafka topics.
 
-        Faust passes None if the input is a plain value, such as an item of a list. In that case,
-        the Kafka record that the agent is processing stays its current record. So if the agent
-        loops over another stream while it processes a record, its sends and table writes still
-        belong to that record.
+        ``event`` is None for a plain value, such as an item of a list.
         """
         self.current_event = event
+        # For a plain value, keep the agent's current Kafka record. Sends and table writes in a loop
+        # over another stream still belong to that record.
         if event is not None:
             made = cast("faust.Event", event)
             current_event_ref.set(
@@ -526,11 +520,7 @@ class Stream(faust.Stream[V_co]):
         )
 
     def _missing_events_error(self, operation: str) -> ConfigError:
-        """Return the error for using ``operation`` on a stream that has only plain values.
-
-        A stream over a list, a generator or another stream has no events, which the operation
-        needs.
-        """
+        """Return the error for using ``operation`` on a stream of plain values without events."""
         return ConfigError(
             f"{operation} cannot be used on {self}: it reads another stream, a generator or a "
             "list, so it has plain values instead of events. No records were processed. Call "
@@ -860,13 +850,11 @@ class Stream(faust.Stream[V_co]):
     def chain_through_topic(self, target: Any, operation: str) -> tuple[Stream, Any]:
         """Derive a stream that reads the intermediate topic ``target``, as in ``group_by``.
 
-        When the agent restarts, it reuses the subscription to ``target``, and so keeps its read
-        position. ``operation`` is the name of the method that the user called, for error messages.
+        ``operation`` names the method that the user called, for error messages.
 
         Returns:
-            The pair ``(derived stream, start_forwarding)``. Nothing is sent to ``target`` until the
-            caller calls ``start_forwarding(processor)``. ``processor`` is the function that
-            forwards one record of this stream.
+            ``(derived stream, start_forwarding)``. Nothing is sent to ``target`` until
+            ``start_forwarding`` is called with a function that forwards one record.
         """
         if self.concurrency_index is not None:
             message = f"Agent with concurrency>1 cannot use stream.{operation}!"
@@ -886,6 +874,7 @@ class Stream(faust.Stream[V_co]):
             check_forwarding_serializers(self.channel, target)
             get_runtime(self.app).graph.add_forwarding_edges(target.topics, self.channel.topics)
         name = str(target)
+        # A restarted agent reuses its subscription, and so keeps its read position.
         channel_it = self.subscriptions.get(name)
         if channel_it is None:
             channel_it = aiter(target)

@@ -108,16 +108,13 @@ class TakeBuffer:
         return sum(1 for batch, index in held if batch.run.offsets[index] < limit)
 
     def _find_partition_to_deliver(self) -> Partition | None:
-        """Return a partition whose collected records should go to the agent now, or None.
-
-        A partition's list is due if it is full, if it has timed out, or if a commit waits for its
-        records.
-        """
+        """Return a partition whose collected records should go to the agent now, or None."""
         now_s = asyncio.get_running_loop().time()
         for partition, collected in self.held.items():
             admitted = self._count_deliverable_records(partition)
             if not admitted:
                 continue
+            # Deliver an incomplete list if a commit waits for its records.
             if (
                 self.gate.closed
                 or self.cursor.is_awaited

@@ -314,10 +314,9 @@ class Topic(SubscribedTopic[K, V]):
         return cast("FutureMessage", loop.relay_future(send)) if loop.is_other_thread else send()
 
     def columns(self, event: RecordEvent, stop: int) -> tuple[int, RecordBatch]:
-        """Copy a slice of one polled batch into a columnar `RecordBatch`.
+        """Copy the records from ``event`` to before the batch index ``stop`` into a `RecordBatch`.
 
-        The slice starts at the record ``event``, and ends before the index ``stop``. The result is
-        ``(stop, new batch)``, which is the form that `Stream.parts` expects.
+        Return ``(stop, new batch)``, as `Stream.parts` expects.
         """
         run, start = event.batch.run, event.index
         columns = build_record_batch(
@@ -342,11 +341,7 @@ class Topic(SubscribedTopic[K, V]):
 
     @property
     def accepts_encoded_records(self) -> bool:
-        """Whether records can be sent to this topic as raw bytes, with no preparation.
-
-        The value is false if, for example, the bytes would be encoded again, or the topic has yet
-        to be created.
-        """
+        """Whether records can be sent to this topic as raw bytes, with no preparation."""
         return (
             self.is_stock
             and not (self._has_named_keys or self._is_quoting_unknown)
@@ -359,10 +354,9 @@ class Topic(SubscribedTopic[K, V]):
     def _encode_columns(
         self, topic: str, keys: list[Any], values: list[Any]
     ) -> tuple[list[bytes | None], list[bytes | None]]:
-        """Encode a list of keys and a list of values, and return both lists.
+        """Return the encoded keys and values, which may be the original lists.
 
-        If all keys and values are already encoded, the original lists are returned. ``topic`` is
-        the topic's name, for error messages.
+        ``topic`` is used in error messages.
         """
         codecs = self._codecs or self.codecs
         if _is_already_encoded(keys, codecs.encode_key) and _is_already_encoded(
@@ -380,13 +374,10 @@ class Topic(SubscribedTopic[K, V]):
         return [key for key, _ in encoded], [value for _, value in encoded]
 
     async def _ensure_destination(self, name: str, partition: int | None = None) -> None:
-        """Create the topic ``name`` if it is missing, and check that ``partition`` exists.
-
-        The name is validated too, because an agent may compute the name or the partition from a
-        record's content.
-        """
+        """Create the topic ``name`` if it is missing, and check that ``partition`` exists."""
         topic_creator = self.sender.topic_creator
         if name not in self.sender.existing:
+            # An agent may have computed the name from a record's content.
             check_topic_name(name)
             await topic_creator.ensure_topic(name)
         if partition is not None:
@@ -408,10 +399,9 @@ class Topic(SubscribedTopic[K, V]):
             raise TransactionAborted(str(error)) from error
 
     def _get_calling_app_sender(self, error: Exception) -> OutputRecordSender:
-        """Return the sender of the calling app, when an agent of another app sends to this topic.
+        """Return the sender of another app whose agent sends to this topic; else raise ``error``.
 
-        The send must join the calling app's transaction, so it cannot use the sender of this
-        topic's own app. If the caller is not processing a record of another app, raise ``error``.
+        The send must join that app's transaction.
         """
         record = current_record()
         if record is None or record.app is self.app:
@@ -553,10 +543,7 @@ def _needs_encoding(value: Any) -> bool:
 
 
 def _is_already_encoded(column: list[Any], encode: Callable[[Any], bytes | None]) -> bool:
-    """Return whether the keys or values in ``column`` can be sent without calling ``encode``.
-
-    That is the case if every item is bytes or None, and ``encode`` leaves bytes unchanged.
-    """
+    """Return whether the keys or values in ``column`` can be sent without calling ``encode``."""
     kinds = {*map(type, column)}
     return kinds <= {NoneType} or (
         kinds <= {bytes, NoneType} and encode(_PROBE_BYTES) is _PROBE_BYTES

@@ -50,11 +50,9 @@ class Producer(FaustProducer):
         super().__init__(transport, *args, **options)
 
     async def on_start(self) -> None:
-        """Start tracing, and enable Faust's ``on_produce_message`` signal if it has receivers.
-
-        The producer is the first service that starts. So this method also adds the app's name to
-        all later log lines of the worker.
-        """
+        """Set up the log context, tracing, and Faust's ``on_produce_message`` signal."""
+        # The producer is the first service to start, so it adds the app's name to all later log
+        # lines.
         if not (self.app.client_only or self.app.producer_only):
             self.runtime.bind_log_context()
         signal = cast("Any", self.app).on_produce_message
@@ -207,12 +205,9 @@ class Transport(FaustTransport):
 
 
 def _resolve_bootstrap_servers(url: list[URL]) -> str:
-    """Return the Kafka bootstrap servers.
-
-    ``ONCEFLOW_BROKER`` overrides the app's broker URLs, unless Faust's own environment variable for
-    the broker is set. In that case Faust has already replaced the URLs with that variable's value.
-    """
+    """Return the Kafka bootstrap servers, from ``ONCEFLOW_BROKER`` or the app's broker URLs."""
     chosen = os.environ.get(BROKER_VARIABLE)
+    # Faust's own variable takes precedence. If it is set, `url` already holds its value.
     if chosen and FAUST_BROKER_VARIABLE not in os.environ:
         return bootstrap_of(chosen)
     return ",".join(host_port(u.host or "localhost", u.port or KAFKA_PORT) for u in url)

@@ -36,10 +36,9 @@ _ROUTED_HEADER = "Onceflow-Routed"
 """The HTTP header that marks a request as forwarded, so that it is not forwarded again."""
 
 _KEYS_COMPARED = 16
-"""How many keys per partition the web request router samples to check a table's partitioning.
+"""How many keys per partition the router samples to check a table's partitioning.
 
-The check tests whether each sampled key is stored in the partition that its JSON encoding hashes
-to. Only if all keys pass does the router use that hash to find a key's partition.
+The router routes by the hash of a key's JSON only if that hash fits every sampled key.
 """
 
 

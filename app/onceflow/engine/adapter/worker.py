@@ -49,16 +49,12 @@ _PERMANENT_ERRORS = (
     NameError,
     TypeError,
 )
-"""The exception types that count as bugs when they occur while the user's module is imported.
-
-Restarting the worker does not help, because such an error recurs until the module is fixed.
-"""
+"""The exception types that, during the import of the user's module, a restart cannot fix."""
 
 PRINTED_MAX = 10_000
-"""The most characters of `print` output that are buffered while waiting for a newline.
+"""The most characters of `print` output to buffer before logging them without a newline.
 
-Beyond this limit, the text is logged anyway. A progress bar, for example, may never print a
-newline.
+A progress bar, for example, may never print a newline.
 """
 
 _NOT_UTF8_MESSAGE = "the source file is not encoded as UTF-8"
@@ -249,9 +245,7 @@ def print_inputs(path: str) -> None:
 def _inspect_input_topics(path: str) -> str:
     """Find the app's input topics by importing the app in a subprocess.
 
-    The option ``--into`` adds a suffix to all topic names except those of input topics. The names
-    are chosen while the app is imported. So this process must know the input topics before it
-    imports the app itself.
+    ``--into`` renames all other topics during the import, so it must know the inputs beforehand.
     """
     code = f"from {__name__} import print_inputs; print_inputs({path!r})"
     environ = {name: value for name, value in os.environ.items() if name != SUFFIX_VARIABLE}
@@ -367,11 +361,9 @@ def _warn_engine_not_enabled(app_id: str, scheme: str, until: WorkerExitConditio
 def resolve_repartition_topic_names(
     app: Any, broker: str | None = None, command: Sequence[str] = ()
 ) -> None:
-    """Make the app use the names under which its repartition topics already exist in Kafka.
+    """Restart this process if its repartition topics exist in Kafka under other names.
 
-    The names depend on whether the application was first started with ``after=``, for a blue/green
-    upgrade. This worker may have been started without that setting, so the names are looked up in
-    Kafka. If they differ from the app's names, this process is restarted.
+    The names depend on whether the application was first started with ``after=``.
 
     Args:
         app: The app.
@@ -410,16 +402,15 @@ def use_hosted_coordinator(app: AppT, address: str) -> None:
 def find_coordinator_directory(app: AppT) -> Path:
     """Return the data directory of the local coordinator that all workers of the app share.
 
-    Each application version (Faust's ``version`` setting) has its own directory, so that two
-    versions can run side by side. There is one exception. The onceflow release c43723ae used the
-    directory of application version 1 for all versions. An application version that has run under
-    that release keeps using that directory.
-
     Call this function before ``conf.datadir`` is changed to the directory of a single worker.
     """
     datadir, version = Path(app.conf.datadir), f"v{app.conf.version}"
+    # Each application version (Faust's `version`) has its own directory, so that two versions can
+    # run side by side.
     first, own = datadir / COORDINATOR_DIRECTORY, datadir / version / COORDINATOR_DIRECTORY
     workers = (datadir, *datadir.glob("worker-*"))
     has_run = any((each / version / "onceflow").is_dir() for each in workers)
+    # onceflow release c43723ae used the directory of version 1 for all versions. A version that has
+    # run under that release keeps it.
     is_kept = has_run and first.is_dir() and not own.is_dir()
     return first if app.conf.version == 1 or is_kept else own

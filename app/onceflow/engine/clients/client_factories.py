@@ -34,10 +34,6 @@ class ClientFactories(NamedTuple):
     """The functions that the engine calls to create Kafka clients and to make a few requests.
 
     In tests, `TopologyDriver` replaces these functions with in-memory fakes.
-
-    The functions that make requests get their client in different ways. For example, the field
-    ``next_timestamps`` creates a short-lived client, while the field ``describe_group`` is given an
-    existing admin client.
     """
 
     admin: Callable[[ClientConfig], KafkaAdmin]
@@ -61,10 +57,7 @@ KAFKA_FACTORIES = ClientFactories(
 
 
 class AdminClientProvider:
-    """Provides the Kafka admin client, and retries failed requests.
-
-    `KafkaClients` extends this class. Helper objects of `KafkaClients` use only this smaller
-    interface.
+    """The part of `KafkaClients` that provides the admin client and retries failed requests.
 
     Attributes:
         config: The broker addresses and client options.

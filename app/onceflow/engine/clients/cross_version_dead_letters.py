@@ -96,18 +96,13 @@ class VersionLineage:
     def set_identity(self, app_id: str, agents: Iterable[str], metadata: MetadataRecords) -> None:
         """Store this version's application id and agent names, and compute its ``repair_id``.
 
-        ``repair_id`` marks replayed dead-letter records that are meant only for this version. It is
-        derived from ``metadata``, the contents of this version's offset backup topic.
+        ``metadata`` holds the contents of this version's offset backup topic.
         """
         self._app_id, self._agents = app_id, frozenset(agents)
         self.repair_id = get_shadow_replay_id(app_id, metadata)
 
     def add_former_versions(self, versions: Mapping[str, AgentNames]) -> None:
-        """Add application versions that are or were active, ignoring this version itself.
-
-        ``versions`` maps each application id to the translation of its agent names into this
-        version's names.
-        """
+        """Add ``versions`` to ``former``, ignoring this version itself."""
         self.former |= {name: each for name, each in versions.items() if name != self._app_id}
 
     def build_records(self) -> Iterator[MetadataRecord]:
@@ -118,17 +113,14 @@ class VersionLineage:
         """Return this version's agents that correspond to ``agents`` of an earlier version.
 
         ``version`` is the application id of the earlier version, or None if it is unknown.
-
-        An earlier agent may have no known counterpart, for example if it was renamed without
-        ``renamed=``. Any agent that is new since the earlier version could be its successor, so the
-        result then includes all new agents. Other agents that exist in both versions are not added,
-        because they have already processed the same records.
         """
         if version is None:
             names = {old: new for each in self.former.values() for old, new in each.items()}
         else:
             names = self.former.get(version, {})
         found = frozenset(names.get(each, each) for each in agents)
+        # An agent that was renamed without renamed= has no known counterpart, so add all new
+        # agents. Agents that exist in both versions have already processed the records.
         if version not in self.former or found <= self._agents:
             return found
         return found | (self._agents - {*names.values()})
@@ -154,9 +146,7 @@ def find_former_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
 def get_shadow_replay_id(app_id: str, metadata: MetadataRecords) -> str:
     """Return the id that marks a replayed dead-letter record as meant only for one standby.
 
-    The standby is the version ``app_id`` of a blue/green upgrade. The id applies while that version
-    is in shadow mode. It includes the version's count of resets, which is read from ``metadata``.
-    So after a reset, records from earlier replays are ignored.
+    The id changes whenever the standby ``app_id`` is reset, so that it ignores earlier replays.
     """
     return f"{app_id} in shadow mode {_get_reset_count(metadata)}"
 
@@ -164,8 +154,8 @@ def get_shadow_replay_id(app_id: str, metadata: MetadataRecords) -> str:
 def build_standby_reset_record(metadata: MetadataRecords) -> MetadataRecord:
     """Return the metadata record that increments a standby version's count of resets.
 
-    The count is part of the id that replayed dead-letter records carry (`get_shadow_replay_id`).
-    With the new count, the standby ignores records that were replayed before the reset.
+    The standby then ignores dead-letter records that were replayed earlier
+    (`get_shadow_replay_id`).
     """
     return build_json_record(_RESETS, _get_reset_count(metadata) + 1)
 
@@ -214,11 +204,9 @@ def iter_retired_dead_letters(metadata: MetadataRecords) -> Iterator[DeadLetterL
 def select_records_kept_after_retirement(
     metadata: MetadataRecords,
 ) -> dict[Partition, OffsetBackupRecord]:
-    """Return the metadata records that must be kept when `upgrade finish` deletes a version.
-
-    These records list the versions that were deleted earlier, the input records that those versions
-    dead-lettered, and the dead-letter records that are obsolete.
-    """
+    """Return the metadata records that must be kept when `upgrade finish` deletes a version."""
+    # The versions deleted earlier, the input records that they dead-lettered, and the obsolete
+    # dead-letter records.
     prefixes = _RETIRED, _FAILURES, _OBSOLETE
     return {key: record for key, record in metadata.items() if key.topic.startswith(prefixes)}
 
@@ -226,11 +214,10 @@ def select_records_kept_after_retirement(
 def build_obsolete_dead_letter_records(
     failures: Iterable[DeadLetterLocation], obsolete: Collection[DeadLetterLocation]
 ) -> Iterator[MetadataRecord]:
-    """Yield metadata records that mark the dead-letter records in ``obsolete`` as obsolete.
+    """Yield a metadata record for each range of consecutive obsolete dead-letter records.
 
-    A dead-letter record is obsolete once a reset makes the application read the original again. One
-    metadata record covers a range of consecutive dead-letter records. ``failures`` must list all
-    dead-letter records in queue order.
+    A dead-letter record is obsolete once a reset makes the application read the original again.
+    ``failures`` must list all dead-letter records in queue order.
     """
     ranges = groupby(failures, lambda f: (f.version, f.queue_id, f.place[0], f in obsolete))
     for (version, queue_id, number, is_obsolete), members in ranges:

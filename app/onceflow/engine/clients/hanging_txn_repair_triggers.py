@@ -35,27 +35,23 @@ T = TypeVar("T")
 log = EventLogger(__name__)
 
 _BUDGET: Final = HangingTxnRepairLimits(time_s=20.0, log_bytes=32 << 20)
-"""The limits of a repair of hanging transactions: its duration, and the log bytes it reads.
+"""The time and the log bytes that one repair of hanging transactions may use.
 
-A transaction hangs if Kafka has decided its outcome, but has left it open in a partition. The
-repair searches Kafka's log for that outcome. The limits are small, because the agents are paused
-during the repair. Small limits usually suffice, because the outcome is usually near the end of the
-log.
+The limits are small, because agents are paused during the repair. The transaction's outcome is
+usually near the end of the log anyway.
 """
 
 _ATTEMPTS: Final = 5
-"""The number of times that a worker tries to repair its hanging Kafka transactions.
+"""How many repairs of hanging transactions a worker tries before it continues anyway.
 
-After that many failures, the worker starts to use its new producer anyway. The exception is a
-transaction that is certain to be hanging. The worker then keeps waiting for a repair.
+The limit does not apply if a transaction is certain to be hanging.
 """
 
 
 class HangingTxnRepairer:
     """Finds an application's hanging transactions, and commits or aborts them.
 
-    A transaction *hangs* if Kafka has decided its outcome, but has left it open in a partition. A
-    failed repair never stops the worker.
+    A failed repair never stops the worker.
 
     Attributes:
         written_topics: A function that returns the topics that this worker may have written to.
@@ -74,18 +70,14 @@ class HangingTxnRepairer:
     async def repair_own_transactions(self, transactional_ids: Iterable[str]) -> None:
         """End any hanging transactions of this worker's producers before they are used again.
 
-        A transaction *hangs* if Kafka has left it open in a partition. Without the repair, the
-        producer's next commit or abort would also apply to the hanging records.
-
-        The check normally costs one metadata request and one offset request. It costs more if a
-        partition leader has changed since the last call.
-
-        If a transaction definitely hangs and this worker cannot repair it, the method waits until
-        it is repaired from outside.
+        Otherwise a producer's next commit or abort would also apply to the hanging records. If a
+        confirmed hanging transaction cannot be ended, wait until it is repaired from outside.
         """
         ids = re.compile("|".join(map(re.escape, transactional_ids)))
         for attempt in count(1):
             try:
+                # This costs one metadata request and one offset request, unless a partition leader
+                # has changed since the last call.
                 survey = await self._clients.retry_transient_errors(
                     self._find_blocked_output_partitions
                 )
@@ -139,16 +131,13 @@ class HangingTxnRepairer:
     ) -> T:
         """Await a read from Kafka, and repair hanging transactions if they keep blocking it.
 
-        An open transaction can block a read of records or of committed offsets. If repeated reads
-        stay blocked, the transaction may be hanging, which means that it will never time out.
-
         Args:
             reading: The read to await.
-            read: What is being read: one partition for records, or a set of partitions for
-                committed offsets. It identifies repeats of the same read.
+            read: Identifies repeats of the same read: one partition for records, or a set of
+                partitions for committed offsets.
 
         Raises:
-            OffsetsPending: The read is blocked. The caller must repeat it.
+            OffsetsPending: An open transaction blocks the read. The caller must repeat it.
         """
         try:
             found = await reading

@@ -129,8 +129,7 @@ class KeyQuotingResolver:
     def inherit_format(self, other_metadata: Mapping[Partition, OffsetBackupRecord]) -> None:
         """Adopt the previous application version's choice of quoted or unquoted keys.
 
-        Call this method at the first start of a new version in a blue/green upgrade. The new
-        version must use the same key format, because the existing state is partitioned by it.
+        Call this method at the first start of a new version in a blue/green upgrade.
         """
         worker = find_last_partition_owner(other_metadata)
         was_quoting = worker is not None and worker.writes_quotes
@@ -140,10 +139,9 @@ class KeyQuotingResolver:
         )
 
     def _adopt_format(self, key_format: KeyFormatRecord) -> KeyFormatRecord:
-        """Set whether the application writes typed keys with JSON quotes, and return that format.
+        """Set and return the application's key format, which the ``typed_keys`` setting overrides.
 
-        ``key_format`` is used unless the ``typed_keys`` setting overrides it. The format is saved
-        in Kafka the next time that the worker takes ownership of partitions.
+        The format is saved in Kafka when the worker next takes ownership of partitions.
         """
         setting = self._context.settings.typed_keys
         self.app_format = (
@@ -165,12 +163,9 @@ class KeyQuotingResolver:
             self._fail_worker_and_raise(error)
 
     def _fail_worker_and_raise(self, error: TopologyError) -> None:
-        """Raise ``error``, and also stop the worker if this process runs a worker.
-
-        Raising alone is not enough, because the worker would treat the error as a failure of the
-        current record.
-        """
+        """Raise ``error``, and also stop the worker if this process runs a worker."""
         if self._offset_backup.topics:
+            # The worker would treat the raised error only as a failure of the current record.
             self._context.fail(error)
         raise error
 

@@ -73,8 +73,8 @@ STARTUP_WARNING_S = 2.0
 _STUCK_THREADS_MAX = 16
 """The most threads that may be stuck in a producer call before the worker fails.
 
-The worker abandons a stuck thread, and continues with a new thread. One Kafka outage leaves at most
-one stuck thread. That thread exits when one of its producer's connections changes state.
+One Kafka outage leaves at most one stuck thread, which exits when a connection of its producer
+changes state.
 """
 
 _OVERHEAD_BYTES = 200
@@ -173,8 +173,8 @@ class KafkaClients(AdminClientProvider):
     def limit_batch_size(self, most_bytes: int) -> None:
         """Limit the size of producer batches to a topic's ``max.message.bytes``.
 
-        A producer has one batch size for all topics, which is fixed when the producer is created. A
-        producer whose batch size is too large is therefore replaced before its next transaction.
+        A producer's batch size is fixed, so a producer that exceeds the limit is replaced before
+        its next transaction.
         """
         self.batch_bytes = min(self.batch_bytes, max(1, most_bytes - _OVERHEAD_BYTES))
 
@@ -206,13 +206,10 @@ class KafkaClients(AdminClientProvider):
         positions: Mapping[Partition, int],
         watermarks: Mapping[Partition, LogStartAndEndOffsets] | None = None,
     ) -> ChangelogReader:
-        """Open a reader for the given partitions, starting at the offsets in ``positions``.
+        """Open a reader at the offsets in ``positions``, for use by one thread. Blocks.
 
-        ``watermarks`` holds the partitions' start and end offsets, if the caller has just fetched
-        them. Otherwise the reader fetches them.
-
-        Use the reader from only one thread. This call blocks, and raises if the reader cannot be
-        opened.
+        ``watermarks`` holds the partitions' start and end offsets. If it is None, the reader
+        fetches them.
         """
         readers = self._readers or self.factories.readers(self.config, self.admin.client)
         return readers.open(positions, watermarks)
@@ -305,10 +302,7 @@ class KafkaClients(AdminClientProvider):
         self._replace_stuck_thread()
 
     def _replace_stuck_thread(self) -> None:
-        """Replace the thread that runs the producer's blocking calls, if the thread is stuck.
-
-        Abandoning the old thread is safe, because the stuck call can affect only a fenced producer.
-        """
+        """Replace the thread that runs the producer's blocking calls, if the thread is stuck."""
         if not self.transaction_thread.is_stuck:
             return
         log.warning(
@@ -322,15 +316,13 @@ class KafkaClients(AdminClientProvider):
                 "restart frees their threads and memory. No data is lost. Restart the worker, and "
                 "report the problem."
             )
+        # Abandoning the old thread is safe: its stuck call can affect only a fenced producer.
         self.transaction_thread = BlockingCallThread()
 
     def alternate_producer(self) -> None:
         """Switch to the other of the two transactional producers for the next transaction.
 
-        A producer cannot send in a new transaction until the broker has written the markers of its
-        previous transaction. That takes 20 ms or more. With two producers, the markers are written
-        while the other producer is in use. Only one transaction is open at a time, because the next
-        transaction begins only when the previous outcome is known.
+        The next transaction may begin only when the outcome of the previous one is known.
         """
         self._producer_index = (self._producer_index + 1) % len(self._txn_producers)
         self.select_producer_for_role()
@@ -338,9 +330,7 @@ class KafkaClients(AdminClientProvider):
     def select_producer_for_role(self) -> None:
         """Set ``self.transaction`` to the producer that the next sends must use.
 
-        This is normally the current transactional producer. The standby version of a blue/green
-        upgrade gets a wrapper around that producer instead. The wrapper drops the version's
-        external output (shadow mode).
+        In shadow mode, this is a wrapper that drops external output.
         """
         if not self._txn_producers:
             return  # It is applied when the producers are ready.
@@ -390,13 +380,12 @@ class KafkaClients(AdminClientProvider):
     ) -> dict[Partition, CommittedOffset]:
         """Read the committed offsets of the app's consumer group, with their metadata.
 
-        A stable read is any read with a consistency other than ``LATEST``. It also returns offsets
-        that Kafka has deleted, if `OffsetBackup.recover_offsets` finds them in the backup. Only a
-        member of the consumer group can use `OffsetReadConsistency.PROVEN`.
+        Except with ``LATEST``, offsets that Kafka has deleted are recovered from the offset backup.
+        Only a member of the consumer group can use ``PROVEN``.
 
         Raises:
-            OffsetsPending: An open transaction may still change the offsets. Only stable reads
-                raise this error.
+            OffsetsPending: An open transaction may still change the offsets. Never raised with
+                ``LATEST``.
         """
         if stability is OffsetReadConsistency.PROVEN:
             self.offsets.witness = await self.choose_witness()
@@ -475,10 +464,9 @@ class KafkaClients(AdminClientProvider):
 async def read_offsets_by_owner(
     clients: KafkaClients, partitions: Iterable[Partition], until_s: float = math.inf
 ) -> dict[Partition, CommittedOffset]:
-    """Read committed offsets, with a separate request for each worker's partitions.
+    """Read stable committed offsets, with a separate request for each worker's partitions.
 
-    Each read is stable: it succeeds only at a moment when none of its partitions has an open
-    transaction. With dozens of workers, there is no such moment for all partitions together.
+    With dozens of workers, a single request would always be blocked by some open transaction.
     """
     requested = frozenset(partitions)
     latest = await clients.retry_transient_errors(

@@ -165,13 +165,10 @@ space, so it cannot be confused with a topic name.
 """
 
 _REVISION = 1
-"""The format version of the metadata record in which a worker publishes its addresses.
+"""The format version stored in the offset field of a worker's address record.
 
-The version is stored in the record's offset field. Version 1 means that the worker obeys the
-application's stored choice of whether keys are written with JSON quotes.
-
-Older onceflow releases write version 0. If a record has version 0 and lists the worker's tables, it
-comes from release c43723ae, because no other older release lists them.
+Version 1 means that the worker obeys the stored `KeyFormatRecord`. Older releases write 0. Among
+them, only release c43723ae lists the worker's tables.
 """
 
 
@@ -253,11 +250,7 @@ def encode_key_format(key_format: KeyFormatRecord) -> BackupRecord:
 
 
 def find_key_format(metadata: Mapping[Partition, OffsetBackupRecord]) -> KeyFormatRecord | None:
-    """Look up whether the application writes typed keys with JSON quotes.
-
-    ``metadata`` holds the contents of the offset backup topic. Return None if no format is stored
-    there.
-    """
+    """Return whether the app writes typed keys with JSON quotes; None if that is not stored."""
     at = metadata.get(Partition(_KEYS, 0))
     return None if at is None else KeyFormatRecord(at.topic_id == "quoted", bool(at.offset))
 
@@ -377,10 +370,9 @@ class OffsetBackup:
         The record is written to the backup topic in the current transaction.
         """
         self._committed_records = self._pending_records = frozenset[BackupRecord]()
-        """Two sets of the metadata records that this worker writes to the backup topic.
+        """The metadata records that this worker has committed, and need not write again.
 
-        ``_pending_records`` holds the records of the current transaction. ``_committed_records``
-        holds the records of committed transactions, so that they are not written again.
+        ``_pending_records`` holds the metadata records of the current transaction.
         """
         self._idle_checked_s = self._renewed_s = env.monotonic()
 
@@ -651,17 +643,16 @@ class OffsetBackup:
         position: int,
         known: dict[Partition, OffsetBackupRecord],
     ) -> tuple[int, dict[Partition, OffsetBackupRecord], bool]:
-        """Read the offset backup topic to its current end. Run this in a thread.
+        """Read the backup topic from ``position`` to its end, updating a copy of ``known``.
 
-        The read starts at the offset ``position``. ``known`` holds the contents that were read
-        earlier.
-
-        An open transaction can block the read. After a timeout, the method then raises
-        `OffsetsPending` for ``missing``, the partitions whose backups the caller needs. If
-        ``missing`` is None, the method returns early instead.
+        Run this in a thread. ``missing`` lists the partitions whose backups the caller needs.
 
         Returns:
             The new position, the topic's contents, and whether the end was reached.
+
+        Raises:
+            OffsetsPending: An open transaction blocks the read. If ``missing`` is None, the method
+                returns early instead.
         """
         partition, contents = Partition(self.topic, 0), dict(known)
         reader = self._clients.open_reader({partition: position})

@@ -94,11 +94,9 @@ def find_corrections(metadata: MetadataRecords, table: str) -> list[StateCorrect
 def iter_inherited_corrections(
     active: MetadataRecords, plan: StandbyPlan
 ) -> Iterator[MetadataRecord]:
-    """Yield the metadata records of manual table edits that the standby version inherits.
+    """Yield the records of manual table edits that a standby version inherits at the cutover.
 
-    In a blue/green upgrade, the standby copies some tables from the active version. At the cutover,
-    it inherits the edits of those tables. ``plan`` lists the copied tables, and ``active`` holds
-    the active version's metadata records.
+    The standby inherits the edits of the tables that it copies from the active version.
     """
     for name, table in plan.carried.items():
         for correction in find_corrections(active, table.source):

@@ -109,11 +109,8 @@ _plans: WeakKeyDictionary[Any, dict[str, TopicCreationPlan]] = WeakKeyDictionary
 
 
 def get_topic_plans(app: AppT) -> dict[str, TopicCreationPlan]:
-    """Return a dict that maps each topic that the app declares to its creation settings.
-
-    The dict is kept outside the app's runtime, because topics are declared at import time, before
-    the runtime exists.
-    """
+    """Return the creation settings of the app's declared topics, by topic name."""
+    # Topics are declared at import time, before the app's runtime exists to hold this.
     return _plans.setdefault(app, {})
 
 
@@ -231,10 +228,9 @@ class TopicCreator:
         self._pending: dict[tuple[str, asyncio.AbstractEventLoop], asyncio.Task[None]] = {}
         self._declared: set[str] = set()
         self.inherited_counts: Mapping[str, int] = {}
-        """The partition counts of the previous application version's internal topics.
+        """The partition counts of the previous version's internal topics, in a blue/green upgrade.
 
-        The dict is filled in a blue/green upgrade. Its keys are the names that the topics have in
-        the new version.
+        The keys are the topics' names in the new version.
         """
         self._needed: dict[str, int] = {}
         """Maps each topic that feeds tables to the partition count of those tables.
@@ -248,13 +244,12 @@ class TopicCreator:
         return get_topic_plans(self._app)
 
     async def create_declared_topics(self) -> None:
-        """Create the topics that the app declares, if they are missing, before processing starts.
+        """Create the app's declared topics that are missing, except for internal topics.
 
-        If Kafka rejects a topic's name, the error is stored in `invalid_names` instead of being
-        raised. Internal topics, such as changelogs, are skipped, because the tables and agents that
-        use them create them.
+        If Kafka rejects a topic's name, the error is stored in `invalid_names` and not raised.
         """
         plans = self.plans
+        # Internal topics are created by the tables and agents that use them.
         await self._describe_or_create(
             [name for name, plan in plans.items() if not plan.is_internal]
         )
@@ -433,9 +428,8 @@ class TopicCreator:
     ) -> None:
         """Choose a partition count for each table and topic that does not declare a count.
 
-        A new table gets the count of its input topics. A missing topic gets the count of the tables
-        that it feeds. ``sources`` maps each table's name to its input topics, as in
-        `check_table_topics`.
+        A new table gets the count of its input topics, which ``sources`` lists by table name. A
+        missing topic gets the count of the tables that it feeds.
         """
         plans, known = self.plans, self.partition_counts
         default = self._app.conf.topic_partitions
@@ -456,11 +450,7 @@ class TopicCreator:
         self._needed |= {name: each.partition_count for each in listed for name in each.alike}
 
     def _has_inferred_partition_count(self, name: str) -> bool:
-        """Return whether a topic's partition count was inferred rather than configured.
-
-        A count is configured if the topic declares it, or if it equals the ``topic_partitions``
-        setting.
-        """
+        """Return whether a topic's partition count was inferred rather than configured."""
         plan = self.plans[name]
         return (
             plan.partitions is None
@@ -471,10 +461,9 @@ class TopicCreator:
     async def declare_internal_topic(self, name: str) -> None:
         """Create an internal topic, such as a changelog. If it exists, check its partition count.
 
-        Only the first call for a topic sends requests to Kafka. This matters because an agent with
-        `group_by` calls this method again after every transaction abort. Kafka is often unavailable
-        at that moment.
+        Only the first call for a topic sends requests to Kafka.
         """
+        # An agent with `group_by` calls this after every abort, when Kafka is often unavailable.
         if name not in self.existing:
             found = await self._clients.admin.describe_topics([name])
             if name in found:
@@ -567,11 +556,8 @@ class TopicCreator:
             log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
 
     def cache_topic_limits(self, configs: Mapping[str, Mapping[str, str]]) -> None:
-        """Extract and cache the limits that topic configs place on records.
-
-        The limits concern a record's size, its timestamp, and whether it needs a key. Brokers other
-        than Apache Kafka may omit these configs.
-        """
+        """Cache the limits that topic configs place on a record's size, timestamp and key."""
+        # Brokers other than Apache Kafka may omit any of these configs.
         for name, config in configs.items():
             self.compacted.discard(name)
             for bounds in (self.ahead_max_ms, self.behind_max_ms, self.safe_age_ms):

@@ -92,11 +92,7 @@ def find_standby_plan(metadata: MetadataRecords) -> StandbyPlan | None:
 def build_copy_position_record(
     source: Partition, position: ChangelogCopyPosition
 ) -> MetadataRecord:
-    """Return the metadata record that stores how far a changelog partition has been copied.
-
-    In a blue/green upgrade, the standby version copies the active version's changelogs. ``source``
-    is the active version's partition.
-    """
+    """Return the metadata record of how far a standby has copied the changelog ``source``."""
     return build_json_record(Partition(_COPY + source.topic, source.number), position)
 
 

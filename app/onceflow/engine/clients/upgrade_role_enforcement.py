@@ -87,8 +87,8 @@ def build_role_record(role: UpgradeRole) -> tuple[Partition, OffsetBackupRecord]
 def build_version_info_record(info: AppVersionInfo) -> tuple[Partition, OffsetBackupRecord]:
     """Return the metadata record that describes an application version.
 
-    Workers rewrite this record whenever they take ownership of partitions. The role is stored in a
-    separate record, so that workers do not overwrite a role that a command has changed.
+    The record omits the role, because workers rewrite it at every partition takeover. They could
+    otherwise overwrite a role that a command has changed.
     """
     text = orjson.dumps([sorted(info.sends), info.renamed]).decode()
     return _VERSION_INFO, OffsetBackupRecord(info.after, 0, text, is_last=False)
@@ -275,11 +275,7 @@ class UpgradeState:
 
     @property
     def predecessor_app_ids(self) -> tuple[str, ...]:
-        """The ids of the other versions whose replayed dead-letter records this version accepts.
-
-        These are the application's earlier versions. In shadow mode, the other version of the
-        blue/green upgrade is among them too.
-        """
+        """The ids of the other versions whose replayed dead-letter records this version accepts."""
         # Release c43723ae records no lineage, only the version that it began after.
         former = *self.lineage.former, self.version_info.after
         return (*former, self.role.other, self.lineage.repair_id) if self.is_shadow else former
@@ -303,8 +299,7 @@ class UpgradeState:
     def adopt_latest_role(self) -> None:
         """Switch this worker to the upgrade role that was most recently read from Kafka.
 
-        If the role changes, run the ``on_adopted`` callbacks. Call this method only between
-        transactions.
+        Call this only between transactions. A change of role runs the ``on_adopted`` callbacks.
         """
         is_draining = self.latest_role.stage is UpgradeStage.DRAINING
         self.must_return_input = is_draining and (
@@ -318,11 +313,9 @@ class UpgradeState:
                 notify()
 
     def is_report_due(self, *, is_done: bool) -> bool:
-        """Return whether a blue/green upgrade needs this worker to commit.
+        """Return whether a commit is needed to adopt a new upgrade role or to report progress.
 
-        A commit is needed to adopt a new role, or to publish a progress report that differs from
-        the last report. ``is_done`` says whether the worker has now completed the work that its
-        role requires.
+        ``is_done`` says whether the worker has completed the work that its role requires.
         """
         return self.latest_role is not self.role or (
             bool(self.role.other) and self.reported != (self.role.number, is_done)
@@ -346,11 +339,7 @@ class UpgradeState:
         return stage is not UpgradeStage.INACTIVE and self._is_intermediate_topic(topic)
 
     def count_processable_records(self, run: RecordRun) -> int:
-        """Return how many leading records of a polled batch may be processed now.
-
-        In a blue/green upgrade, the version's role may forbid reading a topic, or reading beyond an
-        offset.
-        """
+        """Return how many leading records of a polled batch the upgrade role allows to be read."""
         if (
             self.latest_role is not self.role
             or not self.is_role_verified
@@ -455,10 +444,7 @@ class ShadowPlainProducer:
 def wrap_for_shadow_mode(
     producer: TransactionalProducer, own: Collection[str], upgrade: UpgradeState
 ) -> TransactionalProducer:
-    """Wrap a producer so that it drops all records except those to internal topics.
-
-    The standby version of a blue/green upgrade uses the wrapper. ``own`` lists the internal topics.
-    """
+    """Wrap a producer so that it drops all records except those to the topics in ``own``."""
     return cast("TransactionalProducer", ShadowProducer(producer, own, upgrade))
 
 

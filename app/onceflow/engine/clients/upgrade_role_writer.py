@@ -40,16 +40,12 @@ def acquire_role_writer(
 ) -> CliTransactionWriter:
     """Return a transactional writer for changing upgrade roles, and fence all earlier writers.
 
-    This call blocks. Read the current roles only after it has returned.
-
-    ``active`` and ``standby`` are the application ids of the two versions. The writer's
-    transactional id is normally derived from ``active``.
-
-    The older onceflow release c43723ae used a different transactional id, derived from whichever
-    application id sorts first. That older id is always fenced too. If the active version has no
-    ``manifest``, it may still run that release. The new writer then uses the older id.
+    This call blocks. Read the current roles only after it has returned. ``active`` and ``standby``
+    are application ids.
     """
+    # Release c43723ae derives its transactional id from the application id that sorts first.
     former = min(active, standby)
+    # An active version without a manifest may still run that release.
     holder = former if manifest is None else active
     if holder != former:
         with CliTransactionWriter(config, role_writer_txn_id(former)) as fence:

@@ -94,9 +94,8 @@ class TransientErrorTracker:
     def is_transient(self, error: BaseException) -> bool:
         """Return whether a Kafka error should be retried.
 
-        An error about a missing ACL or topic is retried only if the worker has committed before,
-        and only until such errors have recurred for `DENIAL_S_MAX`. To measure that time, call this
-        method for every error.
+        After the worker's first commit, a missing ACL or topic is retried for `DENIAL_S_MAX`. Call
+        this method for every error, so that it can measure that time.
         """
         if not isinstance(error, ConfigError) or error.is_lasting or not self.has_committed:
             return isinstance(error, Unreachable)
@@ -326,9 +325,7 @@ class WorkerContext:
     def accepted_app_ids(self) -> tuple[str, ...]:
         """The application ids that this version accepts as the addressee of a record.
 
-        A record, such as a replayed dead-letter record, can have a header that addresses it to one
-        application. This version processes the record if the header has this version's id, the id
-        of an earlier version, or the empty id.
+        A header can address a record, such as a replayed dead-letter record, to one application.
         """
         return (str(self.app.conf.id), *self.upgrade.predecessor_app_ids, "")
 
@@ -359,11 +356,7 @@ class WorkerContext:
             self.metrics.update(metric_definitions.WORKER_STATE, each is state, each)
 
     def fail(self, error: BaseException | None) -> None:
-        """Log a fatal error, and stop the worker with the error's exit code.
-
-        Do nothing if ``error`` is None. Stopping is safe at any moment, because a state store is
-        never ahead of its changelog.
-        """
+        """Log a fatal error, and stop the worker with its exit code. Do nothing for None."""
         if error is None or self.ended is not None:
             return
         self.health.record_fatal_error(error)
@@ -388,13 +381,13 @@ class WorkerContext:
             exc_info=error,
             **(embedded_details if self.is_embedded else {}),
         )
+        # Stopping is safe at any moment, because a state store is never ahead of its changelog.
         self.exit_with_error(error, exit_code)
 
     def crash_if_configured(self, point: CrashPoint) -> None:
-        """Kill this process if a test has configured a crash at this place in the code.
+        """Kill this process if a test has configured a crash at ``point``.
 
-        ``point`` identifies the place. The ``crash_point`` setting selects one place, and specifies
-        how many times it must be reached before the kill.
+        The ``crash_point`` setting also says how many times the point must be reached first.
         """
         env.reach(point)
         wanted = self.settings.crash_at

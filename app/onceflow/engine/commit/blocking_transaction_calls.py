@@ -102,8 +102,7 @@ class KafkaTransactionRunner:
     async def begin(self, effect: fx.BeginTransaction) -> None:
         """Begin the next Kafka transaction, switching to the other of the worker's two producers.
 
-        If the application's role in a blue/green upgrade has changed, the new role takes effect
-        here.
+        A changed blue/green upgrade role takes effect here.
         """
         if self.txn_errors.is_fenced:
             self.record_abort()
@@ -118,8 +117,7 @@ class KafkaTransactionRunner:
     def record_epoch_end(self, outcome: TransactionOutcome) -> EpochEnded:
         """Report the outcome of the current transaction to the metrics and the status page.
 
-        Only the first call for a transaction reports anything. Every call returns an `EpochEnded`,
-        which holds the committed offsets.
+        Only the first call for a transaction reports anything.
         """
         inputs, closed_s = self.membership.intake.inputs, self.phases.pop("closed", 0.0)
         offsets, busy = self.inbox.machine.committed_offsets, [*inputs.busy]
@@ -142,11 +140,7 @@ class KafkaTransactionRunner:
         return EpochEnded(self.begun, offsets, busy)
 
     def record_abort(self) -> EpochEnded:
-        """Report to the metrics and the status page that the transaction was aborted or fenced.
-
-        Only the first call for a transaction reports anything. Every call returns an `EpochEnded`,
-        which holds the committed offsets.
-        """
+        """Report that the transaction was aborted or fenced; see `record_epoch_end`."""
         is_fenced = self.txn_errors.is_fenced
         return self.record_epoch_end(
             TransactionOutcome.FENCED if is_fenced else TransactionOutcome.ABORTED
@@ -182,11 +176,9 @@ class KafkaTransactionRunner:
     async def _commit_on_thread(
         self, calls: KafkaCommitCallState, effect: fx.CommitTransaction
     ) -> ev.EpochEvent:
-        """Send the offsets, flush and commit, all on the transaction thread.
+        """Send the offsets, flush and commit on the transaction thread, and return the outcome.
 
-        Return the outcome as an event for the commit state machine. Raise `CallTimedOut` if the
-        step `flush_and_commit` times out. A timeout of the earlier step, `send_offsets`, does not
-        raise by itself: this method continues to wait for `flush_and_commit`.
+        Raise `CallTimedOut` if `flush_and_commit` times out.
         """
         thread = self.clients.transaction_thread
         # The thread gets both calls at once: on a busy machine it takes milliseconds to return to
@@ -208,8 +200,8 @@ class KafkaTransactionRunner:
     def send_offsets(self, calls: KafkaCommitCallState, effect: fx.CommitTransaction) -> None:
         """Add the input offsets and their metadata to the Kafka transaction.
 
-        This method runs on the transaction thread. If it fails, it stores the failure in the
-        argument ``calls`` instead of raising. `flush_and_commit` returns that failure later.
+        This runs on the transaction thread. A failure is stored in ``calls`` for `flush_and_commit`
+        to return.
         """
         calls.unsent = ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.FATAL)
         calls.unsent = self._try_send_offsets(calls, effect)
@@ -290,11 +282,7 @@ class KafkaTransactionRunner:
         return WorkerEndpoint(name, context.incarnation, context.http_url, web_url, tables)
 
     def flush_and_commit(self, calls: KafkaCommitCallState) -> ev.EpochEvent:
-        """Flush the producer and commit the transaction. This runs on the transaction thread.
-
-        Return an event that describes the commit's outcome, or the failure that prevented the
-        commit.
-        """
+        """Flush and commit on the transaction thread, and return the outcome as an event."""
         if calls.unsent is not None:
             return calls.unsent
         transaction, crash = calls.transaction, self.context.crash_if_configured
@@ -411,10 +399,9 @@ async def abort_transaction(clients: KafkaClients) -> TxnEndResult:
 def _get_handover_crash_points(
     pending: PendingTransaction | None,
 ) -> tuple[CrashPoint | None, CrashPoint | None]:
-    """Return the points before and after a commit at which a test can crash the worker.
+    """Return the test crash points before and after a commit that hands partitions over.
 
-    These points exist only for a commit that takes or releases ownership of partitions. A point
-    that does not apply is None.
+    A point that does not apply is None.
     """
     if pending is None:
         return None, None

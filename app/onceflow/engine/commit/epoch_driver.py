@@ -67,8 +67,7 @@ The worker must still commit regularly, because windows can close just because t
 _TOWARDS_COMMIT = (ev.RecordsDrained, ev.EpochOutputsProduced, ev.SinkTxnPrepared)
 """The state machine events that bring the current transaction closer to its commit.
 
-Once a send in the transaction has failed, the transaction must not commit. These events are then
-dropped.
+They are dropped after a send has failed, because the transaction must not commit.
 """
 
 _CANCEL_S = 0.5
@@ -111,17 +110,12 @@ class EpochDriver:
         self.opened_s = self.closed_s = env.monotonic()
         self._takeover: PartitionTakeoverDriver | None = None
         self._wait_task: asyncio.Task[None] | None = None
-        """The asyncio task that the commit cycle is currently waiting for, or None.
-
-        The task waits for one of three things: the end of a delay before record delivery, the
-        records that agents are still processing, or the window and timer callbacks.
-        """
+        """The asyncio task that the commit cycle is currently waiting for, or None."""
         self._closed_at_s = 0.0
         self._lost_at_s = -math.inf
-        """The monotonic time of the last transaction abort that a failed record caused.
+        """The monotonic time of the last abort caused by a record that had no retries left.
 
-        Only records that had no retries left count. `back_off_partition` uses this time to compute
-        how long to pause a partition.
+        `back_off_partition` uses it to compute how long to pause a partition.
         """
         settings = self.context.settings
         longest_s = min(settings.commit_interval_max_ms / 1000, settings.record_bound_s)
@@ -210,11 +204,7 @@ class EpochDriver:
                 self._resume_delivery(effect)
 
     def _reject_sends_and_writes(self) -> None:
-        """Reject all further sends and table writes until the next transaction opens.
-
-        This method also asserts two invariants. No agent is still processing a record. No send or
-        table write of the current transaction was rejected.
-        """
+        """Reject all further sends and table writes until the next transaction opens."""
         gate, pending = self.gate, self.machine.pending_transaction
         gate.is_committing = True
         if pending is not None and pending.kind is TransactionPurpose.RECORDS:
@@ -454,12 +444,9 @@ class EpochDriver:
         self.inbox.post(ev.RecordsDrained(number, offsets, has_effects, is_backup_due))
 
     async def _start_producing_epoch_output(self, effect: fx.ProduceEpochOutputs) -> None:
-        """Start to produce the transaction's changelog records and other output due at commit.
-
-        If window or timer callbacks may run, the work runs in a separate asyncio task. A partition
-        revocation can then cancel the callbacks.
-        """
+        """Start to produce the transaction's changelog records and other output due at commit."""
         if self.work.may_run_user_callbacks():
+            # A separate task lets a partition revocation cancel the window and timer callbacks.
             self._wait_task = self.inbox.spawn(self._produce_epoch_output(effect))
         else:
             await self._produce_epoch_output(effect)
@@ -553,14 +540,12 @@ class EpochDriver:
         self.inbox.settled.set()
 
     async def _cancel_wait_task(self) -> None:
-        """Cancel the asyncio task that the commit cycle is currently waiting for.
-
-        The task may be running a user callback that ignores the cancellation. That is harmless,
-        because the callback's sends and table writes have no effect.
-        """
+        """Cancel the asyncio task that the commit cycle is currently waiting for."""
         waiting, self._wait_task = self._wait_task, None
         if waiting is not None and not waiting.done():
             waiting.cancel()
+            # A user callback may ignore the cancellation. That is harmless, because its sends and
+            # table writes have no effect.
             await asyncio.wait({waiting}, timeout=_CANCEL_S)
 
     async def _drop_attempt(self, effect: fx.DiscardUncommittedWork) -> None:
@@ -574,12 +559,9 @@ class EpochDriver:
         )
 
     def refetch_unread_records(self, partitions: Iterable[Partition]) -> None:
-        """Fetch again the records that arrived while no agent was subscribed to ``partitions``.
-
-        A partition is skipped if the consumer is not currently fetching it. The consumer will seek
-        to the right offset anyway before it starts to fetch that partition.
-        """
+        """Fetch again the records that arrived while no agent was subscribed to ``partitions``."""
         committed, left = self.machine.committed_offsets, self.gate.closed_cursor_offsets
+        # Skip partitions that are not being fetched: the consumer seeks before it starts on them.
         mine = frozenset(partitions) & committed.keys() & self.intake.progress.fetched_partitions
         self.intake.drop_queues(mine)
         self.intake.resume_fetching({p: Offset(max(committed[p], left.get(p, 0))) for p in mine})

@@ -45,19 +45,17 @@ log = EventLogger(__name__)
 
 _STATISTICS_MS = 1000
 _STATISTICS_OFTEN_MS = 100
-"""The short interval between librdkafka's statistics reports.
+"""The interval between librdkafka's statistics reports if an agent uses ``after=``.
 
-It applies if an agent uses ``after=`` to wait until tables have caught up with their topics. The
-reports show whether the tables have caught up, so they are needed often.
+It is short, because the agent waits until a report shows that the tables have caught up.
 """
 
 _PARTITIONS_MANY = 500
 _STATISTICS_SELDOM_MS = 2000
-"""The long interval between librdkafka's statistics reports, used with many partitions.
+"""The interval between librdkafka's statistics reports if there are many partitions.
 
-The interval is long because a report on 1,000 partitions takes about 10 ms. However, it must stay
-below `RESPONSE_AGE_S_MAX`, the age at which a report expires. Without a valid report, partitions
-would stop counting as fully read.
+A report on 1,000 partitions takes about 10 ms. The interval must stay below `RESPONSE_AGE_S_MAX`,
+or reports expire and partitions stop counting as fully read.
 """
 
 _OUTAGE_S = 15.0
@@ -67,10 +65,9 @@ By default, Kafka replaces a failed broker within 9 s.
 """
 
 _RELEASE_SHARE = 0.5
-"""The extra time for releasing revoked partitions, as a fraction of the revocation timeout.
+"""The extra time to release partitions after the revocation timeout, as a fraction of it.
 
-The extra time starts when the revocation timeout has expired. The fraction must be below 1, because
-the poll thread waits only for twice the revocation timeout in total.
+It must be below 1, because the poll thread waits only twice that timeout in total.
 """
 
 
@@ -207,18 +204,14 @@ class GroupMembership:
             self.failures.on_client_error(error)
 
     async def _handle_offset_out_of_range(self, error: OffsetOutOfRange) -> None:
-        """Stop the worker if records were deleted before any worker had processed them.
-
-        An out-of-range fetch can also be harmless. Suppose that this worker was suspended, and
-        another worker took over the partition. The new owner processed the records, and deleted
-        them from an internal topic. This worker then resumed and fetched at its old position,
-        before it learned that it had lost the partition.
-        """
+        """Stop the worker if records were deleted before any worker had processed them."""
         clients, partition = self.clients, error.partition
         found = await clients.retry_transient_errors(
             lambda: clients.read_offsets([partition], OffsetReadConsistency.LATEST)
         )
         offset, marker = found[partition].offset, found[partition].marker
+        # While this worker was suspended, a new owner may have processed the records and deleted
+        # them from an internal topic. That is harmless.
         is_taken_over = marker is not None and marker.incarnation != self.context.incarnation
         if not (is_taken_over and offset is not None and offset > error.offset):
             self.failures.on_client_error(error)
@@ -229,15 +222,11 @@ class GroupMembership:
 
     @property
     def _static_member_id(self) -> str | None:
-        """The ``group.instance.id`` for Kafka's static membership, or None.
-
-        With the KIP-848 group protocol, the id is used only if the user set ``worker_id``. An id
-        from the data directory is ignored, because static membership has two drawbacks with that
-        protocol. The group rejects a killed worker's id until its session expires. The group also
-        reserves a stopped worker's partitions until then.
-        """
+        """The ``group.instance.id`` for Kafka's static membership, or None."""
         settings = self.context.settings
         is_classic = settings.group_protocol is GroupProtocol.CLASSIC
+        # With KIP-848, static membership is opt-in. Until a static member's session expires, the
+        # group rejects a killed worker's id and reserves a stopped worker's partitions.
         return settings.worker_id if is_classic or settings.is_explicit("worker_id") else None
 
     @property
@@ -285,8 +274,7 @@ class GroupMembership:
     def on_assigned(self, assignment: PartitionAssignment) -> None:
         """Handle a new assignment: check co-partitioning, and start to take over the partitions.
 
-        Partitions with the same number in co-partitioned topics are taken over together. So the
-        takeover waits until all of these partitions are assigned.
+        Co-partitioned partitions are taken over together, once all of them are assigned.
         """
         if self.context.is_rescale_moving_state:
             assignment = assignment._replace(
@@ -329,10 +317,10 @@ class GroupMembership:
     def _check_copartitioning(self, assigned: frozenset[Partition]) -> None:
         """Raise an error if the assignment splits co-partitioned topics between workers.
 
-        Only topics that every worker subscribes to at startup are checked. A worker subscribes to
-        the topics of ``group_by()``, ``through()`` and ``@app.task`` only when its code reaches
-        them. Until all workers have done so, a split is expected, and the affected partitions wait.
+        Only topics that every worker subscribes to at startup are checked.
         """
+        # A worker subscribes to the topics of `group_by()`, `through()` and `@app.task` only when
+        # its code reaches them. Until all workers have, split partitions are expected and wait.
         common = self._get_common_topic_counts()
         read = _filter_by_topics(assigned, common)
         check_tasks_not_split(read, common)
@@ -372,18 +360,14 @@ class GroupMembership:
     async def revoke(self, partitions: frozenset[Partition], timeout_s: float) -> None:
         """Commit the open transaction, and release ``partitions`` for reassignment.
 
-        This method queues a request for the commit state machine, and returns once the request has
-        been handled. If the commit takes longer than ``timeout_s``, the transaction is aborted
-        instead.
-
-        Several requests can be pending at the same time. The poll thread, which triggers this call
-        during a rebalance, has its own timeout. When that timeout expires, the thread cancels the
-        call and resumes polling, but the request remains. The next rebalance can then add another.
+        If the commit takes longer than ``timeout_s``, the transaction is aborted instead.
         """
         inbox = self.inbox
         if inbox.stopped.is_set():
             return
         requested, revoked = ev.RevokeRequested(partitions), asyncio.Event()
+        # Several requests can be pending: if the poll thread times out, it cancels this call, but
+        # the request remains.
         self._revokes.append((requested, revoked))
         inbox.post(requested)
         with enforce_revocation_timeouts(inbox, timeout_s):
@@ -392,8 +376,7 @@ class GroupMembership:
     def unblock_handled_revocations(self, unhandled: Collection[object]) -> None:
         """Wake the `revoke` calls whose request the commit state machine has handled.
 
-        Each `revoke` call queues an event for the state machine, and then waits. ``unhandled``
-        holds the events that are still queued. A call keeps waiting if its event is among them.
+        ``unhandled`` holds the events that are still queued.
         """
         waiting = {id(event) for event in unhandled}
         for requested, revoked in self._revokes:
@@ -428,12 +411,8 @@ class GroupMembership:
     def _remove_from_assignment(self, partitions: frozenset[Partition]) -> frozenset[Partition]:
         """Remove partitions from `assigned`, and return the partitions to stop reading.
 
-        The result holds the removed partitions, and all partitions that are co-partitioned with
-        them. With the KIP-848 protocol, a worker may lose just one of several co-partitioned
-        partitions. The remaining partitions are not read until the set is complete again.
-
-        Only rebalance callbacks may change `assigned`. The commit protocol must not, because it may
-        finish dropping a partition after the group has assigned that partition again.
+        Call this only from rebalance callbacks. The commit protocol may finish dropping a partition
+        after the group has assigned it again.
         """
         self.assigned -= partitions
         self.is_member = bool(self.assigned)
@@ -442,6 +421,8 @@ class GroupMembership:
         self.incomplete = frozenset(
             p for p in self.assigned if TaskId(counts[p.topic], p.number) in absent
         )
+        # With KIP-848, a worker may lose just one of several co-partitioned partitions. The rest
+        # are not read until the set is complete again.
         left = partitions | self.incomplete
         self.intake.calls.cancel(left)
         return left

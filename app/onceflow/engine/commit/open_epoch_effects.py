@@ -91,19 +91,11 @@ class OpenEpoch:
         )
 
     def _get_writable_tables_and_aggregates(self) -> list[StoredTable | WindowedAggregate]:
-        """Return the tables and aggregates that this application version may update.
-
-        The standby version of a blue/green upgrade has read-only tables, which are left out. See
-        `WorkerContext.exclude_read_only_tables`.
-        """
+        """Return the tables and aggregates that this application version may update."""
         return self.context.exclude_read_only_tables(self.state_registry.list_state_sources())
 
     def has_due_work(self) -> bool:
-        """Return whether background work is left over from the last transaction.
-
-        Such work consists of due windows and timers, pending join updates, or changelog records
-        that a standby version has yet to copy.
-        """
+        """Return whether the last transaction left background work undone, such as due timers."""
         context = self.context
         if self.standby.has_uncopied_changelog_records():
             return True
@@ -173,10 +165,9 @@ class OpenEpoch:
         return self.sealed.records
 
     def apply(self, held: frozenset[Partition]) -> int:
-        """Write the committed table changes to the state stores.
+        """Write the committed table changes of the partitions in ``held`` to the state stores.
 
-        ``held`` lists the partitions that this worker still owns. Changes to other partitions are
-        skipped. Return the number of table entries that agents changed in the transaction.
+        Return the number of table entries that agents changed in the transaction.
         """
         sealed, self.sealed = self.sealed, None
         if sealed is not None:
@@ -227,8 +218,7 @@ class OpenEpoch:
     ) -> dict[Partition, Offset]:
         """Reset the read positions of all agents to ``offsets``.
 
-        Return the offsets from which to fetch again. ``held`` lists the paused partitions, which
-        are left out of the result.
+        Return the offsets from which to fetch again, without the paused partitions in ``held``.
         """
         for partition, offset in offsets.items():
             for cursor in self.intake.get_cursors(partition):

@@ -210,8 +210,7 @@ class PartitionTakeoverDriver:
     ) -> DataAtRisk | None:
         """Return an error if a topic was recreated or gained partitions since the app last ran.
 
-        Return None otherwise. A stateless app is checked only for topics in which it has committed
-        offsets before.
+        A stateless app is checked only for topics in which it has committed offsets.
         """
         context, backup, rescale = self.context, self.offset_backup, self.context.rescale
         begun = {partition.topic for partition, start in starts.items() if not start.is_new}
@@ -262,10 +261,9 @@ class PartitionTakeoverDriver:
         starts: Mapping[Partition, ev.PartitionStartPosition],
         backups: Mapping[Partition, OffsetBackupRecord],
     ) -> None:
-        """Fill newly declared tables with topic records that the app consumed before they existed.
+        """Fill newly materialized tables with the records that the app has already consumed.
 
-        This applies to tables that are materialized from a topic. If a table cannot be filled, for
-        example because it missed too many records, log a warning.
+        Log a warning if a table cannot be filled, for example because it missed too many records.
         """
         materialized = sorted(
             [each for each in starts if each.topic in self.state_registry.materialized_topics]
@@ -303,17 +301,9 @@ class PartitionTakeoverDriver:
     async def _read_offset_backups(
         self, starts: Mapping[Partition, ev.PartitionStartPosition]
     ) -> dict[Partition, OffsetBackupRecord]:
-        """Read the offset backup records that are needed to take over these partitions.
-
-        A partition's backup is needed in three cases:
-
-        - A table is materialized from the partition.
-        - The partition has a watermark.
-        - Its committed offset lacks onceflow's metadata, so another program may have committed it.
-
-        The worker's first takeover always reads the backup topic, because that topic also holds the
-        recorded topic ids and partition counts.
-        """
+        """Read the offset backup records that are needed to take over these partitions."""
+        # With `is_new`, the offset lacks onceflow's metadata, so another program may have committed
+        # it.
         partitions = frozenset(
             partition
             for partition, start in starts.items()
@@ -321,6 +311,7 @@ class PartitionTakeoverDriver:
             or start.is_new
             or (self.context.has_event_time and start.watermark is not None)
         )
+        # The first takeover always reads the topic, for its topic ids and partition counts.
         while partitions or not self.offset_backup.has_read_topic:
             try:
                 return await self.clients.retry_transient_errors(
@@ -360,16 +351,14 @@ class PartitionTakeoverDriver:
         """Raise an error if the app has run before, but Kafka has expired its committed offsets.
 
         A non-empty changelog shows that the app has run, even if it has no offset backup.
-
-        The changelogs must be checked before the offsets. Another worker may be starting right now,
-        and it commits an offset before it writes to a changelog. So if its changelog records are
-        visible, its offset is visible too.
         """
         context, clients = self.context, self.clients
         topics = {
             name: self.offset_backup.topics[name]
             for name in list_non_global_changelogs(self.state_registry)
         }
+        # Read the changelogs before the offsets. A worker that is starting now commits an offset
+        # before it writes to a changelog, so visible records imply a visible offset.
         ends = await clients.admin.fetch_end_offsets(_list_partitions(topics))
         written = sorted({partition.topic for partition, end in ends.items() if end})
         if not written:

@@ -58,17 +58,15 @@ checkpoint may be missing from a replay.
 """
 
 _MOVES_MAX: Final = 20_000
-"""The number of offset and watermark changes above which a checkpoint is written early.
+"""The number of offset and watermark changes that triggers an early replay checkpoint.
 
-A checkpoint for point-in-time replay lists the changes since the previous checkpoint. This many
-changes take about 100 kB.
+This many changes take about 100 kB in the checkpoint.
 """
 
 _OLDEST_LOOKUP_S: Final = 600.0
 """The seconds between two lookups of the oldest replay checkpoint.
 
-The worker needs that checkpoint because it deletes records of repartition topics only up to the
-checkpoint's offsets.
+Records of repartition topics are deleted only up to that checkpoint's offsets.
 """
 
 COMPACTION_LAG_CONFIG: Final = "min.compaction.lag.ms"
@@ -101,10 +99,9 @@ def get_compaction_lags_ms(configs: Mapping[str, Mapping[str, str]]) -> dict[str
 
 
 def describe_compaction_lag_problem(configs: Mapping[str, Mapping[str, str]], keep_ms: int) -> str:
-    """Return a message that names the changelogs whose compaction lag is below ``keep_ms``.
+    """Return a message naming the changelogs with a compaction lag below ``keep_ms``, or "".
 
     Kafka may compact these changelogs while a point-in-time replay still needs their records.
-    Return "" if every lag is long enough.
     """
     short = [
         f"{ms} on {name}" for name, ms in get_compaction_lags_ms(configs).items() if ms < keep_ms
@@ -119,15 +116,15 @@ def describe_compaction_lag_problem(configs: Mapping[str, Mapping[str, str]], ke
 def hash_app_source(app: Any) -> str:
     """Return a hash of the application's source files.
 
-    The hash covers the packages that define agents, and all loaded modules in the same directory as
-    these packages. Other installed packages are excluded, because they belong to the environment.
-    onceflow itself is excluded too, because the set of its loaded modules changes over time.
+    It covers the packages that define agents, and the loaded modules in the same directory.
     """
     agents = {agent.fun.__module__ for agent in app.agents.values()}
+    # Exclude onceflow, because the set of its loaded modules changes over time.
     packages = {name.partition(".")[0] for name in agents} - {"onceflow"}
     loaded = [(name, vars(each).get("__file__")) for name, each in sys.modules.copy().items()]
     files = {name: Path(file) for name, file in loaded if isinstance(file, str)}
     places = {_get_import_root(files[name]) for name in packages & files.keys()}
+    # Other installed packages belong to the environment, not to the application.
     places = {each for each in places if each.name not in _SITE_DIRECTORIES}
     packages |= {
         n for n, file in files.items() if "." not in n and _get_import_root(file) in places
@@ -176,11 +173,7 @@ class ReplayCheckpointer(EpochListener):
         self._last_checkpoint: tuple[int, Mapping[Partition, int]] = (0, {})
         """The time and offsets of the last checkpoint."""
         self._taken: int | None = None
-        """How many entries of ``_steps`` are included in the checkpoint that is being written.
-
-        ``_steps`` lists how the offsets and watermarks advanced since the last checkpoint. The
-        value is None if the open transaction writes no checkpoint.
-        """
+        """How many of ``_steps`` the pending checkpoint includes; None if none is pending."""
         self._oldest: tuple[float, Mapping[Partition, int]] = (float("-inf"), {})
 
     async def enable_history(self) -> None:
@@ -230,15 +223,12 @@ class ReplayCheckpointer(EpochListener):
             await set_topic_configs(admin, wanted)
 
     def check_compaction_lags(self, configs: Mapping[str, Mapping[str, str]]) -> None:
-        """Warn if a changelog's ``min.compaction.lag.ms`` was lowered below ``keep_past``.
-
-        The worker does not restore the higher value, because a tool that manages the topics would
-        just lower it again.
-        """
+        """Warn if a changelog's ``min.compaction.lag.ms`` was lowered below ``keep_past``."""
         if not self._is_enabled or env.monotonic() < self._raised_s + TOPICS_CHECK_INTERVAL_S:
             return  # The settings may be those from before this worker raised them.
         problem = describe_compaction_lag_problem(configs, self._context.settings.keep_past_ms)
         was_reported, self._lag_problem = problem == self._lag_problem, problem
+        # Do not restore the value: a tool that manages the topics would just lower it again.
         if problem and not was_reported:
             log.warning(
                 LogEvent.PAST_NOT_KEPT,
@@ -252,8 +242,8 @@ class ReplayCheckpointer(EpochListener):
     def take_checkpoint_if_due(self, *, is_last: bool) -> bytes | None:
         """Return an encoded replay checkpoint for the last commit, or None if none is due.
 
-        This method runs outside the event loop. ``is_last`` is true if the current transaction
-        hands partitions over to another worker. A checkpoint is then always due.
+        This runs outside the event loop. ``is_last`` forces a checkpoint before a partition
+        handover.
         """
         if not self._is_enabled:
             return None
@@ -292,12 +282,7 @@ class ReplayCheckpointer(EpochListener):
         self._taken = None
 
     def _add_epoch_steps(self, at_ms: int, ended: EpochEnded) -> None:
-        """Record a committed transaction's offsets and watermarks for the next checkpoint.
-
-        They are appended to ``_steps`` as one step, which a point-in-time replay later repeats.
-        Watermarks may also have advanced before this transaction, without a commit. That advance
-        becomes a separate, earlier step.
-        """
+        """Record a committed transaction's offsets and watermarks for the next checkpoint."""
         before: dict[TaskId, Mapping[frozenset[str], int]] = {}
         after: dict[TaskId, Mapping[frozenset[str], int]] = {}
         for task in self._tasks.open.values():
@@ -308,6 +293,7 @@ class ReplayCheckpointer(EpochListener):
             if task.pending is not None and task.pending.table_watermarks != task.checkpointed:
                 after[task.id] = task.checkpointed = task.pending.table_watermarks
         offsets = {at.partition: ended.offsets.get(at.partition, 0) for at in ended.inputs}
+        # Watermarks that advanced before this transaction are replayed as a separate step.
         if before:
             self._steps.append(ReplayStep(at_ms, {}, before))
         if offsets or after:

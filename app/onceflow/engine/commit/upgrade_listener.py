@@ -96,8 +96,8 @@ class StandbyEpochListener(EpochListener):
     def take_rewind_request(self) -> bool:
         """Return whether a cutover needs the queued input to be dropped, and clear the request.
 
-        If the result is True, the caller must abort the new transaction, which drops the input. The
-        cutover then need not wait until that input is processed.
+        If True, the caller must abort the new transaction, so the cutover need not wait for that
+        input.
         """
         is_requested, self._upgrade.must_return_input = self._upgrade.must_return_input, False
         return is_requested
@@ -105,11 +105,10 @@ class StandbyEpochListener(EpochListener):
     def adapt_fetching_to_role(
         self, committed: Mapping[Partition, Offset]
     ) -> dict[Partition, Offset]:
-        """Stop or resume fetching topics, to match this version's role in a blue/green upgrade.
+        """Stop fetching the topics that this version's blue/green upgrade role forbids.
 
-        This method stops fetching the topics that the version must not read in its current role. It
-        returns the stopped partitions that may now be read again, with their ``committed`` offsets.
-        The caller must resume fetching from those offsets.
+        Return the stopped partitions that may be read again. The caller must resume fetching them
+        at the returned offsets.
         """
         upgrade, suspended = self._upgrade, self.intake.suspended
         if upgrade.role.stage is UpgradeStage.ACTIVE and not suspended:
@@ -137,15 +136,12 @@ class StandbyEpochListener(EpochListener):
     def on_drained(self, offsets: MutableMapping[Partition, Offset]) -> None:
         """Prepare a commit's offsets and watermarks, once agents have finished their records.
 
-        In a blue/green upgrade, the standby version skips the input topics that it does not need
-        for building its state, for example because it copies the tables from the active version.
-        For these topics, it commits the active version's offsets, so that it can continue from
-        there after the cutover. This method writes those offsets into ``offsets``, in place.
-
-        The method also decides whether the commit includes a progress report. The report shows
-        the other version whether this worker is ready for the cutover.
+        ``offsets`` is updated in place. This also decides whether the commit includes an upgrade
+        progress report.
         """
         upgrade = self._upgrade
+        # A standby skips the input that it does not need for its state. It commits the active
+        # version's offsets for that input, to continue from there after the cutover.
         offsets.update(self._get_skip_offsets(offsets))
         self.tasks.watermarks.advance_watermarks(offsets)
         self._has_adopted_watermarks = False
@@ -211,19 +207,11 @@ class StandbyEpochListener(EpochListener):
         )
 
     def has_uncopied_changelog_records(self) -> bool:
-        """Return whether a standby version has fetched changelog records that it has yet to copy.
-
-        In a blue/green upgrade, the standby copies tables from the active version's changelogs.
-        """
+        """Return whether a standby version has fetched changelog records left to copy."""
         return self._upgrade.is_shadow and self.copier.has_backlog()
 
     def has_effects(self) -> bool:
-        """Return whether the standby version of a blue/green upgrade has upgrade work to commit.
-
-        There are three kinds of such work: table entries copied from the active version, watermarks
-        adopted from that version, and the standby's plan for building its state, if that plan is
-        not yet published.
-        """
+        """Return whether the standby version of a blue/green upgrade has upgrade work to commit."""
         return (
             self._has_adopted_watermarks or self._is_plan_unpublished() or self.copier.has_effects()
         )
@@ -256,9 +244,8 @@ class StandbyEpochListener(EpochListener):
     async def seal(self, transaction: TransactionalProducer) -> list[CopiedChangelogRecords]:
         """Add a standby version's metadata records to the transaction, just before the commit.
 
-        Return the table entries that were copied from the active version. The caller must write
-        them to this version's changelogs. If this version is active, do nothing and return an empty
-        list.
+        Return the table entries copied from the active version. The caller must write them to this
+        version's changelogs.
         """
         self._copied, self._publishing = [], []
         if not self._upgrade.is_shadow:
@@ -283,12 +270,10 @@ class StandbyEpochListener(EpochListener):
             )
 
     def before_table_changes_cleared(self) -> None:
-        """Update the blue/green upgrade state after a commit, before table changes are cleared.
+        """After a commit, discard the agents' writes to this version's read-only tables.
 
-        Discard the agents' writes to tables that are read-only for this version.
-
-        A version is *draining* while it finishes its work before the cutover. If a draining version
-        has just committed output, also note that the sinks may not have received that output yet.
+        If a draining version has committed output, also mark that output as not yet delivered to
+        the sinks.
         """
         upgrade = self._upgrade
         if upgrade.role.stage is UpgradeStage.DRAINING and self._has_output():

@@ -117,15 +117,10 @@ class CoordinatorEpochReporter(EpochListener):
     def report_all_worker_txns_ended(self, owners: Mapping[Incarnation, CommitEpoch]) -> None:
         """Report to the coordinator that all transactions of some worker instances have ended.
 
-        ``owners`` maps each instance to the number (epoch) of its last committed transaction. The
-        report covers all of an instance's transactions, including these two kinds:
+        ``owners`` maps each instance to its last committed epoch. The report also covers
+        transactions that were never prepared or are not reported yet.
 
-        - Transactions that the instance reports only later.
-        - Transactions that were begun but never prepared, so that no sink lists them.
-
-        Call this method only after the instances were fenced in the sinks, as a partition takeover
-        does. The periodic scan for leftover transactions does not fence them there, so it calls
-        `report_ended` instead.
+        The instances must already be fenced in the sinks. Otherwise, use `report_ended`.
         """
         if self.reporter is not None:
             for incarnation, commit_epoch in owners.items():

@@ -136,17 +136,12 @@ class OutboxState:
 class OutboxDeadLetterSender:
     """Sends the outbox messages that a sink's database rejected to the dead-letter topic.
 
-    The database stores each rejected message exactly once, in the table ``onceflow_refused``. This
-    class sends a copy in the next Kafka transaction, and then marks the message as sent in that
-    table. After a crash between these two steps, the copy may be sent twice. The copy's headers
-    identify the original message.
+    The database stores each rejected message exactly once, in the table ``onceflow_refused``. A
+    copy is sent in the next Kafka transaction, and the message is then marked as sent. A crash
+    between these steps may duplicate the copy.
 
-    The copy has the original key and value. To retry the message, send the copy to the topic and
-    partition in its headers.
-
-    This class never waits for a Kafka commit, because the sink's writer has other work to do.
-    Instead, it remembers each copy until the copy is committed. So a stalled commit does not cause
-    the copy to be sent again.
+    The copy has the original key and value. To retry it, send it to the topic and partition in its
+    headers.
     """
 
     def __init__(
@@ -157,10 +152,10 @@ class OutboxDeadLetterSender:
         self.outbox = outbox
         self._needs_rescan = False
         self._sent: dict[tuple[str, int, int], tuple[RefusedMessage, asyncio.Future[Any]]] = {}
-        """The dead letters that were sent but are not yet known to be committed.
+        """The dead letters not yet known to be committed, by their position in the outbox topic.
 
-        Each key identifies the rejected message's position in the outbox topic. The dict has at
-        most ``OUTBOX_UNTOLD_MAX`` entries.
+        Tracking them avoids both waiting for the Kafka commit and sending them again. The dict has
+        at most ``OUTBOX_UNTOLD_MAX`` entries.
         """
 
     def request_rescan(self) -> None:
@@ -238,9 +233,8 @@ class OutboxDeadLetterSender:
 class OutboxMonitor:
     """Measures the lag of an outbox topic, and deletes messages that the sink has stored.
 
-    The monitor also detects if the topic was deleted or recreated. It runs as a separate asyncio
-    task, so it keeps working while the sink's database is unavailable. It deletes messages only up
-    to the offset that the database has confirmed.
+    It also detects a deleted or recreated topic. It runs in its own asyncio task, so it keeps
+    working while the sink's database is down.
     """
 
     def __init__(self, context: WorkerContext, clients: KafkaClients, outbox: OutboxState) -> None:
@@ -457,8 +451,8 @@ class OutboxSinkWriter(OutboxState):
     async def _poll_outbox(self, reader: ChangelogReader) -> list[RecordRun]:
         """Return the next messages of the outbox topic.
 
-        Another worker may already have written those messages to the sink and deleted them. In that
-        case, raise an error, so that the caller rereads the offsets that the sink has stored.
+        Raise `Unreachable` if they were deleted, so that the caller rereads the sink's stored
+        offsets.
         """
         reading = self.thread.run(
             reader.poll, OUTBOX_POLL_RECORDS, OUTBOX_POLL_S, timeout_s=ADMIN_S_MAX
@@ -520,10 +514,9 @@ class OutboxSinkWriter(OutboxState):
         self._dead_letters.request_rescan()
 
     async def _find_progress_mismatch(self, found: object) -> str | None:
-        """Check that the offsets stored in the sink are consistent with the outbox topic.
+        """Describe how the sink's stored offsets contradict the outbox topic, or return None.
 
-        ``found`` has the stored offsets, by partition number. Return a description of the
-        inconsistency, or None if the check passes.
+        ``found`` has the stored offsets, by partition number.
         """
         progress = cast("dict[int, Progress]", found)
         admin = self.clients.admin
@@ -581,11 +574,9 @@ class OutboxSinkWriter(OutboxState):
             await self._write_skipping_rejected_rows(runs)
 
     async def _write_skipping_rejected_rows(self, runs: Iterable[OutboxRun]) -> None:
-        """Write outbox messages to the sink, and set aside the messages that the sink rejects.
+        """Write outbox messages to the sink, and store rejected ones in ``onceflow_refused``.
 
-        A rejected batch is split and retried until the rejected message is alone. That message is
-        then stored in the table ``onceflow_refused``. If the sink is configured to stop on errors,
-        the error is raised instead.
+        If the sink is configured to stop on errors, a rejection raises `RowsRefused` instead.
         """
         left = deque(runs)
         while left:

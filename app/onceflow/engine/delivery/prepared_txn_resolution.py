@@ -106,9 +106,7 @@ class InDoubtTransactionResolver:
     def start_early_fencing(self, dead: Iterable[Incarnation]) -> None:
         """Begin to fence dead workers in the background, while this worker is starting.
 
-        Fencing takes half a second if the dead worker has an open transaction. Early fencing aborts
-        that transaction in advance, so this worker does not have to wait when it takes over the
-        partitions.
+        Fencing an open transaction takes half a second, which would otherwise delay the takeover.
         """
         fencing = self._early_fencing = asyncio.ensure_future(self._fence_transactional_ids(dead))
         fencing.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
@@ -151,25 +149,16 @@ class InDoubtTransactionResolver:
         await self.clients.retry_transient_errors(try_fence)
 
     async def read_all_commit_markers(self) -> dict[Partition, CommittedOffset]:
-        """Read every committed offset of the consumer group, with its metadata.
+        """Read every committed offset of the consumer group, with its metadata (commit marker).
 
-        The metadata (commit marker) shows which transaction a worker committed. The reads wait for
-        open transactions to end.
-
-        The result includes topics that this version of the app no longer reads. A marker in such a
-        topic may be the only evidence that a transaction committed. Without that marker, the
-        transaction would be rolled back in the sinks.
-
-        The partitions of different workers are read at different times. That is safe for two
-        reasons:
-
-        - A committed transaction's marker stays on each of its partitions until all sinks have
-          finished the transaction.
-        - A worker that could commit between the reads is either fenced, or visible in the result.
-          It is visible because it wrote a marker when it took over the partition.
+        The reads wait for open transactions to end. Topics that the app no longer reads are
+        included, because their markers may be the only evidence that a transaction committed.
         """
         # A broker may not yet know about newly created topics.
         ours, clients = self.context.subscribed_partitions, self.clients
+        # Reading each worker's partitions at a different time is safe, because a marker stays until
+        # all sinks have finished its transaction. A worker that could commit between the reads is
+        # either fenced, or visible through the marker of its takeover.
         markers = await read_offsets_by_owner(
             clients, ours | await clients.retry_transient_errors(clients.admin.list_partitions)
         )
@@ -244,18 +233,8 @@ async def close_abandoned_transactions(
 ) -> frozenset[Incarnation]:
     """Mark the transactions of dead workers as ended in the coordinator's transaction log.
 
-    Return the ids of those worker instances. Normally, the next owner of a dead worker's partitions
-    closes these log entries. The entries stay open if that owner also dies, or if the coordinator
-    cluster has no majority.
-
-    This function fences the dead workers, lists their prepared sink transactions, and then reads
-    the metadata of the committed offsets. The periodic scan for leftover transactions takes the
-    same steps. A worker that still has prepared transactions is left for the next scan. An entry
-    also stays open if it involves a sink that this app does not have, because that sink cannot be
-    queried.
-
-    Only the entries that are open now are closed. A worker that is merely disconnected may report
-    more transactions later.
+    Return the ids of those worker instances. This catches entries that a partition takeover left
+    open, because the new owner died too or the coordinator had no majority.
     """
     reports = resolver.reports
     if reports.reporter is None:
@@ -265,12 +244,14 @@ async def close_abandoned_transactions(
     except OnceflowError:
         return frozenset()  # tried again in a minute; the coordinator client logs it
     listable = frozenset(resolver.participants.names)
+    # A sink that this app does not have cannot be queried, so its entries stay open.
     abandoned = frozenset(owner for owner, rows in found.items() if rows.participants <= listable)
     if abandoned:
         abandoned -= find_owners_that_may_still_write(await resolver.read_all_commit_markers())
     if not abandoned:
         return abandoned
     await resolver.fence(abandoned)
+    # A worker that still has prepared transactions is left for the next scan.
     abandoned -= {
         branch.incarnation
         for _, branch in await resolver.participants.list_prepared_transactions(abandoned)
@@ -282,6 +263,7 @@ async def close_abandoned_transactions(
         last = BranchId(owner, max(named.get(owner, {NO_COMMIT_EPOCH})))
         if last.commit_epoch:
             reports.report_commits_and_aborts([last], ())
+        # Close only the entries that are open now: a disconnected worker may report more later.
         highest = BranchId(owner, max(last.commit_epoch, found[owner].commit_epoch))
         reports.report_ended([highest])
     return abandoned
@@ -291,9 +273,10 @@ async def resolve_orphaned_txns_periodically(resolver: InDoubtTransactionResolve
     """Clean up leftover sink transactions about once a minute, until cancelled.
 
     Each round also closes the entries that dead workers left open in the coordinator's transaction
-    log. Such entries are closed at startup too, without the one-minute wait. They block ``rescale``
-    and ``reset``, and an operator may run a worker for only a few seconds to close them.
+    log.
     """
+    # Do not wait for the first scan. Open entries block `rescale` and `reset`, and an operator may
+    # run a worker for only a few seconds to close them.
     await close_abandoned_transactions(resolver)
     while True:
         # Random, so that workers that start together do not scan at the same moment.

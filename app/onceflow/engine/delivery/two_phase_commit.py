@@ -81,10 +81,8 @@ If several sinks fail, the failure that comes first in this list is reported.
 class SinkPausedPartitions:
     """Tracks the input partitions that are paused because a sink cannot accept their rows.
 
-    While a sink is down, every transaction with rows for that sink is aborted. Without the pause,
-    the records of all partitions would be reprocessed again and again. So the affected partitions
-    are not read after the abort, and the other partitions continue. The paused partitions resume
-    after all sinks have responded and a backoff delay has passed.
+    Without the pause, their rows would abort every transaction and stall the other partitions. They
+    resume after all sinks have responded and a backoff delay has passed.
 
     Fields:
         is_due: whether the backoff delay has passed. The partitions then resume as soon as no abort
@@ -261,12 +259,8 @@ class TwoPhaseCommitter:
         last = BranchId(branch.incarnation, self.inbox.machine.branch.last_committed)
 
         def prepare() -> bool:
-            """Prepare the transaction in the sink, and return True.
-
-            If this worker's previous commit is missing from the sink, prepare nothing and return
-            False. The check and the PREPARE run in a single call on the sink's thread. That saves
-            time, because the agents are waiting.
-            """
+            """Prepare the transaction, or return False if the sink lacks the previous commit."""
+            # Check and prepare in one call on the sink's thread, because agents are waiting.
             if last.commit_epoch and _read_marker_epoch(sink, last) < last.commit_epoch:
                 return False
             sink.prepare(branch, [each.encoded for each in rows])
@@ -299,16 +293,12 @@ class TwoPhaseCommitter:
     async def _find_rejected_agent_rows(
         self, handle: TwoPhaseSinkCaller, branch: BranchId, rows: list[BufferedRows]
     ) -> BufferedRows | None:
-        """Find out which agent produced the rows that a sink rejected.
+        """Find the agent whose rows a sink rejected, by repeating the PREPARE with fewer rows.
 
-        This is needed if several agents yielded rows for the same record, and the sink did not
-        identify the bad row. The PREPARE is repeated until it succeeds, each time without the rows
-        of one more agent. That may leave a prepared transaction in the sink. The abort that follows
-        rolls it back.
+        This may leave a prepared transaction in the sink, which the following abort rolls back.
 
         Returns:
-            Rows of the responsible agent. None if this search does not apply, because ``rows`` come
-            from a single agent or from several records.
+            Rows of that agent. None unless ``rows`` come from several agents and a single record.
         """
         by_agent = {each.agent: each for each in rows}
         if len(by_agent) < 2 or any(each.culprits != rows[0].culprits for each in rows):  # noqa: PLR2004
@@ -327,11 +317,10 @@ class TwoPhaseCommitter:
         rows: list[BufferedRows],
         rejected: list[tuple[BufferedRows, RowsRefused]],
     ) -> bool:
-        """Try to drop the rows that a sink rejected, without aborting the transaction.
+        """Try to drop the rows that a sink rejected without an abort; return True on success.
 
-        The input records that produced the rows are dead-lettered or skipped. This is possible only
-        if these records have sent or written nothing else in the transaction. Return whether the
-        rows were dropped.
+        Their input records are dead-lettered or skipped. These records must have had no other
+        effects in the transaction.
         """
         records = {each.record for each, _ in rejected}
         others = [each for each in self.participants.handles if each != name]
@@ -349,11 +338,9 @@ class TwoPhaseCommitter:
         return True
 
     async def _recommit_last_epoch(self, handle: TwoPhaseSinkCaller, last: BranchId) -> None:
-        """Commit this worker's previous transaction again, because a sink lacks that commit.
+        """Commit this worker's previous transaction again in a sink that lacks the commit.
 
-        The sink may have been restored from a backup. Without this step, the sink would accept the
-        next transaction, and earlier rows would be missing without an error. Raise `DataAtRisk` if
-        the commit is still missing afterwards.
+        Raise `DataAtRisk` if the commit is still missing, as after a restore from a backup.
         """
         sink = handle.participant
         if last in await handle.call(sink.branches, timeout_s=PREPARE_S_MAX):
@@ -380,10 +367,10 @@ class TwoPhaseCommitter:
         failed: dict[str, BaseException],
         rows: dict[str, list[BufferedRows]],
     ) -> None:
-        """Post a ``SinkPrepareFailed`` event after PREPARE failed in one or more sinks.
+        """Post one ``SinkPrepareFailed`` event for the sinks in which PREPARE failed.
 
-        If several sinks failed, the order of `_PREPARE_FAILURE_KINDS` decides which error is
-        reported. An error of a type outside that list is raised instead.
+        The order of `_PREPARE_FAILURE_KINDS` selects the error to report. Unlisted errors are
+        raised.
         """
         for error in failed.values():
             if not isinstance(error, tuple(kind for kind, _ in _PREPARE_FAILURE_KINDS)):
@@ -416,14 +403,6 @@ class TwoPhaseCommitter:
         """Blame input records for the rows that the sink ``name`` rejected.
 
         The partitions of these records are then paused for longer than the failed transaction took.
-
-        Not every rejection counts as a failure of its record. A bad record can write a table value
-        that causes the rows of later, valid records to be rejected too. Only the abort undoes that
-        write. So for each partition number, only the first rejected record counts as failed. Some
-        of the other rejected records are retried individually.
-
-        All rejected records count as failed if no state was changed, or if the sink keeps rejecting
-        every row.
         """
         rejected = error.rejected if isinstance(error, _RejectedRowsError) else []
         if not (rejected and all(each.culprits.records == 1 for each, _ in rejected)):
@@ -437,6 +416,8 @@ class TwoPhaseCommitter:
         tasks = set[int]()
         for each, why in rejected if is_sure else rejected[:PERMANENT_AFTER_FAILURES]:
             task = each.culprits.partition.number
+            # A bad record's table write can cause the rows of later, valid records to be rejected.
+            # When in doubt, blame only the first record of each partition number.
             if is_sure or task not in tasks:
                 self._rejection_counts[name] += 1
                 self.failures.on_row_rejected(each.failure_suspects, why)
@@ -447,9 +428,7 @@ class TwoPhaseCommitter:
     def _pause_epoch_partitions(self, commit_epoch: CommitEpoch, state: EpochState) -> None:
         """Pause the input partitions that produced sink rows in a failing transaction.
 
-        ``commit_epoch`` is the number of that transaction. ``state`` is the state in which the
-        commit state machine is expected to be. Do nothing if the machine has moved on to another
-        transaction or state.
+        Do nothing unless the commit state machine is still at ``commit_epoch`` and ``state``.
         """
         machine = self.inbox.machine
         if machine.commit_epoch != commit_epoch or machine.state is not state:
@@ -461,11 +440,10 @@ class TwoPhaseCommitter:
         )
 
     async def wait_for_earlier_transactions(self, effect: fx.AwaitEarlierSinkTxns) -> None:
-        """Run the timeout for a commit that is waiting for earlier sink transactions.
+        """Post ``EarlierSinkTxnsTimedOut`` after `AWAIT_BRANCHES_S_MAX` seconds.
 
-        Sleep for `AWAIT_BRANCHES_S_MAX` seconds, then post the event ``EarlierSinkTxnsTimedOut``.
-        If the earlier transactions are still unfinished, also pause the partitions that have rows
-        for the sinks.
+        If the earlier sink transactions are still unfinished, also pause the partitions that have
+        sink rows.
         """
         await asyncio.sleep(AWAIT_BRANCHES_S_MAX)
         if effect.branches & self.in_doubt.keys():
@@ -612,10 +590,6 @@ def _find_rejected_rows(
 
 
 def _read_marker_epoch(sink: Participant, last: BranchId) -> int:
-    """Return the number (epoch) of the last transaction that a worker committed in a sink.
-
-    ``last`` identifies the worker instance. The sink stores the number in one marker row per
-    instance. Return 0 if the instance has no marker row.
-    """
+    """Return the last epoch that the worker instance of ``last`` committed in a sink, or 0."""
     row = sink.marker_row(last.incarnation)
     return 0 if row is None else row.commit_epoch

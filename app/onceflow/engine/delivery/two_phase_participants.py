@@ -75,11 +75,7 @@ S = TypeVar("S", "Participant", "OutboxSink")
 
 
 class BufferedRows(NamedTuple):
-    """The encoded rows of one value that an agent yielded to a two-phase sink.
-
-    The field ``encoded`` holds the rows. The other fields identify the agent and the input records
-    that produced the rows.
-    """
+    """The encoded rows of one value yielded to a two-phase sink, with their agent and records."""
 
     encoded: EncodedRows
     agent: str
@@ -205,13 +201,7 @@ def require_in_flight_record(
 def collect_sinks(
     app: AppT, sinks_of: Callable[[Any], Iterable[S]]
 ) -> tuple[dict[str, S], dict[str, set[str]]]:
-    """Collect the sinks of all agents, and the input topics of each sink.
-
-    Return two dicts. The first maps each sink name to the sink. The second maps each sink name to
-    the topics that the sink's agents read.
-
-    ``sinks_of`` is a function that returns the sinks of one agent.
-    """
+    """Return all agents' sinks, and each sink's input topics, as two dicts by sink name."""
     found: dict[str, S] = {}
     topics: dict[str, set[str]] = {}
     for agent in app.agents.values():
@@ -444,8 +434,7 @@ class TwoPhaseSinkSet:
     ) -> dict[tuple[str, Incarnation], MarkerRow | None]:
         """Read from every sink which transaction each worker instance committed last.
 
-        A sink stores this in one marker row per instance. The result maps (sink name, instance) to
-        that row, or to None if the row does not exist.
+        The result is keyed by (sink name, instance). None means that the marker row does not exist.
         """
 
         async def read_row(

@@ -21,8 +21,7 @@ from onceflow.state.window_key_codec import decode_sortable_seconds
 MORE_DUE_KEY = b"\xff"
 """A sentinel key that means that the store has more due entries than were read.
 
-Each transaction reads only a limited number of due windows or timers. The sentinel sorts after all
-real keys, so real entries with the same due time come first.
+It sorts after all real keys, so real entries with the same due time come first.
 """
 
 
@@ -224,9 +223,8 @@ def build_window_close_arguments(
 ) -> WindowOrTimerCallbackArgs:
     """Return the arguments for a closed window's ``on_window_close`` callback.
 
-    ``value`` is the window's decoded value, and ``row`` is its stored form. The stored form can
-    include a hint about the Python type of the key. Only that hint is read from ``row``, so a
-    caller may pass just the hint.
+    ``row`` is the stored form of ``value``. Only its hint about the key's type is read, so a caller
+    may pass just the hint.
     """
     codec = part.codec
     key, text = codec.decode_key(store_key, row), codec.changelog_key(store_key)

@@ -163,11 +163,7 @@ class GraceWindowWrapper(WindowWrapper):
     ValueType = GraceWindowSet
 
     def select_open_cells(self, part: Any, key: Any, event: Any) -> Iterable[TableCacheEntry]:
-        """Return the cache entries of ``key`` in the open windows that contain a record.
-
-        ``event`` is the record, and ``part`` is the table partition. `select_open_windows` chooses
-        the windows.
-        """
+        """Return the cache entries of ``key`` in the open windows that contain ``event``."""
         if (
             self.is_tumbling
             and key.__class__ is str
@@ -270,11 +266,9 @@ def is_part_of_batch(event: RecordEvent) -> bool:
 
 
 def check_write_has_single_record(table: StoredTable, event: RecordEvent) -> None:
-    """Raise `ConfigError` if an agent writes to ``table`` while processing several records.
+    """Raise `ConfigError` if an agent writes to ``table`` while processing a list or batch.
 
-    An agent processes several records together if it reads lists or batches. But a write to a table
-    with a grace period needs the timestamp of one specific record. In a list or batch, the writes
-    for all records would get the same timestamp.
+    A write to a table with a grace period needs the timestamp of one specific record.
     """
     if is_part_of_batch(event):
         raise ConfigError(

@@ -78,9 +78,8 @@ The value is a fraction of the processing timeout, ``record_bound_s``.
 _CONCURRENT_EVERY: Final = 16
 """The number of records between two watermark updates for a concurrent agent.
 
-Normally the watermarks are updated before every record. While an agent processes several records
-concurrently, each update has to inspect every instance of the agent. So fewer updates save time.
-Skipping updates does no harm, because concurrent records have no defined order anyway.
+Each update is costly, because it inspects every instance of the agent. Skipping updates is safe,
+because concurrent records have no defined order.
 """
 
 
@@ -106,11 +105,10 @@ class _TableCallbackSchedule:
 
 @dataclass(slots=True, eq=False)
 class _TaskCallbackSchedule:
-    """Determines which timer or window callback runs next for one task.
+    """Determines which timer or window callback runs next for one task, in one transaction.
 
-    A task is one partition number across co-partitioned topics and tables. The schedule holds the
-    task's streams and tables, and is valid for one transaction. The tables are sorted in the order
-    in which their callbacks run. See `decisions.event_time.timer_firing_order`.
+    A task is one partition number across co-partitioned topics. Its tables are sorted in callback
+    order; see `decisions.event_time.timer_firing_order`.
     """
 
     task: Task
@@ -130,11 +128,9 @@ class _TaskCallbackSchedule:
         return first
 
     def waits_for_other_reader(self, cursor: SubscriptionCursor, partition: Partition) -> bool:
-        """Return whether a timer or window callback is waiting only for slower agents.
+        """Return whether a callback would be due if slower readers caught up with ``cursor``.
 
-        Several agents may read ``partition``, and the slowest agent holds back the watermark.
-        ``cursor`` is the calling agent's subscription. The result is True if a callback would be
-        due once the slower agents caught up.
+        The slowest reader of ``partition`` holds back the watermark.
         """
         for each in self.tables:
             rest = [
@@ -189,9 +185,8 @@ class DueCallbackPunctuator:
         self._priority: tuple[Sequence[SubscriptionCursor], float] | None = None
         """The subscriptions that temporarily run before all others, and when that priority ends.
 
-        Callbacks can run only when no agent is processing a record. So a stream with due timers may
-        have to wait for another, slow agent. The stream then gets priority. Otherwise it would
-        process only one record for each record of the slow agent.
+        A subscription gets priority after its due callbacks had to wait for a slow agent. Otherwise
+        it would process only one record for each record of that agent.
         """
         self._awaits_end = False
         """Whether a failed callback has led to a request for a commit or an abort.
@@ -209,11 +204,7 @@ class DueCallbackPunctuator:
 
     @cached_property
     def _order_sensitive_tables(self) -> list[StoredTable]:
-        """The tables whose results depend on the order of callbacks and records.
-
-        These are tables with timers or a TTL callback, and tables whose window callback uses
-        another table.
-        """
+        """The tables whose results depend on the order of callbacks and records."""
         return [
             table
             for table in self.state.list_tables()
@@ -299,11 +290,7 @@ class DueCallbackPunctuator:
         )
 
     def _should_yield_to_priority_readers(self, cursor: SubscriptionCursor) -> bool:
-        """Return whether this subscription must wait, because others currently have priority.
-
-        A subscription gets priority for a while after its due callbacks had to wait for a slow
-        agent.
-        """
+        """Return whether this subscription must wait, because others currently have priority."""
         if self._priority is None:
             return False
         first, until_s = self._priority
@@ -320,10 +307,9 @@ class DueCallbackPunctuator:
         partition: Partition,
         offset: int,
     ) -> None:
-        """Advance the watermarks of the tables in ``schedule`` to just before the next record.
+        """Advance the watermarks in ``schedule`` to just before the record at ``offset``.
 
-        The subscription ``cursor`` is about to deliver that record, which is at ``offset`` in
-        ``partition``.
+        ``cursor`` is about to deliver that record.
         """
         is_simple = not (cursor.in_progress or cursor.collected)
         for reader in schedule.readers:
@@ -378,12 +364,10 @@ class DueCallbackPunctuator:
     ) -> None:
         """Delete the earliest due timer or window of ``schedule``, and run its callback.
 
-        ``due_ms`` is its due time, and ``rank`` is the index of its table in ``schedule``.
-
-        There is one exception. An agent may have overwritten entries whose TTL had already expired.
-        The ``on_expire`` callbacks of those entries come first, so this call runs them instead. The
-        callbacks that run just before a commit follow the same order.
+        ``rank`` is the index of its table in ``schedule``. Pending ``on_expire`` callbacks of
+        overwritten entries run instead, if there are any.
         """
+        # Expired entries that an agent has overwritten come first, as they do before a commit.
         replaced = [
             (arguments.timestamp_ms, each_rank)
             for each_rank, each in enumerate(schedule.tables)
@@ -416,19 +400,16 @@ class DueCallbackPunctuator:
     def _end_epoch_if_callback_skipped(self) -> bool:
         """End the transaction if a timer or window callback failed under ``on_error="skip"``.
 
-        Return whether an abort or a commit has been requested. There are two cases:
-
-        - The callback has just failed. Request an abort, because only an abort undoes the
-          callback's effects.
-        - This is the retry after that abort, and it has skipped the callback. Request a commit
-          immediately. A longer transaction could hit a new failure on every retry, and never
-          commit.
+        Return whether an abort or a commit has been requested.
         """
         if self.skipped.has_new_failure:
             self._awaits_end = True
+            # Only an abort undoes the callback's effects.
             self.failures.inbox.post(ev.RecordFailed(self.gate.attempt_id))
         elif self.skipped.has_skipped_callbacks and not self._awaits_end:
             self._awaits_end = True
+            # Commit the retry immediately. A longer transaction could hit a new failure on every
+            # retry, and never commit.
             self.failures.inbox.post(ev.CommitDue(ev.CommitReason.ISOLATION))
         return self._awaits_end
 

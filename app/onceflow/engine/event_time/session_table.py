@@ -120,10 +120,9 @@ A key's sessions may be spread over several store entries, called pages.
 """
 
 PageReader: TypeAlias = "Callable[[int], TimerOrSessionRow | None]"
-"""A function that reads one page of a key's session windows, given the page's id.
+"""A function that reads one page (store entry) of a key's sessions, given the page's id.
 
-A page is a store entry that holds sessions of one key. The id ``HEAD_PAGE`` selects the key's main
-entry.
+The id ``HEAD_PAGE`` selects the key's main entry.
 """
 
 
@@ -251,11 +250,9 @@ class SessionTablePartition(TimerOrSessionPartition):
     def _replace_sessions_in_pages(
         self, cell: TableCacheEntry, removed: TouchedSessions, added: TimerOrSession | None
     ) -> None:
-        """Delete the sessions ``removed`` of a key, and store the session ``added``, if given.
+        """Do `replace_sessions` for a key whose sessions may span several store entries (pages).
 
-        This is the general case of `replace_sessions`. A key's sessions may be spread over several
-        store entries, called pages. Pages are split or dropped as needed. ``cell`` is the cache
-        entry of the key's main page.
+        Pages are split or dropped as needed. ``cell`` is the cache entry of the key's main page.
         """
         timed = self._read_page(cell, HEAD_PAGE)
         pages = self._build_session_pages(timed, partial(self._read_page, cell))
@@ -281,10 +278,9 @@ class SessionTablePartition(TimerOrSessionPartition):
         return PagedSessionRows(self.windows, () if timed is None else timed.pages, read)
 
     def _get_page_cell(self, cell: TableCacheEntry, end_ms: int) -> TableCacheEntry:
-        """Return the cache entry for one page of a key's session windows.
+        """Return the cache entry for one page (store entry) of a key's session windows.
 
-        A key's sessions may be spread over several store entries, called pages. ``end_ms`` is the
-        page's id, and ``cell`` is the cache entry of the key's main page.
+        ``end_ms`` is the page's id, and ``cell`` is the cache entry of the key's main page.
         """
         if end_ms == HEAD_PAGE:
             return cell
@@ -305,11 +301,7 @@ class SessionTablePartition(TimerOrSessionPartition):
         return None if row is None else unpack_timer_or_session_row(row)
 
     def session_window(self, first_ms: int, last_ms: int) -> WindowRange:
-        """Return a session's (start, end) in seconds, as used in window keys.
-
-        ``first_ms`` and ``last_ms`` are the times of the session's first and last record. The
-        session ends one inactivity gap after its last record.
-        """
+        """Return a session's (start, end) in seconds, given its first and last record times."""
         return first_ms / 1000, (last_ms + self.windows.gap_ms) / 1000
 
     def merge_sessions(self, touched: TouchedSessions) -> Any:

@@ -196,9 +196,7 @@ class SlidingWindowCodec(WindowedCodec):
         self._read = decode_typed_value if declared is None else declared.decode_value
         values = SequenceCodec(list, ANY if declared is None else declared.form)
         self._forms = {times: SequenceCodec(list, values, (ANY,) * times) for times in (1, 2)}
-        """The type descriptions with which the two forms of a table entry are encoded.
-
-        They are looked up by the number of timestamp lists in the entry:
+        """The codecs of a table entry's two forms, keyed by the number of timestamp lists.
 
         - 1 list: ``[[times],[values]]``
         - 2 lists: ``[[first times],[last times],[merged values]]``
@@ -398,10 +396,9 @@ class SlidingWindowWrapper(GraceWindowWrapper):
 
 
 def _create_committed_block_reader(table: Any, key: Any) -> BlockReader:
-    """Return a function that reads the committed values of ``key`` in a sliding-window table.
+    """Return a function that reads the committed values of ``key`` in one block of time.
 
-    The table groups a key's values into blocks, each covering a range of time. The function takes a
-    block, and returns its contents or None.
+    The function returns None for a block that is not stored.
     """
 
     def read(block: TimeBlock) -> TimeBlockContent | None:

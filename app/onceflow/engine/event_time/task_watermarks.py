@@ -125,10 +125,7 @@ class TaskWatermarks(EpochListener):
         self._late_warner = LateRecordWarner(context, state)
         self._is_pending = self._is_due = False
         self._has_moved = False
-        """Whether a watermark that internal topics depend on has advanced since the last commit.
-
-        For example, a repartition topic's watermark depends on the watermark of its source topic.
-        """
+        """Whether a watermark that internal topics depend on has advanced since the last commit."""
         self._committed_ms = 0
         self._stream_times: dict[tuple[SubscriptionCursor, Partition], _StreamTime] = {}
         self._replayed_ms: dict[Partition, int] = {}
@@ -137,17 +134,15 @@ class TaskWatermarks(EpochListener):
         The value is tracked here because replay checkpoints hold only the watermarks of tables.
         """
         self._counted: list[tuple[InputPartition, int]] = []
-        """The event times that were held back earlier, and that this transaction has applied.
+        """The held-back event times that this transaction applied. An abort holds them back again.
 
-        While an agent that may repartition records has not started, a partition's event time is
-        held back: it does not advance the watermark. If the transaction aborts, the times in this
-        list are held back again.
+        Event times are held back from the watermark until all agents that may repartition records
+        have started.
         """
         self._searched: list[tuple[ExpiringPartition, int | None]] = []
-        """The table partitions that were searched for due windows or timers, and had none.
+        """The (table partition, watermark) pairs for which a search found nothing due.
 
-        Each item is a (partition, watermark of the search) pair. The list avoids repeating the
-        search. A result stays valid unless the transaction writes to the partition.
+        The search need not be repeated unless the transaction writes to the partition.
         """
 
     # -- task lookup --
@@ -219,10 +214,9 @@ class TaskWatermarks(EpochListener):
         return upgrade.cap_watermark_ms(table.name, place, get_window_timing(table), reached_ms)
 
     def find_blocking_partitions(self, task: Task, feeds: FeedingTopics) -> set[Partition]:
-        """Return the input partitions of a task that can hold back a table's watermark.
+        """Return the partitions of the topics ``feeds`` that can hold back a task's watermark.
 
-        ``feeds`` holds the table's input topics. A partition of these topics is included unless it
-        was idle when the transaction began.
+        Partitions that were idle when the transaction began are left out.
         """
         return task.watermarks.find_blocking_partitions(
             feeds, self.process_ms(), self._get_idle_timeout
@@ -338,14 +332,11 @@ class TaskWatermarks(EpochListener):
         self._graph.find_internal_topic_sources()  # before anything is sent
 
     def drop_partitions(self, partitions: frozenset[Partition]) -> None:
-        """Forget the watermarks of revoked partitions, in tasks that keep running.
-
-        A task is a set of co-partitioned partitions, and is normally revoked as a whole. But a
-        running task can gain a partition of an additional topic. A rebalance may revoke that
-        partition just before the task starts to read it.
-        """
+        """Forget the watermarks of revoked partitions, in tasks that keep running."""
         if self._context.has_event_time:
             self._adopt_pending_watermarks()
+            # A task is normally revoked as a whole. But it can gain a partition of another topic,
+            # and lose that partition again before reading it.
             for task in self.tasks_with_watermarks():
                 left = {p: at for p, at in task.watermarks.inputs.items() if p not in partitions}
                 task.watermarks = replace(task.watermarks, inputs=left)
@@ -403,11 +394,10 @@ class TaskWatermarks(EpochListener):
         )
 
     def adopt_watermarks(self, watermarks: Mapping[Partition, tuple[int, int | None]]) -> bool:
-        """Advance this worker's watermarks to those of the active version of a blue/green upgrade.
+        """Advance the watermarks to those of the active version, and return whether any advanced.
 
-        ``watermarks`` maps each partition to a pair from the active version: the watermark, and how
-        far the partition's event times lag behind the wall clock. Return whether any watermark
-        advanced.
+        Each value of ``watermarks`` is a pair: the watermark, and how far event times lag behind
+        the wall clock.
         """
         has_moved = False
         for task in self.tasks_with_pending_watermarks():
@@ -428,8 +418,7 @@ class TaskWatermarks(EpochListener):
     def max_read_watermark_ms(self) -> int:
         """The highest watermark that any table has reached just by reading input records.
 
-        A bounded run (``--until-end``) advances the watermarks further after its last record, to
-        close the remaining windows. This value does not include that final advance.
+        This excludes the final advance with which a bounded run closes its remaining windows.
         """
         read = [task.read for task in self.tasks_with_pending_watermarks()]
         return max([at_ms for each in read for at_ms in each.table_watermarks.values()] or [0])
@@ -477,12 +466,11 @@ class TaskWatermarks(EpochListener):
                 task.pending = task.pending.with_tables_capped(watermark_ms, task.read)
 
     def due_time_range(self, *tasks: Task) -> DueTimeRange | None:
-        """Return when the first and the last timer or window of these tasks are due.
+        """Return when the first and the last timer or window of these tasks are due, or None.
 
-        Only timers and windows with a callback or an output count. Those that begin more than
-        ``clock_ahead_ms`` in the future are ignored, because their timestamps must be wrong. Return
-        None if nothing counts.
+        Only entries with a callback or an output count.
         """
+        # Ignore entries that begin after this limit, because their timestamps must be wrong.
         limit_ms = self.wall_ms() + self._context.settings.clock_ahead_ms
         # Rows without a callback stay: later runs may still need them.
         parts = [
@@ -528,8 +516,7 @@ class TaskWatermarks(EpochListener):
     def _has_due_entries(self) -> bool:
         """Return whether any window or timer in the state stores is due at the new watermarks.
 
-        Uncommitted writes are not checked. The result only decides whether a commit is needed, and
-        a transaction with writes is committed anyway.
+        Uncommitted writes are not checked, because they cause a commit anyway.
         """
         for task in self.tasks_with_pending_watermarks():
             for table, part in self.event_time_tables(task):
@@ -540,11 +527,7 @@ class TaskWatermarks(EpochListener):
         return False
 
     def _track_source_watermark_advance(self) -> None:
-        """Note whether the watermark of a topic that feeds an internal topic has advanced.
-
-        If so, set the flag ``_has_moved``. Internal topics, such as repartition topics, derive
-        their watermarks from the topics that feed them.
-        """
+        """Set ``_has_moved`` if a topic that feeds an internal topic has a new watermark."""
         causes = [each.topics for each in self._graph.find_internal_topic_sources().values()]
         source_topics = set[str]().union(*self._graph.origins.values(), *causes)
         if source_topics and not self._has_moved:
@@ -559,18 +542,15 @@ class TaskWatermarks(EpochListener):
     def _is_idle_commit_due(self, now_ms: int, limit_ms: int) -> bool:
         """Return whether to commit just to save the watermarks, although no records arrived.
 
-        An idle partition's watermark advances with the wall clock, and a restart loses any
-        uncommitted advance. Without these commits, a worker that is restarted every hour would
-        never close a two-hour window.
-
-        Windows that begin after ``limit_ms`` are ignored. Their timestamps are wrong, so they may
-        stay open for years.
+        A restart loses an idle partition's uncommitted watermark advance. Without these commits, a
+        worker that restarts every hour would never close a two-hour window.
         """
         if now_ms - self._committed_ms < (
             self.propagation_interval_ms if self._has_moved else _IDLE_COMMIT_INTERVAL_MS
         ):
             return False
         self._committed_ms = now_ms
+        # Windows that begin after `limit_ms` have wrong timestamps, and may stay open for years.
         return self._has_moved or any(
             task.pending.table_watermarks
             and any(part.has_pending_rows(limit_ms) for _, part in self.event_time_tables(task))

@@ -29,21 +29,18 @@ _SCAN_KEYS: Final = 256
 """The maximum number of stored entries that one scan reads."""
 
 _LOOKAHEAD_MS: Final = 500
-"""How far past the watermark a queue's first scan of the state store reads, in ms.
+"""How far past the watermark a queue's first scan of the state store reads.
 
-The distance doubles with each scan, so a backlog needs few scans. The distance starts small, so
-that a worker without a backlog does not scan all cancelled timers.
+It is small, to avoid scanning all cancelled timers. It doubles with each scan, so a backlog needs
+few scans.
 """
 
 
 class DueTimeQueue(ABC):
-    """A priority queue of one table partition's timers, sessions or windows.
+    """A heap of one table partition's timers, sessions or windows, by due time and then key.
 
-    These table entries are ordered by the time at which they fire or close, and then by key.
-
-    The queue is a heap of (time, key) items. An item is not updated when its table entry changes,
-    so it may be outdated. It is checked against the table when it reaches the top. Every table
-    entry has at least one item whose time is not later than the entry's due time.
+    Items may be outdated, so they are checked against the table when they reach the top. Every
+    table entry has an item at or before its due time.
     """
 
     def __init__(self, part: TablePartition) -> None:

@@ -130,11 +130,7 @@ class TimerOrSessionPartition(TablePartition):
     write_hint: ClassVar[str]
     """Error message text that tells the user how to write to this kind of table."""
     close_delay_ms = 0
-    """The delay in ms after which a timer or session is due.
-
-    For a timer, the delay counts from the timer's timestamp. For a session, it counts from the
-    session's last record.
-    """
+    """The delay from a timer's timestamp, or a session's last record, until it is due."""
     reach_ms = 0
     """The time in ms from a record's timestamp until that record's timer or session is due."""
 
@@ -310,22 +306,18 @@ class TimerOrSessionPartition(TablePartition):
     def get_due_ms(self, row_key: bytes) -> int | None:
         """Return when a row's timer or earliest session is due; None if there is no such row.
 
-        The result is never earlier than the time under which the timer index lists the row. So a
-        shortened grace period takes effect only once the row gets a new index entry.
+        The result is never earlier than the row's time in the timer index.
         """
         cell = self.find_cache_entry_by_store_key(row_key)
         timed = cell.value if cell.fresh else self.decode_cell(cell)
         if timed is ABSENT:
             return None
         due_ms = timed.spans[0].last_ms + self.close_delay_ms
+        # A shortened grace period takes effect only once the row gets a new index entry.
         return due_ms if due_ms > timed.index_time_ms else timed.index_time_ms  # noqa: FURB136 - `max` is slower
 
     def postpone_index_entry(self, row_key: bytes) -> None:
-        """Update a row's time in the timer index, if the row is actually due later.
-
-        The timer index lists the rows by due time. It can list a row too early, for example after
-        the row's session was extended.
-        """
+        """Move a row's timer index entry if the row is due later, as after a session grew."""
         cell = self.find_cache_entry_by_store_key(row_key)
         timed = cell.value if cell.fresh else self.decode_cell(cell)
         if timed is not ABSENT:
@@ -341,11 +333,7 @@ class TimerOrSessionPartition(TablePartition):
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
         """Return the first and last due time of the stored timers or sessions, or None.
 
-        Timers and sessions that stem from records later than ``timestamp_ms`` are ignored. These
-        are the entries due after ``timestamp_ms + self.reach_ms``.
-
-        The timer index lists each stored row only under its first session. To find the last due
-        time, this method therefore also reads the other sessions of the last row.
+        Entries that stem from records later than ``timestamp_ms`` are ignored.
         """
         timestamp_ms += self.reach_ms
         first_ms = self.first_index_time_ms()
@@ -355,6 +343,7 @@ class TimerOrSessionPartition(TablePartition):
         if last is None:
             return DueTimeRange(first_ms, first_ms)
         last_ms, row_key = split_timer_index_key(last)
+        # The index lists a row only under its first session, so read the row's other sessions.
         row = self.store.get(self.codec.name, row_key)
         spans = () if row is None else unpack_timer_or_session_row(row).spans
         dues_ms = [span.last_ms + self.close_delay_ms for span in spans]
@@ -398,8 +387,8 @@ class DueTimersOrSessions(DueEntryCollector):
     def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
         """Yield (time, row key) for each due entry of the timer index.
 
-        An index entry may be earlier than the actual due time of its row. This method remembers
-        each yielded key, so that `finish` can move such entries to the actual due time.
+        The time may be earlier than the row's actual due time. `finish` corrects the yielded
+        entries.
         """
         for entry in self.index_entries:
             if entry[1] != MORE_DUE_KEY:

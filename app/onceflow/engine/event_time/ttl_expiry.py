@@ -32,19 +32,16 @@ from onceflow.state.ttl_codec import (
 )
 
 _SCANNED_PER_WRITE = 2
-"""How much each table write raises a transaction's limit for scanning expired entries.
+"""How many more TTL index entries a transaction may scan for each entry that it changes.
 
-A transaction scans only a limited number of entries of the TTL index. The limit grows by this
-number for each table entry that the transaction changed. So expiry keeps up with any write rate.
+This lets expiry keep up with any write rate.
 """
 
 
 def _scan_due_entries(part: TtlPartition, watermark_ms: int) -> tuple[list[bytes], list[bytes]]:
     """Scan the TTL index for the table entries that may have expired at a watermark.
 
-    One stored entry of the index may pack several index keys. Return two lists: the store keys of
-    the scanned index entries, and the index keys unpacked from them. See
-    `ExpiryScanner.scan_ttl_index`.
+    Return the store keys of the scanned index entries, and the index keys packed in those entries.
     """
     extra = _SCANNED_PER_WRITE * len(part.dirty)
     return part.expiry.scan_ttl_index(part.horizon_key(watermark_ms), extra)
@@ -134,10 +131,7 @@ class DueTtlEntries(DueEntryCollector):
 
     def __init__(self, table: StoredTable, part: TtlCallbackPartition, watermark_ms: int) -> None:
         self._seen = len(part.unindexed)
-        """How many of the table entries created in this transaction were already handled.
-
-        The value is an index into ``part.unindexed``. `requeue_written_rows` continues from there.
-        """
+        """The index in ``part.unindexed`` from which `requeue_written_rows` continues."""
         self._last_visited: tuple[int, bytes] | None = None
         self._overdue: set[bytes] = set()
         """The keys of entries that were already expired when a callback created them.
@@ -171,12 +165,8 @@ class DueTtlEntries(DueEntryCollector):
             yield entry
 
     def get_due_ms(self, row_key: bytes) -> int | None:
-        """Return the time at which a table entry expires, or None.
-
-        The result is None if the entry does not exist or has no write time. It is also None if the
-        entry was already expired when a callback created it, because such an entry waits for the
-        next transaction.
-        """
+        """Return when a table entry expires; None if it is missing or has no write time."""
+        # An entry that was already expired when a callback created it waits for the next epoch.
         return None if row_key in self._overdue else self.part.get_due_ms(row_key)
 
     def pop_due(self, row_key: bytes) -> WindowOrTimerCallbackArgs:
@@ -198,8 +188,7 @@ class DueTtlEntries(DueEntryCollector):
     def finish(self, *, is_left: bool) -> None:
         """Update the TTL index after the ``on_expire`` callbacks of this transaction have run.
 
-        The visited index entries are removed, and rows that still exist get new index entries. The
-        next transaction continues at the first index entry that was not visited.
+        The next transaction continues at the first index entry that was not visited.
         """
         del is_left
         part, last = self.part, self._last_visited

@@ -118,8 +118,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         self._read_alive: WeakKeyDictionary[RecordEvent, set[bytes]] = WeakKeyDictionary()
         """Maps each input record to the keys that its agent has read and found not expired.
 
-        The mapping is used only with ``ttl_clock="wall"``. If the agent then writes such a key for
-        the same record, the entry still counts as not expired.
+        It is used only with ``ttl_clock="wall"``; see `_is_expired_for_write`.
         """
 
     # -- time --
@@ -161,8 +160,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
     def _is_expired_for_read(self, store_key: bytes, row: bytes) -> bool:
         """Return whether a row has expired, so that a read must treat the row as missing.
 
-        With ``ttl_clock="wall"``, also remember if the row has not expired. If the agent then
-        writes the row for the same input record, `_is_expired_for_write` gives the same answer.
+        With ``ttl_clock="wall"``, the answer is remembered for `_is_expired_for_write`.
         """
         is_expired = self._is_expired(row)
         if self._is_wall_clock and (record := current_record()) is not None:
@@ -171,13 +169,10 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         return is_expired
 
     def _is_expired_for_write(self, store_key: bytes, row: bytes) -> bool:
-        """Return whether the row that a write is about to replace has expired.
-
-        With ``ttl_clock="wall"``, an agent may read a row just before its expiry and write it just
-        after. Such a row counts as not expired. Otherwise the agent would keep the old value, and
-        ``on_expire`` would also receive it.
-        """
+        """Return whether the row that a write is about to replace has expired."""
         record = current_record() if self._is_wall_clock else None
+        # A row that was read just before its expiry still counts as not expired. Otherwise the
+        # agent would keep the old value, and `on_expire` would also receive it.
         if record is not None and store_key in self._read_alive.get(record, ()):
             return False
         return self._is_expired(row)
@@ -296,8 +291,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
     def start_ttl(self, cell: TableCacheEntry, time_ms: int) -> None:
         """Give a write time to an entry that was written before the table had a TTL.
 
-        Call this method only at the end of a transaction. At that point, no savepoint exists that
-        could roll back a record's writes.
+        Call this only at the end of a transaction, when no savepoint can roll back writes.
         """
         cell.row = (cell.row or b"") + encode_write_time(time_ms)
         self.unindexed.append(cell)
@@ -356,16 +350,14 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         return rows
 
     def on_commit(self) -> None:
-        """After a commit, replace the TTL index entries that the transaction has scanned.
-
-        The state store already has the transaction's rows at this point. A crash before the index
-        is updated is harmless, because the old index entries are then scanned again.
-        """
+        """After a commit, replace the TTL index entries that the transaction has scanned."""
         kept, added = self.postponed, self._added_keys
         earliest = min(added)[:TIME_DIGITS] if added else INDEX_END
         if self.handled_range is not None:
             if earliest < self.handled_range[1]:  # The range may contain entries of this epoch.
                 kept += added
+            # The rows are already stored. A crash before this update is harmless, because the old
+            # index entries are then scanned again.
             self.store.replace_ttl_index_range(self.codec.name, self.handled_range, kept)
         self.expiry.rewind_scan_to(min([earliest, *kept]))
         super().on_commit()
@@ -379,9 +371,8 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
 class TtlCallbackPartition(TtlPartition, is_plain=True):
     """A partition of a TTL table that has an ``on_expire`` callback.
 
-    A record may overwrite an expired entry before the entry's callback has run. This happens when
-    the record is ahead of the watermark. The old value is then kept in ``overwritten``, and its
-    callback runs in the same transaction.
+    A record ahead of the watermark may overwrite an expired entry before its callback has run.
+    ``overwritten`` keeps the old value until the callback runs, in the same transaction.
     """
 
     __slots__ = ("overwritten",)

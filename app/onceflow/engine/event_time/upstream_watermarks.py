@@ -38,8 +38,7 @@ if TYPE_CHECKING:
 class UpstreamWatermarks:
     """Computes watermarks for topics that the application both writes and reads.
 
-    An example is a repartition topic. Its watermark is derived from the watermarks of its source
-    topics, which are the inputs whose processing writes to it.
+    For example, a repartition topic's watermark is derived from those of its source topics.
     """
 
     def __init__(
@@ -66,9 +65,7 @@ class UpstreamWatermarks:
     ) -> None:
         """Fetch the watermarks of the upstream topics that feed this worker's input partitions.
 
-        This applies to input topics that the application itself writes, such as repartition topics.
-        ``watermarks`` returns the current watermark of each input partition. Partitions that are
-        assigned during the poll are not included.
+        Partitions that are assigned during the poll are not included.
         """
         filled = self._graph.origins.keys() | self._graph.find_internal_topic_sources().keys()
         if any(partition.topic in filled for partition in watermarks()):
@@ -183,11 +180,7 @@ class UpstreamWatermarks:
     def compute_event_time_progress(
         self, partition: Partition, position: int, age_ms: Callable[[int], int]
     ) -> Progress:
-        """Return the upstream watermark that applies to a partition at the offset ``position``.
-
-        The partition belongs to a topic that the application itself writes, such as a repartition
-        topic.
-        """
+        """Return the upstream watermark that applies to a partition at the offset ``position``."""
         pending = self._inputs[partition].marks
         if pending is None:
             return Progress()
@@ -226,8 +219,7 @@ class UpstreamWatermarks:
     ) -> WatermarkBlockingPartition | None:
         """Return the upstream partition that keeps the watermark of ``topic`` from advancing.
 
-        ``known`` is the blocking partition that the caller has found so far. It is returned if no
-        upstream partitions are tracked for the topic.
+        Return ``known`` if no upstream partitions are tracked for the topic.
         """
         sources = self._sources.get(topic)
         return known if sources is None else sources.find_blocking_source()

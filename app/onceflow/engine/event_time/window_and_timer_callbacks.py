@@ -60,8 +60,7 @@ class WindowOrTimerId(NamedTuple):
 class WindowOrTimerCallbackArgs(NamedTuple):
     """The arguments of a window or timer callback, in decoded and in encoded form.
 
-    A callback runs as if it were processing a record. That synthetic record is built from the
-    encoded arguments.
+    The encoded form is used to build the callback's synthetic input record.
     """
 
     key: Any
@@ -75,8 +74,7 @@ class WindowOrTimerCallbackArgs(NamedTuple):
 class CallbackBatch(InFlightBatch):
     """A batch with one synthetic input record, for running a window or timer callback.
 
-    The callback runs as if it were processing this record. The record has no real offset.
-    ``due_ms`` is the time at which the window, timer or TTL entry became due.
+    The record has no real offset. ``due_ms`` is the time at which the callback became due.
     """
 
     __slots__ = ("_arguments", "_table", "due_ms")
@@ -199,11 +197,7 @@ class WindowAndTimerCallbackRunner:
     def _choose_partition_for_callback(
         self, table: StoredTable, part: TablePartition
     ) -> tuple[Partition, Any]:
-        """Choose the input partition to which a window or timer callback is attributed.
-
-        A callback runs as if it were processing an input record. Return the partition and the topic
-        object for that synthetic record.
-        """
+        """Return the input partition and topic object for a callback's synthetic input record."""
         source = self._sources.get(part)
         if source is None:
             inputs = self.tasks[TaskId(table.partition_count, part.number)].partitions
@@ -333,11 +327,9 @@ class WindowAndTimerCallbackRunner:
 
 
 async def _await_with_timeout(timeout_s: float, running: Coroutine[Any, Any, None]) -> None:
-    """Await the coroutine of a window or timer callback, with a timeout.
-
-    The timeout is started only if the callback suspends. Most callbacks never suspend, and starting
-    a timeout would cost as much as the callback itself.
-    """
+    """Await the coroutine of a window or timer callback, with a timeout."""
+    # Start the timeout only if the callback suspends. Most never do, and a timeout costs as much as
+    # the callback itself.
     try:
         waited_for = running.send(None)
     except StopIteration:

@@ -165,8 +165,7 @@ async def _close_expired_windows(
 ) -> list[_DueWindowAndTimerCloser]:
     """Close the expired windows of tables with ``expires=``.
 
-    Return one object for each table partition that had expired windows. The caller must call
-    ``finish`` on each object after all callbacks of the transaction have run.
+    The caller must call ``finish`` on each returned object after the transaction's last callback.
     """
     found: list[_DueWindowAndTimerCloser] = []
     if callbacks.context.is_rescale_moving_state:
@@ -189,11 +188,8 @@ async def _close_expired_windows(
 
 
 def _collect_due_rows(watermarks: TaskWatermarks, task: Task) -> list[DueEntryCollector]:
-    """Return a `DueEntryCollector` for each table of a stream task.
-
-    A collector finds the table's due windows and timers. Windowed aggregates are left out, because
-    they close their windows themselves.
-    """
+    """Return a collector of due windows and timers for each table of a stream task."""
+    # Windowed aggregates are left out, because they close their windows themselves.
     return [
         table.kind.due(table, part, watermark_ms)
         for table, part in watermarks.event_time_tables(task)
@@ -259,26 +255,22 @@ class _DueWindowAndTimerCloser:
             each.requeue_written_rows(watermark_ms)
 
     async def close_all(self, callbacks: WindowAndTimerCallbackRunner, called_before: int) -> None:
-        """Close due windows and timers until none are left or a limit is reached.
+        """Close due windows and timers, up to the transaction's count and time limits.
 
-        Each transaction has a count limit and a time limit. The time limit applies only after at
-        least one callback has run.
-
-        ``called_before`` is the value that ``callbacks.call_count`` had when closing began. Callers
-        pass the same value for all stream tasks. So one callback is guaranteed in total, not one
-        for each task.
+        ``called_before`` is the value of ``callbacks.call_count`` when closing began.
         """
         for _ in range(env.limit("due_rows", EXPIRED_ROWS_PER_EPOCH)):
+            # The first callback ignores the time limit. All stream tasks share `called_before`, so
+            # this guarantees one callback in total.
             if callbacks.call_count > called_before and callbacks.is_out_of_time:
                 break
             if not await self.close_next_due_entry(callbacks):
                 break
 
     def set_overdue_timer_firing_time(self, watermark_ms: int) -> None:
-        """Set the event time at which overdue timers fire.
+        """Set the event time at which timers fire that a callback schedules in the past.
 
-        A timer is overdue if a callback schedules it for a time that has already passed. By
-        default, such timers fire at the transaction's watermark.
+        The default is the transaction's watermark.
         """
         for each in self._parts:
             each.set_overdue_timer_firing_time(watermark_ms)
@@ -290,10 +282,8 @@ class _DueWindowAndTimerCloser:
     ) -> bool:
         """Record how far windows and timers were closed, and return whether any are still due.
 
-        The next transaction closes the remaining windows and timers.
-
-        The optional function ``committed`` returns the watermark that this transaction commits for
-        a table. Pass it if that watermark can differ from the watermark that was used for closing.
+        ``committed`` returns a table's watermark to commit. Pass it if that can differ from the
+        watermark used for closing.
         """
         position = self.queue.peek_next()
         is_left = self._has_more_stored or position is not None
@@ -323,10 +313,9 @@ class _DueWindowAndTimerCloser:
 async def _close_due_entries_of_task(
     due: _DueWindowAndTimerCloser, callbacks: WindowAndTimerCallbackRunner, called_before: int
 ) -> bool:
-    """Close a stream task's due windows and timers, up to the limits of one transaction.
+    """Close a stream task's due windows and timers, and return whether any remain due.
 
-    Return whether any due windows or timers remain. ``called_before`` is the number of callbacks
-    that had run when closing began. The time limit applies only after one more callback has run.
+    See `_DueWindowAndTimerCloser.close_all` for the limits and ``called_before``.
     """
     await due.close_all(callbacks, called_before)
     return due.finish(callbacks)
@@ -361,8 +350,7 @@ async def _close_entries_in_time_order(
 ) -> int:
     """Close the due windows and timers of several stream tasks, earliest first.
 
-    ``closing`` sets the event time up to which they may be closed. Return the event time that was
-    actually reached. That time is earlier if the transaction hit its count limit or time limit.
+    Return the event time reached. A transaction's limits may stop it short of ``closing``.
     """
     sender, called_before = callbacks.sender, callbacks.call_count
     queue = [(each.next_position, n) for n, each in enumerate(tasks) if each.next_position]

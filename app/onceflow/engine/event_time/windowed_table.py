@@ -197,9 +197,7 @@ class DueExpiredWindows(ClosedWindowCollector):
     def finish(self, *, is_left: bool) -> None:
         """Schedule the expired windows for deletion, and update the table's key index.
 
-        The key index (``key_index=True``) lists the keys that have windows. A key is removed from
-        it when the key's last window is deleted. ``is_left`` is true if expired windows remain for
-        the next transaction.
+        A key leaves the index (``key_index=True``) when its last window is deleted.
         """
         super().finish(is_left=is_left)
         index, part = self.table.key_index_table, self.part

@@ -70,10 +70,9 @@ class AsyncCallResult:
 
     @property
     def is_unrestorable(self) -> bool:
-        """Whether a retry needs a new call, because the original result cannot be restored.
+        """Whether a retry needs a new call, because the agent may have mutated the result.
 
-        This is true if the agent has received the result and the result could not be pickled. The
-        agent may have mutated the result.
+        This applies to a delivered result that could not be pickled.
         """
         return self._pickled == b""
 

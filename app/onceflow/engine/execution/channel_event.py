@@ -18,10 +18,8 @@ _NO_GENERATION = -2
 class ChannelEvent(Event):
     """An event on an in-memory channel (``app.channel()``).
 
-    An agent puts the event on the channel while it processes an input record. The event belongs to
-    that record's transaction. If the transaction aborts, the record is reprocessed and creates a
-    new event, so the old event is dropped. Any sends that an agent makes for the old event are also
-    dropped.
+    It belongs to the transaction of the input record that produced it. An abort drops the event and
+    all sends made for it. Reprocessing the record creates a new event.
     """
 
     def __init__(self, app: AppT, key: Any, value: Any, headers: Any, message: Message) -> None:

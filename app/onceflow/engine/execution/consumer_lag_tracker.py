@@ -74,10 +74,10 @@ class ReadProgress:
     def is_caught_up(self, at: InputPartition, position: int) -> bool:
         """Return whether a partition is processed to its end. ``position`` is its next offset.
 
-        A partition is not caught up while it is paused or its records wait in the queue. A
-        partition is also not caught up while its broker does not respond, or while it has an open
-        transaction. In these two cases the client's end offset is out of date.
+        A paused partition is not caught up.
         """
+        # This is also False during a broker outage or an open transaction, because the client's end
+        # offset is then out of date.
         return self._has_no_records_beyond(at, position) and self.is_at_end(at.partition)
 
     def has_processed_all_as_of(self, at: InputPartition, position: int, since_s: float) -> bool:
@@ -108,9 +108,7 @@ class ReadProgress:
     ) -> None:
         """Update each partition's consumer lag and lag metrics from librdkafka's statistics.
 
-        ``statistics`` holds the time of the report, the partitions that were paused, and each
-        partition's lag statistics. When this method runs, the worker has already received all
-        records that were polled before the report.
+        The worker must already have received all records that were polled before the report.
         """
         (measured_s, held_back, behind), mine = statistics, self._inbox.machine.committed_offsets
         at_ms, update = wall_ms(), self._context.metrics.update
@@ -141,12 +139,9 @@ class ReadProgress:
 
 
 def compute_lag(at: InputPartition, committed: int | None) -> tuple[int, float] | None:
-    """Return a partition's consumer lag, or None if the lag is unknown.
+    """Return a partition's count of unprocessed records and the oldest one's age in seconds.
 
-    The result is the number of unprocessed records and the age of the oldest such record.
-
-    The lag includes records that the Kafka client has not delivered, and those that are queued or
-    in flight.
+    Queued and in-flight records count too. Return None if the lag is unknown.
     """
     known, end = at.lag, at.end_offset
     if known is None or committed is None or end is None:

@@ -50,11 +50,10 @@ class WrongThreadError(OutsideRecord):
 
 
 def callable_from_any_thread(method: Callable[P, T]) -> Callable[P, T]:
-    """Decorate a method so that other threads can call it.
+    """Decorate a method so that it is repeated on the worker's loop after `WrongThreadError`.
 
-    If the method raises `WrongThreadError`, it is called again on the worker's event loop. The
-    method must raise that error before it has any effect. Methods that run for every record catch
-    the error themselves, to avoid the cost of this wrapper.
+    The method must raise that error before it has any effect. Per-record methods catch the error
+    themselves, to avoid the cost of this wrapper.
     """
 
     @wraps(method)

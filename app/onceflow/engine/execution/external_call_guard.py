@@ -59,16 +59,13 @@ _EXEMPT_MODULES: Final = (
 )
 """Prefixes of the modules that may make external calls even in shadow mode or a replay.
 
-Their calls are not side effects of the application's records. The list covers onceflow's clients,
-telemetry libraries and the debugger. It also covers standard library modules that run a program to
-get system information.
+Their calls, such as telemetry, are not side effects of the application's records.
 """
 
 _CALLING_MODULES: Final = ("onceflow.", "asyncio.events.", "asyncio.runners.")
 """Prefixes of the modules that invoke application code, such as onceflow and asyncio.
 
-When the guard searches the call stack for the origin of an external call, it stops at these
-modules.
+The search of the call stack for an external call's origin stops at these modules.
 """
 
 
@@ -128,8 +125,7 @@ class ExternalCallGuard:
     def check_call_allowed(self, agent: str, operation: str) -> None:
         """Stop the application and raise `ConfigError` if external calls are currently blocked.
 
-        The error message includes ``agent`` and ``operation``, a description such as "connect to
-        db:5432". This method is thread-safe.
+        ``operation`` describes the call, such as "connect to db:5432". This method is thread-safe.
         """
         if not self._should_block_calls or self._context.upgrade.allows_calls:
             return
@@ -209,8 +205,7 @@ The exemption covers the ``with`` block, and any tasks that are started in the b
 def _find_guarded_caller() -> _GuardedCaller | None:
     """Return the agent that is making the current external call, and its app's guard.
 
-    Return None if the call needs no check. A call needs a check only if it is made for a record of
-    an application that has a guard.
+    Return None if the call is exempt, or is not made for a record of a guarded app.
     """
     scope = _scope.get()
     if scope is _GuardExemption.EXEMPT:

@@ -110,8 +110,4 @@ TARGETS: Final[dict[str, CallDescriber]] = {
         "paho.mqtt.client:Client.publish",
     ),
 }
-"""The I/O functions that are patched in order to block external calls.
-
-Each key identifies a function, in the form ``"module:Class.method"`` that `FunctionPatcher`
-expects. Each value is a `CallDescriber`, which describes a blocked call for the error message.
-"""
+"""The I/O functions to patch in order to block external calls, as ``module:Class.method``."""

@@ -44,10 +44,9 @@ Without the flag, a topic with ``time=`` takes the event time from the value.
 
 
 class InheritedEventTime(float):
-    """A float that marks a send's timestamp as inherited from the input record.
+    """An event time in seconds that a send inherits from its input record.
 
-    The value is the input record's event time in seconds. The subclass distinguishes it from an
-    explicit ``timestamp=``, even after the value has passed through Faust's functions.
+    The type distinguishes it from an explicit ``timestamp=``, even after passing through Faust.
     """
 
     __slots__ = ()
@@ -103,10 +102,9 @@ class OutputTimestampPolicy:
         return age_ms > creator.oldest_ms[topic] and (not is_given or topic in self.read)
 
     def build_result_headers(self, topic: str, at_ms: int) -> Headers | None:
-        """Return headers that carry an output record's event time, or None if none are needed.
+        """Return headers with the event time ``at_ms``, or None if it can be the Kafka timestamp.
 
-        A header is needed if the topic's retention or timestamp settings rule out ``at_ms`` as the
-        Kafka timestamp. The call may log a warning about the timestamp.
+        The call may log a warning about the timestamp.
         """
         age_ms = env.time() * 1000 - at_ms
         if not self.needs_event_time_header(topic, age_ms, OutputTimestampOrigin.KAFKA):
@@ -205,10 +203,7 @@ def parse_time_headers(run: RecordRun) -> list[EventTimeHeader | None] | None:
 def get_header_or_kafka_times(
     run: RecordRun, in_headers: list[EventTimeHeader | None] | None
 ) -> list[int]:
-    """Return each record's time from its event time header, or else its Kafka timestamp.
-
-    ``in_headers`` holds the records' parsed headers, as returned by `parse_time_headers`.
-    """
+    """Return each record's time from its event time header, or else its Kafka timestamp."""
     if in_headers is None:
         return run.kafka_timestamps
     columns = zip(in_headers, run.kafka_timestamps, strict=True)

@@ -70,37 +70,26 @@ def let_other_readers_catch_up(
 
 
 def start_lockstep_slice(at: InputPartition, piece: RecordRun) -> None:
-    """Record that the agents of the partition ``at`` now start on the records in ``piece``.
-
-    All agents must finish these records before any of them gets more. The start time is stored too.
-    """
+    """Make ``piece`` the partition's current slice, which all agents must finish next."""
     at.piece = piece, env.monotonic()
 
 
 def finish_lockstep_slice(at: InputPartition, run: RecordRun, last_s: float) -> bool:
-    """Mark ``run`` as read if it is the current slice of the partition ``at``.
+    """Return whether ``run`` is the partition's current slice. If so, mark it as read.
 
-    A slice is a group of records that all agents must finish before any of them gets more. If
-    ``run`` is not the current slice, do nothing and return False. Otherwise, also adjust the
-    partition's slice size according to how long ``run`` took, and return True.
-
-    ``last_s`` is the time at which the agents last finished a slice in any partition of this topic.
-    Until then, ``run`` was only waiting for its turn. Its duration is therefore measured from its
-    delivery or from ``last_s``, whichever is later.
+    This also adapts the slice size. ``last_s`` is when the agents last finished a slice in any
+    partition of the topic.
     """
     if at.piece is None or at.piece[0] is not run:
         return False
+    # Until `last_s`, the slice was only waiting for its turn.
     began_s, at.piece = max(at.piece[1], last_s), None
     _adapt_slice_size_to_duration(at, len(run), env.monotonic() - began_s)
     return True
 
 
 def _adapt_slice_size_to_duration(at: InputPartition, records: int, seconds: float) -> None:
-    """Choose how many records the agents of the partition ``at`` get in their next slice.
-
-    A slice is a group of records that all agents must finish before any of them gets more.
-    ``records`` is the size of the last slice, and ``seconds`` is how long that slice took.
-    """
+    """Choose the partition's next slice size from the size and duration of its last slice."""
     if seconds > PIECE_S_LONG:
         before = at.slow
         if before is not None and before[0] == records > 1 and seconds < 2 * before[1]:
@@ -129,16 +118,13 @@ def shrink_lockstep_slices(inputs: Iterable[InputPartition]) -> None:
 
 
 def _estimate_time_exponent(before: tuple[int, float], now: tuple[int, float]) -> float:
-    """Estimate how processing time grows with the number of records.
+    """Estimate how processing time grows with size, from two (records, seconds) samples.
 
-    ``before`` and ``now`` are two (records, seconds) samples. A result of 1 means that the time is
-    proportional to the number of records. A result of 0 means that the time is constant, as for a
-    bulk insert or on a busy machine. Delivering fewer records at a time would then only be slower.
-
-    If both samples have a single record, the result is 0, so that the caller tries more records at
-    a time again.
+    1 means proportional to the number of records. 0 means constant, as for a bulk insert, so
+    smaller slices would only be slower.
     """
     size, taken = now[0] / before[0], now[1] / before[1]
     if size == 1:
+        # After two single-record samples, 0 makes the caller try larger slices again.
         return 0 if now[0] == 1 else 1
     return log(taken) / log(size)

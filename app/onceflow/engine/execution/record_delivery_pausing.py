@@ -220,13 +220,8 @@ class SubscriptionCursor:
     def _skip_if_excluded(self, batch: InFlightBatch) -> bool:
         """Return whether this subscription must skip a batch instead of delivering it.
 
-        A batch is skipped if it is meant only for other agents. A batch is also skipped if it holds
-        a record that cannot be processed. The matching handler of `RecordDeliveryGate` is then
-        called:
-
-        - ``on_misrouted`` if the record is in the wrong partition.
-        - ``on_exhausted`` if the record has no retries left.
-        - ``on_missing_time`` if the record has no event time.
+        If the batch's record cannot be processed, the matching `RecordDeliveryGate` handler is
+        called.
         """
         if batch.attempt_id is not self.gate.attempt_id:
             return False
@@ -271,11 +266,9 @@ class SubscriptionCursor:
         return limit is not None and batch.run.offsets[self.begun.get(batch, 0)] < limit
 
     def requeue_if_blocked(self, only: frozenset[Partition] | None) -> None:
-        """Put the current batch back in the queue if its partition may not be read now.
+        """Requeue the current batch if its partition is paused or not in ``only``.
 
-        A partition may not be read if it is paused, or if it is missing from the set ``only``. If
-        that set is None, only the pause counts. All waiting readers are woken, whether or not the
-        batch is put back.
+        An ``only`` of None allows all partitions. Waiting readers are always woken.
         """
         partition = None if self.batch is None else self.batch.partition
         if self.batch is not None and (
@@ -292,11 +285,7 @@ class SubscriptionCursor:
                 each.waiters.wake_all()
 
     def requeue_if_at_commit_limit(self, batch: InFlightBatch) -> bool:
-        """Put the current batch back in the queue if the next commit waits for another batch.
-
-        This happens if no more records of ``batch`` may be read before the commit, while a queued
-        batch has records that must be read before it. Return whether ``batch`` was put back.
-        """
+        """Requeue ``batch`` if the commit waits only for other batches; return True if so."""
         limit = self.gate.limits.get(batch.partition)
         if limit is not None and batch.run.offsets[self.index] < limit:
             return False
@@ -356,17 +345,15 @@ class SubscriptionCursor:
         return min(begun, default=None)
 
     def is_behind(self, partition: Partition, limit: int) -> bool:
-        """Return whether this subscription has unread records before the offset ``limit``.
-
-        Comparing positions is not enough, because offsets have gaps. If a batch ends at offset 9
-        and the next batch starts at 12, a reader at position 10 is not behind the limit 12.
-        """
+        """Return whether this subscription has unread records before the offset ``limit``."""
         begun = self._find_first_unread(partition)
         if begun is not None:
             return begun < limit
         done = self.done.get(partition)
         if done is None or done >= limit:
             return False
+        # Offsets have gaps: at position 10, a reader whose next batch starts at 12 is not behind
+        # the limit 12.
         queued = next((b for b in self.batches if b.partition == partition), None)
         return queued is None or queued.run.offsets[0] < limit
 
@@ -652,11 +639,10 @@ class RecordDeliveryGate:
     async def wait_until_record_allowed(
         self, cursor: SubscriptionCursor, batch: InFlightBatch
     ) -> bool:
-        """While delivery is paused for a commit, return whether a reader may take a record.
+        """While delivery is paused, return whether the commit needs the next record of ``batch``.
 
-        Return True if the next record of ``batch`` must be processed before the commit. Otherwise
-        return False, possibly after waiting for delivery to resume. After False, the reader must
-        get a batch from ``cursor`` again, because ``batch`` may have been dropped or requeued.
+        If not, this may wait for delivery to resume. The reader must then get a batch from
+        ``cursor`` again, because ``batch`` may have been dropped or requeued.
         """
         if batch.attempt_id is not self.attempt_id:
             cursor.drop_batch(batch)
@@ -709,14 +695,11 @@ def has_handled_later_record(cursor: SubscriptionCursor, partition: Partition, o
 
 
 def set_attempt_id(gate: RecordDeliveryGate, attempt_id: AttemptId) -> None:
-    """Change the id of the current transaction attempt, without dropping unfinished batches.
-
-    A batch is dropped if its attempt id differs from the id of ``gate``. So this function sets the
-    new id on both ``gate`` and all unfinished batches.
-    """
+    """Change the id of the current transaction attempt, without dropping unfinished batches."""
     if attempt_id == gate.attempt_id:
         return
     gate.attempt_id = attempt_id
+    # A batch is dropped if its attempt id differs from the gate's.
     for cursor in gate.cursors:
         held = [batch for each in cursor.collected for batch, _ in each.records]
         for batch in [*cursor.list_unfinished_batches(), *held]:

@@ -31,9 +31,9 @@ from onceflow.engine.serde.key_codecs import KEY_HEADER
 from onceflow.errors import ConfigError
 
 current_event_ref: ContextVar[ref[Event] | None] = faust.streams._current_event  # pyright: ignore  # noqa: PGH003, SLF001
-"""The context variable with a weak reference to the event that is being processed.
+"""Faust's context variable with a weak reference to the event being processed.
 
-The variable belongs to Faust. The engine sets it, so that `faust.current_event()` works.
+The engine sets it, so that `faust.current_event()` works.
 """
 
 get_current_ref: Callable[[None], ref[Event] | None] = current_event_ref.get
@@ -320,13 +320,8 @@ def check_send_or_write_allowed(event: object, action: str) -> None:
 class CurrentRecordWeakRef(ref[Event]):
     """A weak reference to the record being processed, stored in a context variable.
 
-    This subclass adds no behaviour. It exists so that the engine can check a reference's type, and
-    recognize that the reference pointed to a record even after that record has been freed.
-
-    An asyncio task that an agent starts inherits the reference, and may outlive the record. If the
-    task then makes an exactly-once send, the engine finds a dead reference of this type and raises
-    `OutsideRecord`. Without the subclass, that send would look like a valid send that belongs to no
-    record, such as a timer's.
+    A task that an agent starts inherits the reference, and may outlive the record. The type of the
+    dead reference then distinguishes that task from a timer, which never had a record.
     """
 
     __slots__ = ()
@@ -392,9 +387,7 @@ def identify_failure_suspects(
 ) -> SuspectedFailureRecords:
     """Return the agent and the offset range to blame for a failure at ``record``.
 
-    The range covers all records that the agent received together with ``record``, as in a
-    ``take()`` list. To find those records, this function asks the stream readers in ``readers``,
-    and the current readers of the record's subscription.
+    The range covers all records that the agent received together, as in a ``take()`` list.
     """
     cursor = record.channel.cursor
     culprits = find_delivered_range([*readers, *cursor.readers], record.batch, record.offset)

@@ -36,9 +36,7 @@ class RecordUndoLog:
     """Holds the savepoints that can undo the table writes and sends of one record.
 
     The log covers only the latest record for which an agent instance wrote or sent anything. While
-    the savepoints are valid, the record's ``has_effects`` attribute refers to this log. A write or
-    send without a savepoint sets ``has_effects`` to True, so that a rollback never misses an
-    effect.
+    the savepoints are valid, the record's ``has_effects`` refers to this log.
     """
 
     __slots__ = ("_record", "_savepoints")
@@ -50,13 +48,10 @@ class RecordUndoLog:
     def take_savepoint_before_write(
         self, record: Any, changed: _Changed, savepoint_of: Callable[[_Changed], Savepoint | None]
     ) -> RecordUndoLog | bool:
-        """Take a savepoint before an agent writes to a table or sends for ``record``.
+        """Take a savepoint of ``changed``, a table partition or producer that will change.
 
-        ``changed`` is the table partition or producer that is about to change. The function
-        ``savepoint_of`` returns its savepoint, or None if the change cannot be undone.
-
-        Return the new value for ``record.has_effects``. The value is this undo log if all of the
-        record's writes and sends can be undone, and True otherwise.
+        Return the new value for ``record.has_effects``: this log if all of the record's writes and
+        sends can be undone, and True otherwise.
         """
         if record is not self._record:
             self.make_final()
@@ -64,6 +59,7 @@ class RecordUndoLog:
             record.has_effects = self if record.has_no_sends_or_writes else True
         if record.has_effects is self and changed not in self._savepoints:
             savepoint = savepoint_of(changed)
+            # A change without a savepoint rules out a rollback, which would miss that change.
             if savepoint is None:
                 return True
             self._savepoints[changed] = savepoint

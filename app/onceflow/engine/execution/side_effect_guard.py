@@ -29,11 +29,7 @@ AGGREGATE_UPDATE: Final = "An update of aggregate"
 SINK_ROWS: Final = "A yield to sink"
 LATE_RECORD: Final = "A late record of table"
 CHANNEL_PUT: Final = "A value for an in-memory channel of"
-"""The opening words of the error message when a put on an in-memory channel is rejected.
-
-`SEND`, `TABLE_WRITE` and the other constants of this module hold the opening words for other kinds
-of send or write.
-"""
+"""The opening words of the error message when a put on an in-memory channel is rejected."""
 
 
 def admit_send_or_write(
@@ -44,20 +40,15 @@ def admit_send_or_write(
     target: Any = None,
     savepoint_of: Callable[[Any], Savepoint | None] | None = None,
 ) -> None:
-    """Check that a send or table write may join the current transaction.
+    """Check that a send or table write (an *effect*) may join the current transaction.
 
-    Also mark the input record as having such an *effect*. Normally, only a transaction abort can
-    undo an effect. There are two exceptions:
-
-    - An effect with a savepoint can be rolled back (see `savepoints`).
-    - Rows for two-phase sinks stay in memory until the commit. They are dropped if their record is
-      in `RecordDeliveryGate.excluded_records`.
+    Also update ``record.has_effects``. Only an abort can undo an effect that has no savepoint.
 
     Args:
-        gate: the `RecordDeliveryGate` of the application that owns the topic, table or sink.
-        record: the record being processed. None if the engine itself causes the effect for a record
-            that no agent is processing, as when it sends a dead letter.
-        kind: the kind of effect, for error messages, such as `SEND` or `TABLE_WRITE`.
+        gate: the gate of the application that owns the topic, table or sink.
+        record: the record being processed. None if the engine causes the effect, as with a dead
+            letter.
+        kind: the kind of effect, such as `SEND` or `TABLE_WRITE`.
         name: the name of the topic, table or sink.
         target: the producer or table partition that is about to change.
         savepoint_of: a function that returns a savepoint of ``target``, or None if it has none.
@@ -74,6 +65,8 @@ def admit_send_or_write(
         record is not None and not (record.live and record.batch.attempt_id is gate.attempt_id)
     ):
         raise _build_rejection_error(gate, record, f"{kind} {name}")
+    # Rows for two-phase sinks need no undo. They stay in memory until the commit, and are dropped
+    # if their record is in `gate.excluded_records`.
     if record is not None and kind is not SINK_ROWS:
         undo = gate.undo
         record.has_effects = (

@@ -149,10 +149,9 @@ class StreamReader:
 def find_delivered_range(
     readers: Iterable[StreamReader], batch: InFlightBatch, offset: int
 ) -> FailureOffsetRange:
-    """Return the offsets of the records that an agent received together with one record.
+    """Return the range of records delivered together with the record at ``offset``.
 
-    That record is at ``offset`` in ``batch``. If none of ``readers`` is processing it, the range
-    covers only that record.
+    If none of ``readers`` is processing that record, the range covers only that record.
     """
     for reader in readers:
         held = reader.get_in_flight()

@@ -155,10 +155,10 @@ class RecordTracer(EpochListener):
     def end_span(
         self, stream: Any, event: RecordEvent, begun: RecordTraceSpan, *, is_done: bool
     ) -> None:
-        """Deactivate the OpenTelemetry span ``begun``, so that it is no longer the current span.
+        """Deactivate the span ``begun``, so that it is no longer the current span.
 
-        ``is_done`` says whether the span's records were finished. If so, the span is exported when
-        the transaction ends. Otherwise it is exported immediately.
+        The span is exported when its transaction ends. If its records are unfinished (``is_done``
+        is false), it is exported immediately.
         """
         self._leave_span(stream, event, begun)
         if not is_done and isinstance(error := sys.exception(), Exception):
@@ -247,9 +247,7 @@ def _link_record_traces(span: Any, events: Sequence[RecordEvent]) -> None:
 
 
 class RecordTracerHolder:
-    """Holds an application's `RecordTracer`, which is created only when the app starts.
-
-    The tracer cannot be created earlier, because the app's sensors are not known yet.
+    """Holds an app's `RecordTracer`, which is created at startup, once the sensors are known.
 
     Attributes:
         traces: the tracer. It is None before `start`, and if the app has no OpenTelemetry sensor.

@@ -105,9 +105,7 @@ class BackfillRecords(NamedTuple):
 class UncommittedEventTimes:
     """The event times of one partition's records that are delivered but not yet committed.
 
-    Only applications that use event time need them. Times are added once per delivered batch and
-    read once per transaction. A transaction may end in the middle of a batch, so each time is
-    stored with its offset.
+    Each time is stored with its offset, because a transaction may end in the middle of a batch.
     """
 
     __slots__ = ("runs",)

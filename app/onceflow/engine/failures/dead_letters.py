@@ -83,8 +83,8 @@ If the record already has a header of the same name, the added header comes last
 _LOGGED_MAX = 10
 """The maximum number of failed records that are logged per agent and transaction.
 
-The same limit applies to the log lines about dead-lettered and skipped records. The limit exists
-because writing a log line takes longer than processing a record.
+Writing a log line takes longer than processing a record. Dead-lettered and skipped records have the
+same limit.
 """
 
 _KILLED = ErrorText(*("the process died while processing it",) * 2)
@@ -93,9 +93,7 @@ _KILLED = ErrorText(*("the process died while processing it",) * 2)
 def count_leading_same_recipients(run: RecordRun) -> int:
     """Return how many records at the start of a batch can go to the same agents together.
 
-    A record with a `READERS` header names its own recipients, so it is delivered alone. The result
-    is 1 if the first record has that header. Otherwise the count stops before the first record with
-    the header.
+    A record with a `READERS` header names its own recipients, so it is delivered alone.
     """
     for index, headers in enumerate(run.headers or ()):
         if headers and headers[-1][0] == READERS:
@@ -104,10 +102,9 @@ def count_leading_same_recipients(run: RecordRun) -> int:
 
 
 def _parse_last_readers_header(topic: str, headers: Headers | None) -> list[Any]:
-    """Return the recipients that are listed in a record's `READERS` header.
+    """Return the recipients listed in a record's `READERS` header, or [].
 
-    Return [] if `READERS` is not the record's last header, or if the header was written for a topic
-    other than ``topic``.
+    The header counts only if it is the record's last header and was written for ``topic``.
     """
     if not headers or headers[-1][0] != READERS:
         return []
@@ -136,10 +133,9 @@ def _split_agent_names_and_fields(named: list[Any]) -> tuple[list[str], dict[str
 
 
 def is_shadow_dead_letter(topic: str, readers: bytes | str | None) -> bool:
-    """Return whether a dead letter was written by an application in shadow mode.
+    """Return whether a dead letter was written in shadow mode (blue/green upgrade).
 
-    During a blue/green upgrade, a version in shadow mode processes input but discards its output.
-    ``readers`` is the value of the dead letter's `READERS` header, which records the mode.
+    ``readers`` is the value of the dead letter's `READERS` header.
     """
     return bool(
         _split_agent_names_and_fields(_parse_readers_header_value(topic, readers))[1].get("shadow")
@@ -180,15 +176,14 @@ def resolve_recipients(
 ) -> frozenset[str]:
     """Return which agents in ``subscribers`` should receive the record at ``index``.
 
-    An empty set means that all agents receive the record. `NOBODY` means that no agent receives it.
-    The record's `READERS` header may use the agent names of an earlier application version.
-    ``lineage`` translates those names to the current names.
+    An empty set means all agents, and `NOBODY` means none.
     """
     if run.headers is None:
         return frozenset()
     agents, fields = _split_agent_names_and_fields(
         _parse_last_readers_header(run.topic, run.headers[index])
     )
+    # The header may use the agent names of an earlier application version.
     found = lineage.find_successor_agents(fields.get("of"), agents).intersection(subscribers)
     # Within one version, an agent that no longer exists may have become any other one.
     return found or (NOBODY if agents and fields.get("of") in lineage.former else found)
@@ -204,14 +199,9 @@ def is_for_other_app(app_ids: Collection[str], run: RecordRun, index: int = 0) -
 
 
 def find_records_with_recipients(app_ids: Collection[str], run: RecordRun) -> list[int]:
-    """Return the indexes of the records that some or all agents of this app must skip.
+    """Return the indexes of the records that are addressed to specific agents or another app.
 
-    Such a record has a `READERS` header that addresses it to specific agents, or to an application
-    that is not in ``app_ids``.
-
-    This function also modifies ``run``: it removes each `READERS` header that addresses this
-    application as a whole. Such a header only shows that the application forwarded the record to
-    itself. All agents receive that record.
+    Also remove from ``run`` each `READERS` header that addresses this application as a whole.
     """
     found: list[int] = []
     for index, headers in enumerate(run.headers or ()):
@@ -219,6 +209,7 @@ def find_records_with_recipients(app_ids: Collection[str], run: RecordRun) -> li
             if is_for_other_app(app_ids, run, index) or get_addressed_agents(run, index):
                 found.append(index)
             elif run.headers is not None:
+                # The application forwarded the record to itself, so all agents receive it.
                 run.headers[index] = headers[:-1]
     return found
 
@@ -228,9 +219,8 @@ def add_readers_header(
 ) -> Headers:
     """Return ``headers`` with a `READERS` header that addresses the record to ``app_id``.
 
-    This is used when an application sends a record to its own input topic. An existing `READERS`
-    header in the last position is replaced, but its agent names are kept. Only those agents then
-    receive the record. ``version`` is the application version in which the agents had these names.
+    The agent names of an existing `READERS` header are kept. ``version`` is the application version
+    in which the agents had these names.
     """
     agents, fields = _split_agent_names_and_fields(_parse_last_readers_header(topic, headers))
     version = version or fields.get("of")
@@ -242,13 +232,11 @@ def add_readers_header(
 def pop_readers_header(run: RecordRun) -> frozenset[str]:
     """Remove the `READERS` header of a batch's first record, and return its agent names.
 
-    An empty set means that the records are for all agents. The header is removed so that
-    application code cannot copy it to other records of the topic.
-
-    The caller must first split the batch with `count_leading_same_recipients`.
+    An empty set means all agents. First split the batch with `count_leading_same_recipients`.
     """
     found, headers = get_addressed_agents(run), None if run.headers is None else run.headers[0]
     if run.headers is not None and headers and headers[-1][0] == READERS:
+        # Otherwise application code could copy the header to other records of the topic.
         run.headers[0] = headers[:-1]
     return found
 
@@ -258,8 +246,7 @@ def build_dead_letter_headers(
 ) -> list[tuple[str, bytes | None]]:
     """Return the headers that every dead letter has: the record's origin and the error.
 
-    ``origin_headers`` describe the agent or sink that failed on the record. ``error`` is the reason
-    for the failure.
+    ``origin_headers`` describe the agent or sink that failed on the record.
     """
     named = [
         (TOPIC, partition.topic),
@@ -359,10 +346,8 @@ class DeadLetterWriter(EpochListener):
     ) -> None:
         """Dead-letter or skip the failed record at ``index``, or stop the worker.
 
-        ``action`` selects what happens. A dead letter is sent in the current transaction.
-
-        ``agent`` and ``others`` are the agents that failed on the record. A single dead letter
-        names all these agents.
+        ``agent`` and ``others`` are the agents that failed on the record. They share one dead
+        letter, which is sent in the current transaction.
         """
         partition, offset = run.partition, run.offsets[index]
         errors = {

@@ -96,10 +96,9 @@ _ATTEMPT_ERRORS = (StaleAttempt, TransactionAborted, OutcomeUnknown, Fenced)
 """The errors that abort the current transaction, so that its records are reprocessed."""
 
 _UNDO_S = 60.0
-"""For how many seconds an agent keeps an undo log of each record's writes and sends.
+"""How many seconds an agent takes savepoints after a record with writes or sends fails.
 
-The period starts when the agent fails on a record that has already written or sent something. With
-the undo log (savepoints), a later failure can be rolled back without aborting the transaction.
+With savepoints, the next failure can be rolled back without aborting the transaction.
 """
 
 
@@ -214,14 +213,9 @@ class FailureHandler(EpochListener):
     def on_agent_error(
         self, reader: StreamReader, error: BaseException, aborts: int | None = None
     ) -> None:
-        """Handle an exception that an agent raised.
+        """Handle an agent's exception. This may abort the transaction or stop the worker.
 
-        Depending on the error, this method blames a record, aborts the transaction, or stops the
-        worker.
-
-        ``aborts`` is the number of aborted transactions at the time when the agent instance (actor)
-        started. If another abort has happened since then, no record is blamed. The actor is about
-        to be replaced in that case, and its records will be read again.
+        ``aborts`` is the value that ``self.aborts`` had when the agent instance started.
         """
         if isinstance(error, StaleAttempt):
             self._on_stale_attempt_error(reader, error)
@@ -235,14 +229,15 @@ class FailureHandler(EpochListener):
         if isinstance(error, Unreachable) and (held := reader.get_in_flight()) is not None:
             self._abort_for_outage(held.batch.attempt_id, error)
             return
+        # After a newer abort, no record is blamed: the agent instance is about to be replaced, and
+        # its records will be read again.
         if aborts in {None, self.aborts}:
             self._attribute_error_to_record(reader, error)
 
     def try_skip_current_record(self, reader: StreamReader, error: Exception) -> RecordEvent | None:
         """Try to dead-letter or skip an agent's current record without aborting the transaction.
 
-        Return the record on success. Otherwise return None; the caller must then raise ``error`` in
-        the agent.
+        Return the record on success. After None, the caller must raise ``error`` in the agent.
         """
         held = reader.get_in_flight()
         if held is None or isinstance(error, (*_FATAL_ERRORS, *_ATTEMPT_ERRORS, Unreachable)):
@@ -284,12 +279,7 @@ class FailureHandler(EpochListener):
         self.policy.isolate_possibly_failing_record(build_record_failure(suspected, error))
 
     def _attribute_error_to_record(self, reader: StreamReader, error: BaseException) -> None:
-        """Find the record that caused an agent's exception, and handle the failure.
-
-        The context of the current asyncio task normally identifies the record. That does not work
-        if the agent reads its stream in several tasks. All records that the agent read in this
-        transaction are then bisected, until one record is left.
-        """
+        """Find the record that caused an agent's exception, and handle the failure."""
         record = current_record()
         # An aborted attempt may end before its agent sees the error of a task that it started.
         attempt_id = self.handled_at if record is None else self.gate.attempt_id
@@ -305,6 +295,7 @@ class FailureHandler(EpochListener):
         if not cursors or (sum(c.in_progress for c in cursors) == 1 and len(readers) == 1):
             self._fail_in_flight_records(readers[0] if readers else reader, error)
             return
+        # The agent reads its stream in several tasks, so the record must be found by bisection.
         self._suspect_all_epoch_records(cursors, error)
 
     def _suspect_all_epoch_records(
@@ -315,8 +306,7 @@ class FailureHandler(EpochListener):
     ) -> None:
         """Blame all records that ``cursors`` have read in this transaction, and abort it.
 
-        A cursor is an agent's read position. The records are then retried in smaller and smaller
-        groups, to find the record that fails.
+        The records are then retried in smaller and smaller groups, to find the record that fails.
         """
         committed = self.inbox.machine.committed_offsets
         for cursor in cursors:
@@ -364,12 +354,7 @@ class FailureHandler(EpochListener):
     ) -> None:
         """Undo a failed record's writes and sends, if that avoids aborting the transaction.
 
-        ``held`` identifies the agent and the records that it was processing. ``is_restarted_alone``
-        says whether the agent instance can be restarted without an abort. The undo is possible only
-        in that case, and only for a single record.
-
-        Nothing is undone for a suspected poison pill, because `PoisonPillIsolator` has already
-        counted that attempt.
+        ``is_restarted_alone`` is whether the agent instance can be restarted without an abort.
         """
         if record.has_no_sends_or_writes:
             return
@@ -380,6 +365,7 @@ class FailureHandler(EpochListener):
         )
         if isinstance(undo, RecordUndoLog):
             is_single = held.culprits.records == 1 and record.live is True
+            # For a suspected poison pill, `PoisonPillIsolator` has already counted this attempt.
             if is_restarted_alone and is_single and not is_suspect:
                 undo.roll_back()
             undo.make_final()
@@ -420,10 +406,7 @@ class FailureHandler(EpochListener):
     def _on_stale_attempt_error(self, reader: StreamReader, error: StaleAttempt) -> None:
         """Handle an agent's `StaleAttempt` error, which reports work for an aborted transaction.
 
-        The error is ignored if the agent's record does belong to an aborted transaction. Otherwise
-        the worker stops. If the worker continued, the record would stay in progress, and no agent
-        would finish it. The transaction would then time out and be reprocessed forever, and no
-        error policy would apply.
+        The worker may stop if the agent's record in fact belongs to the current transaction.
         """
         last = reader.last()
         if last is None or last.batch.attempt_id is not self.gate.attempt_id:
@@ -431,6 +414,8 @@ class FailureHandler(EpochListener):
         if self.gate.rejected is error:
             self.inbox.on_send_rejected(error)
             return
+        # The worker must stop, because no agent would finish the record. The transaction would time
+        # out and be reprocessed forever, and no error policy would apply.
         present = StaleAttempt(
             f"An operation of {reader.agent} was refused as work of an aborted attempt, although "
             f"the agent's record belongs to the current transaction: {error} The current "
@@ -451,16 +436,15 @@ class FailureHandler(EpochListener):
     ) -> None:
         """Handle the unfinished records of a loop over a stream, when that loop ends.
 
-        If the loop ends with ``break`` or ``return``, its records count as finished. If the loop
-        failed or was cancelled, the transaction is aborted and the records are reprocessed. Python
-        closes the stream's generator in the same way in all these cases, so this method checks the
-        state of ``task``. An agent that raised an exception reports that failure itself.
+        After ``break`` or ``return``, the records count as finished. After a failure or
+        cancellation, they are reprocessed. An agent that raised reports that failure itself.
 
-        ``held`` lists the records that the loop received last. ``task`` is the asyncio task that
-        started the loop. Other tasks may read the same stream.
+        ``held`` lists the records that the loop received last. ``task`` started the loop.
         """
         error = sys.exc_info()[1]
         unfinished = [event for event in held if not event.acked]
+        # Python closes the generator in the same way after a break, an error and a cancellation.
+        # Only the state of the task distinguishes them.
         if isinstance(error, GeneratorExit) and self._is_clean_exit(task):
             if acks is AckMode.AUTOMATIC:
                 for event in unfinished:
@@ -588,12 +572,10 @@ class FailureHandler(EpochListener):
         kind: FailureKind | None,
         tried: int,
     ) -> ApplyFailureActionNow | AbortAndRetry | None:
-        """Decide what to do with a record that failed before it wrote or sent anything.
+        """Return the retry policy's decision for a record that failed before any write or send.
 
-        Return the retry policy's decision. If the error is fatal, stop the worker and return None.
-
-        ``tried`` is the number of times that the record, or its async call (``ahead=``), has
-        failed.
+        ``tried`` is the number of failed attempts so far. If the error is fatal, stop the worker
+        and return None.
         """
         if isinstance(error, _FATAL_ERRORS):
             self.context.fail(error)
@@ -611,8 +593,7 @@ class FailureHandler(EpochListener):
     def on_commit_wait_started(self) -> None:
         """Note which records the agents are still processing when a commit begins.
 
-        A second sample is taken shortly afterwards. If the commit times out, the samples show which
-        record blocked it.
+        If the commit times out, this shows which record blocked it.
         """
         self.at_closing = []
         self._sample_in_flight()
@@ -629,21 +610,16 @@ class FailureHandler(EpochListener):
     def on_commit_wait_timeout(self, commit_epoch: CommitEpoch) -> None:
         """Abort the transaction, because the agents did not finish their records in time.
 
-        A commit waits a limited time for the records in progress. A record is blamed if it was in
-        progress for nearly the whole wait. A record from a ``noack()`` stream is blamed if it was
-        never acknowledged.
-
-        If there is no such record, one agent was too far behind the other agents. The records are
-        then reprocessed in smaller batches.
-
-        No record is blamed while Kafka is unavailable, because its agent may be waiting for a topic
-        or a query.
+        If a record blocked the commit, that record is blamed.
         """
+        # While Kafka is unavailable, no record is blamed: its agent may be waiting for a topic or a
+        # query.
         if self.waits_for_kafka():
             self._log_commit_wait_timeout()
             self.inbox.post(ev.DrainTimedOut(commit_epoch))
             return
         for reader, held in list_in_flight_records(self.gate.cursors):
+            # Blame a record that was in progress for nearly the whole wait.
             if held in self.at_closing:
                 self._fail_in_flight_records(
                     reader, self._processing_timeout_error(), FailureKind.TOO_SLOW
@@ -659,6 +635,7 @@ class FailureHandler(EpochListener):
             )
             return
         self._log_commit_wait_timeout()
+        # One agent was too far behind the other agents, so reprocess in smaller batches.
         shrink_lockstep_slices(self.isolation.inputs.busy)
         self.inbox.post(ev.DrainTimedOut(commit_epoch))
 
@@ -700,8 +677,7 @@ class FailureHandler(EpochListener):
     def _abort_for_exited_reader(self, reader: StreamReader) -> None:
         """Abort the transaction, because a loop over a stream ended with unfinished records.
 
-        The records are reprocessed by the next loop over the stream, or after a restart. This
-        method does nothing once the worker has stopped committing.
+        The records are reprocessed by the next loop over the stream, or after a restart.
         """
         if not self.inbox.is_running or self.inbox.stopped.is_set():
             return
@@ -721,16 +697,15 @@ class FailureHandler(EpochListener):
         self.inbox.post(ev.RecordFailed(attempt_id, 0.0, None))
 
     def on_epoch_results_failed(self, error: RecordError) -> None:
-        """Handle an error in computing a transaction's results, such as window aggregates.
+        """Handle an error in computing a transaction's results, such as a sum that overflows.
 
-        For example, a sum exceeded 64 bits, or a window callback raised. No specific input record
-        can be blamed. Every retry would fail in the same way, so the worker stops after
-        ``retries_max`` retries instead of blocking silently.
+        No input record can be blamed. The worker stops after ``retries_max`` retries.
         """
         log.error(
             LogEvent.RECORD_FAILED, commit_epoch=self.inbox.machine.commit_epoch, error=str(error)
         )
         self.seals_failed += 1
+        # Every retry would fail in the same way, and block the worker silently.
         if self.seals_failed > self.context.settings.retries_max:
             self.context.fail(error)
 
@@ -739,8 +714,7 @@ class FailureHandler(EpochListener):
     ) -> str | None:
         """Abort, and retry the suspected records in smaller groups to find the bad record.
 
-        If the retry policy decides to stop the worker, return the message that explains why.
-        Otherwise return None.
+        Return the error message if the retry policy decides to stop the worker, otherwise None.
         """
         by_partition: dict[Partition, list[SuspectedFailureRecords]] = {}
         for each in suspects:

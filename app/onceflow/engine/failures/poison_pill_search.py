@@ -58,10 +58,9 @@ With this factor, aborted transactions take at most a tenth of the worker's time
 """
 
 _LOST_S_MAX: Final = 0.5
-"""The time, in seconds, that retrying suspected poison pills may cost other partitions.
+"""How many seconds poison pill retries may block other partitions before being postponed.
 
-Once the other partitions have been blocked for longer, further retries are postponed. The limit is
-long enough for all retries of one record.
+This is long enough for all retries of one record.
 """
 
 
@@ -112,8 +111,7 @@ class PoisonPillIsolator:
     ) -> None:
         """Pause one agent's reading of a partition, then let it retry its failed record.
 
-        The pause lasts ``after_s`` seconds, and transactions may commit in the meantime. ``cursor``
-        is the agent's read position. ``tried`` is the number of failed attempts so far.
+        Transactions may commit during the pause. ``tried`` is the number of failed attempts so far.
         """
         at = self.inputs[partition]
         at.cancel_retry_timer()
@@ -168,14 +166,9 @@ class PoisonPillIsolator:
                 self.gate.restrict_reading(None)
 
     def _update_isolation_time(self) -> None:
-        """Update ``lost_s``, a running balance of the time lost to failing records.
+        """Update ``lost_s``, the time for which failing records have blocked other partitions.
 
-        If the last transaction was aborted, or only served to isolate a suspected poison pill, it
-        blocked the other partitions, so its duration is added. Otherwise its duration divided by
-        `BACKOFF_FACTOR` is subtracted. The balance is capped, and never falls below zero.
-
-        While the balance exceeds `_LOST_S_MAX`, `_choose_plan` postpones retries in favour of the
-        other partitions.
+        While ``lost_s`` exceeds `_LOST_S_MAX`, `_choose_plan` postpones retries.
         """
         before_s, self._opened_s = self._opened_s, env.monotonic()
         passed_s = self._opened_s - before_s
@@ -207,8 +200,7 @@ class PoisonPillIsolator:
     def count_deliverable(self, at: InputPartition, run: RecordRun) -> int:
         """Return how many records at the start of ``run`` may be delivered to agents now.
 
-        ``run`` is a batch of queued records from the partition ``at``. Records may have to wait
-        while a suspected poison pill is being retried alone.
+        Records may have to wait while a suspected poison pill is retried alone.
         """
         if not self.is_needed:
             return len(run) if at.retry is None else 0
@@ -249,13 +241,7 @@ class PoisonPillIsolator:
         return records
 
     def _find_epoch_end(self, partition: Partition, offset: int) -> int:
-        """Return the offset to commit before a suspected poison pill is retried alone.
-
-        ``offset`` is the offset of the suspected record. If the agents have finished all earlier
-        records, the result is ``offset``. Otherwise the result is the offset right after the last
-        unfinished record. That result can be lower than ``offset``, because offsets can have gaps.
-        The next transaction then advances over the gap.
-        """
+        """Return the offset to commit before the record at ``offset`` is retried alone."""
         cursors = self.cursors(partition)
         unread = [
             batch.next_offset
@@ -264,16 +250,17 @@ class PoisonPillIsolator:
             if batch.partition == partition
         ]
         if unread:
+            # This can be lower than `offset`, because offsets can have gaps. The next transaction
+            # advances over the gap.
             return max(unread)
         for cursor in cursors:
             cursor.done[partition] = offset
         return offset
 
     def _count_records_to_isolate(self, run: RecordRun, records: int) -> int:
-        """Return how many records at the start of a batch to retry in their own transaction.
+        """Return how many records at the start of ``run`` to retry in their own transaction.
 
-        ``run`` is the batch, and ``records`` is the upper limit for the result. The result is 0 if
-        the current transaction has already received the records that it retries.
+        The result is at most ``records``. It is 0 if this transaction already has its records.
         """
         if self.performed:
             return 0
@@ -315,12 +302,9 @@ class PoisonPillIsolator:
     def _apply_failure_actions(
         self, run: RecordRun, excluded: frozenset[str]
     ) -> list[SubscriptionCursor]:
-        """Dead-letter or skip a record for each agent that has no retries left for it.
+        """Apply ``on_error`` to the one record in ``run``, for each agent with no retries left.
 
-        ``run`` holds that one record. An agent's error policy may stop the worker instead. The
-        agents in ``excluded`` are ignored.
-
-        Return the read positions (cursors) of the agents that have no retries left.
+        Return the cursors of those agents. The agents in ``excluded`` are ignored.
         """
         actions: dict[SubscriptionCursor, OnRetriesExhausted] = {}
         for cursor in self.cursors(run.partition):

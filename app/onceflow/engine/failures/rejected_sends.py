@@ -35,8 +35,7 @@ if TYPE_CHECKING:
 class RejectedSend(NamedTuple):
     """A send that a broker rejected.
 
-    ``error`` is the reason for the rejection. ``suspected`` identifies the input records that
-    caused the send. It is None if no input record caused the send.
+    ``suspected`` identifies the input records that caused the send, or is None if there are none.
     """
 
     error: OnceflowError
@@ -63,8 +62,7 @@ class RejectedSendTracker:
     def wrap_transaction(self, transaction: TransactionalProducer) -> Any:
         """Return the producer to use for the new transaction's sends.
 
-        While sends are being tracked, the result is a wrapper that requests a delivery report for
-        every send. Otherwise the result is ``transaction`` itself.
+        While sends are being tracked, that producer requests a delivery report for every send.
         """
         self.found.clear()
         return _DeliveryReportingProducer(transaction, self) if self.epochs_left else transaction
@@ -97,13 +95,10 @@ class RejectedSendTracker:
         return on_delivery
 
     def can_send_full_dead_letter(self, topic: str, culprit: SuspectedFailureRecords) -> bool:
-        """Return whether a dead-letter record may contain the failed record's key and value.
+        """Return whether the dead letter for ``culprit`` may contain its key and value.
 
-        ``culprit`` identifies the failed input record, and ``topic`` is the dead-letter topic.
-
-        Return False if a broker has already rejected the full dead-letter record. The next
-        dead-letter record then holds only the failed record's topic, partition and offset. Raise
-        `ConfigError` if the broker has rejected that one too.
+        After a broker has rejected the full dead letter, only the record's location may be sent.
+        Raise `ConfigError` if the broker has rejected that too.
         """
         rejections = self.dead_letter_rejections[culprit.culprits]
         if rejections > 1:

@@ -39,11 +39,10 @@ if TYPE_CHECKING:
     from onceflow.engine.failures.dead_letters import DeadLetterWriter
 
 _SKIPPED_PER_TURN = 4
-"""The number of failed records that an agent skips before it lets other agents run.
+"""How many failed records an agent skips or dead-letters before it lets other agents run.
 
-Dead-lettered records count as skipped. Skipping this many records takes about a millisecond, and
-each other agent then runs for several milliseconds. So while other agents are busy, an agent whose
-records all fail takes less than a tenth of the worker's time.
+This takes about a millisecond. An agent whose records all fail therefore uses less than a tenth of
+a busy worker's time.
 """
 
 _DATA_ERRORS = (
@@ -68,8 +67,7 @@ _UNREADABLE = (DecodeError, DeserializationError)
 class AgentRecordFailure(NamedTuple):
     """An agent's exception, together with the records that may have caused it.
 
-    ``suspected`` identifies those records. ``record`` is the `RecordEvent` of one of them, or None
-    if no such event is known.
+    ``record`` is the event of one of those records, or None if no event is known.
     """
 
     suspected: SuspectedFailureRecords
@@ -81,8 +79,7 @@ class AgentRecordFailure(NamedTuple):
 class FailedRecordSkipper:
     """Dead-letters or skips failed records without aborting the current transaction.
 
-    A record may also have used up its retries in an earlier, aborted transaction. This class
-    dead-letters or skips such a record when the record is read again.
+    This includes records that used up their retries in an earlier, aborted transaction.
     """
 
     context: WorkerContext
@@ -115,11 +112,8 @@ class FailedRecordSkipper:
     def skip_record(self, fault: AgentRecordFailure) -> None:
         """Log a failure, and dead-letter or skip the failed record.
 
-        Call this only if `can_skip_without_abort` returned True.
-
-        If the agent is still processing the record, the record stays in progress until the agent
-        requests the next record. Until then, sends and table writes for the failed record are
-        rejected.
+        Call this only if `can_skip_without_abort` returned True. Later sends and table writes for
+        the record are rejected.
         """
         suspected, record, error = fault
         failure = build_record_failure(suspected, error)
@@ -150,31 +144,22 @@ class FailedRecordSkipper:
     ) -> bool:
         """Return whether a failed agent can be restarted without aborting the transaction.
 
-        ``held`` is the range of records that the agent was processing when it raised. A restart is
-        not possible in these cases:
-
-        - The agent also has other unfinished records. The restart would lose those records.
-        - Another instance of the agent has processed later records. The records in ``held`` could
-          then not be put back into the queue.
+        ``held`` is the range of records that the agent was processing when it raised.
         """
         cursor = record.channel.cursor
         own = [each for each in self.gate.cursors if each.owner == cursor.owner]
+        # A restart would lose the agent's other unfinished records.
         is_alone = own == [cursor] and cursor.in_progress == 1 and not cursor.collected
+        # The records cannot be requeued once another agent instance has processed later records.
         is_last = held.records == 1 or cursor.get_position(held.partition) == held.end_offset
         return is_alone and is_last and reader.is_restarted
 
     def can_retry_without_abort(self, fault: AgentRecordFailure) -> bool:
-        """Return whether a failed record can be retried without aborting the transaction.
-
-        All of these conditions must be true:
-
-        - Nothing was sent or written for the record.
-        - The failed agent has not received a later record.
-        - No other agent has read the record. A transaction can commit only when all agents are at
-          the same offset.
-        """
+        """Return whether a failed record can be retried without aborting the transaction."""
         suspected, record, _ = fault
         partition = suspected.culprits.partition
+        # No other agent may have read the record, because a transaction can commit only when all
+        # agents are at the same offset.
         return (
             suspected.culprits.records == 1
             and suspected.attempt_id is self.gate.attempt_id
@@ -191,11 +176,10 @@ class FailedRecordSkipper:
     def requeue_batch_skipping_failed_record(
         self, fault: AgentRecordFailure, held: FailureOffsetRange
     ) -> None:
-        """Put an agent's current batch back into its queue, and flag the record that failed.
+        """Put the records in ``held`` back into the agent's queue, and flag the failed record.
 
-        ``held`` is the range of records that the agent was processing when it raised. The flagged
-        record is dead-lettered or skipped when the agent reaches it again. That may happen in a
-        later transaction.
+        The flagged record is dead-lettered or skipped when the agent reaches it again, possibly in
+        a later transaction.
         """
         suspected, record, error = fault
         failure = build_record_failure(suspected, error)
@@ -254,8 +238,8 @@ def build_record_failure(
 ) -> RecordFailure:
     """Build the `RecordFailure` that describes an error to the retry policy.
 
-    If ``kind`` is None, the kind is derived from ``error``. ``reason`` is the text of the error.
-    The text is needed only if this failure stops the worker.
+    By default, ``kind`` is derived from ``error``. ``reason`` is the error text to report if this
+    failure stops the worker.
     """
     agent, _, culprits = suspected
     is_permanent = isinstance(error, _UNREADABLE) or (

@@ -74,7 +74,7 @@ class TransactionErrorHandler(EpochListener):
     async def diagnose_failure(self, commit_epoch: CommitEpoch) -> None:
         """Find out why the current transaction failed, and post a ``SendFailed`` event.
 
-        ``commit_epoch`` identifies the transaction. Further calls for that transaction do nothing.
+        Further calls for the same transaction do nothing.
         """
         if self._explained != commit_epoch:
             self._explained = commit_epoch
@@ -87,11 +87,7 @@ class TransactionErrorHandler(EpochListener):
             self.inbox.post(await self.attribute_failure_to_records(commit_epoch, error))
 
     def report_fenced(self, commit_epoch: CommitEpoch, error: BaseException) -> None:
-        """Set ``is_fenced``, and log that Kafka has fenced this worker's producer.
-
-        The worker later reads the metadata of the committed offsets. That metadata shows whether
-        another worker now owns the partitions.
-        """
+        """Set ``is_fenced``, and log that Kafka has fenced this worker's producer."""
         self.is_fenced = True
         log.warning(
             LogEvent.FENCED,
@@ -104,11 +100,9 @@ class TransactionErrorHandler(EpochListener):
     async def attribute_failure_to_records(
         self, commit_epoch: CommitEpoch, error: OnceflowError
     ) -> ev.SendFailed:
-        """Find the input records that caused a transaction to fail.
+        """Find the input records that made a transaction fail, and return the event to post.
 
-        Return the ``SendFailed`` event that reports the failure. Call this only after the
-        transaction's delivery reports have arrived. ``error`` is the reason why the transaction
-        cannot commit.
+        Call this only after the transaction's delivery reports have arrived.
         """
         found = [*self.sends.found]
         self.sends.found.clear()
@@ -149,8 +143,7 @@ class TransactionErrorHandler(EpochListener):
     ) -> list[SuspectedFailureRecords]:
         """Return the input records that may have caused a broker to reject the transaction.
 
-        ``found`` lists the sends that are known to have been rejected. Return [] if the cause may
-        be a send that has no input record, such as a send from a timer.
+        Return [] if the cause may be a send that has no input record, such as a timer's.
         """
         is_entry = self.sender.check_for_rejected_pending_sends(is_alone=not found)
         if is_entry and not (found and self._is_spared):

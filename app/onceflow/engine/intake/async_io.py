@@ -141,10 +141,9 @@ class AgentAsyncCallRunner:
         self._running: dict[asyncio.Task[None], Partition] = {}
         self._variables: Variables = copy_context()
         self._last_result: Any = None
-        """The object that the previous call of the agent's ``ahead=`` function returned.
+        """The previous result of the agent's ``ahead=`` function.
 
-        The function may return this same object every time. It is remembered so that its memory is
-        counted only once.
+        If the function keeps returning the same object, its memory is counted only once.
         """
 
     def get_partition_calls(self, partition: Partition) -> PartitionAsyncCalls:
@@ -297,8 +296,8 @@ class AgentAsyncCallRunner:
     ) -> None:
         """Handle a failed call of the agent's async I/O (``ahead=``) function.
 
-        If the call covered several records, they are split into two halves, which are retried after
-        a back-off. If it covered one record, the agent's error policy decides what happens.
+        A call for several records is retried in halves. For a single record, the agent's error
+        policy decides.
         """
         failures, after_s = (
             self._manager.failures,
@@ -340,8 +339,7 @@ class AgentAsyncCallRunner:
     def _stop_if_failed_record_is_next(self, partition: Partition, stop: tuple[int, str]) -> None:
         """Stop the worker at a failed record, once all earlier records are committed.
 
-        This implements ``on_error="stop"``. The argument ``stop`` is the pair (offset of the failed
-        record, error message).
+        ``stop`` is the failed record's (offset, error message).
         """
         offset, why = stop
         if self.scheduler.get_first_uncommitted_offset(partition) == offset:
@@ -350,8 +348,7 @@ class AgentAsyncCallRunner:
     def on_commit(self, ended: EpochEnded) -> None:
         """Drop the async I/O results of committed records, and start calls that waited for memory.
 
-        Also stop the worker if the call for the first uncommitted record has failed and the agent
-        has ``on_error="stop"``.
+        With ``on_error="stop"``, also stop the worker if the next record's call has failed.
         """
         for at in ended.inputs:
             state = at.calls.get(self.name)
@@ -499,8 +496,7 @@ class AsyncCallManager(EpochListener):
     def is_record_for_other_agents(self, agent: str, run: RecordRun, index: int) -> bool:
         """Return whether ``agent`` must not receive the record at ``index``.
 
-        This is the case if the record's headers address it to other agents or to another
-        application. It is also the case if a blue/green upgrade excludes the record for this agent.
+        A record can be excluded by its `READERS` header or by a blue/green upgrade.
         """
         left_out = self.context.upgrade.left_out.get(run.partition)
         if left_out and agent in left_out.get(run.offsets[index], ()):
@@ -584,11 +580,8 @@ class AsyncCallManager(EpochListener):
         return any(each.is_busy for each in self.agents.values())
 
     def schedule_delivery(self, partition: Partition) -> None:
-        """Schedule the delivery of a partition's records whose async I/O calls have completed.
-
-        If several calls complete in one iteration of the event loop, their records are delivered to
-        the agents together.
-        """
+        """Schedule the delivery of a partition's records whose async I/O calls have completed."""
+        # Records whose calls complete in one iteration of the event loop are delivered together.
         if not self._moved:
             asyncio.get_running_loop().call_soon(self._deliver_completed_records)
         self._moved[self.inputs[partition]] = None

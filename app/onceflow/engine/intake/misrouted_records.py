@@ -60,10 +60,9 @@ class MisroutedRecordHandler:
         self._app_id = str(self.context.app.conf.id)
 
     def _get_rescale(self, run: RecordRun) -> RescaledTopic | None:
-        """Return the old and new partition count of the topic of these records.
+        """Return the old and new partition count of the topic, or None if it was not rescaled.
 
-        Return None if the topic was not rescaled, or if the rescale added this partition. Such a
-        partition cannot contain misrouted records.
+        Also return None for a partition that the rescale added, which has no misrouted records.
         """
         rescale = self.context.rescale
         at = None if rescale is None else rescale.completed_topics.get(run.topic)
@@ -97,10 +96,9 @@ class MisroutedRecordHandler:
         return found
 
     def find_target_partition(self, run: RecordRun) -> int | None:
-        """Return the correct partition number if ``run`` is a single record in the wrong partition.
+        """Return the correct partition if ``run`` is a single misrouted record, otherwise None.
 
-        If ``run`` is a single record that is meant for another application, return the special
-        value `_FORWARDED`, which means "skip this record". In all other cases, return None.
+        A single record that is meant for another application gets `_FORWARDED`, and is skipped.
         """
         if len(run) != 1:
             return None

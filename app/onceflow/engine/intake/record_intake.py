@@ -67,10 +67,9 @@ The check uses the Kafka client's statistics. It applies to the tables in an age
 """
 
 _HELD_SHARE: Final = 1 / 4
-"""The fraction of the in-flight limits that records may use while they wait a long time.
+"""The share of ``in_flight_records`` and ``in_flight_bytes`` for records in a long wait.
 
-The in-flight limits are the settings ``in_flight_records`` and ``in_flight_bytes``. Records wait a
-long time for an async I/O call, for example, or for a table to catch up.
+`_LONG_HOLDS` lists these waits.
 """
 
 
@@ -83,11 +82,7 @@ _LONG_HOLDS: Final = (
         DeliveryWaitReason.OTHER_VERSION,
     ),
 )
-"""The reasons for which queued records may wait a long time.
-
-Records that wait for these reasons are limited to a fraction (`_HELD_SHARE`) of the settings
-``in_flight_records`` and ``in_flight_bytes``.
-"""
+"""The reasons for which queued records may wait a long time; see `_HELD_SHARE`."""
 
 
 def _encode_pause_token(agent: str) -> bytes:
@@ -227,8 +222,7 @@ class RecordIntake(EpochListener):
     def _find_paused_agents(self, at: InputPartition) -> set[bytes]:
         """Return ``b"agent <name>"`` for each paused agent that reads the partition ``at``.
 
-        These strings are stored in `QueuedRecordRun.lacking`, which lists what queued records are
-        waiting for. They stay there until the agents are resumed.
+        Queued records list these strings in `QueuedRecordRun.lacking` until the agents resume.
         """
         if not self.paused:
             return set()
@@ -253,13 +247,7 @@ class RecordIntake(EpochListener):
     def _needs_backpressure(self, at: InputPartition, poll: PollThread) -> bool:
         """Return whether to pause fetching a partition, because too many records are waiting.
 
-        Both of these conditions must be true:
-
-        - The partition's records are in a long wait (see `_LONG_HOLDS`), such as for an async I/O
-          call.
-        - The records in long waits, summed over all partitions, exceed their share of
-          ``in_flight_records`` or ``in_flight_bytes``. This partition's newest batch is left out of
-          the sum.
+        Only records in a long wait (`_LONG_HOLDS`) count. Their limit is shared by all partitions.
         """
         flight = poll.flight
         if (
@@ -273,10 +261,9 @@ class RecordIntake(EpochListener):
         )
 
     def _compute_queue_usage(self, records: int, size_bytes: int) -> float:
-        """Express a record count and a byte size as a fraction of the limits for waiting records.
+        """Return how much of the limits for waiting records is used.
 
-        The larger of the two fractions is returned. A result above 1 means that a limit is
-        exceeded.
+        Above 1, a limit is exceeded.
         """
         settings = self.context.settings
         records_share = records / settings.in_flight_records
@@ -298,9 +285,8 @@ class RecordIntake(EpochListener):
     def _pause_fetching(self, at: InputPartition, poll: PollThread) -> None:
         """Pause fetching a partition, and drop the queued records that exceed its fair share.
 
-        The dropped records are fetched again later. This keeps a long-waiting partition from
-        starving other partitions. The first record of the newest batch is always kept, because its
-        event time decides when the partition may continue.
+        This keeps the partition from starving other partitions. The dropped records are fetched
+        again later.
         """
         last = at.queue[-1]
         part = 1 / len(self.inbox.machine.committed_offsets) - self._compute_queue_usage_of_records(
@@ -309,6 +295,7 @@ class RecordIntake(EpochListener):
         allowed = int(part / self._compute_queue_usage_of_records([last]) * len(last.run))
         if allowed >= len(last.run):
             return
+        # Keep the first record, because its event time decides when the partition may continue.
         last.run, dropped = split_record_run(last.run, max(allowed, 1))
         poll.pause([at.partition])
         at.paused_at = Offset(last.run.offsets[-1] + 1)
@@ -486,11 +473,9 @@ class RecordIntake(EpochListener):
         return min(count_leading_same_recipients(run), self._count_records_before_skipped(run))
 
     def _count_records_before_skipped(self, run: RecordRun) -> int:
-        """Return how many records at the start of ``run`` come before the first record to skip.
+        """Return how many records at the start of ``run`` precede the first record to skip.
 
-        An agent must skip a record that has exhausted its retries, has no event time, or is
-        excluded by a blue/green upgrade. If the very first record must be skipped, the result is 1
-        instead of 0, so that this record is handled alone.
+        If the first record must be skipped, return 1, so that this record is handled alone.
         """
         exhausted = self.isolation.policy.get_exhausted_records(run.partition)
         left_out = self.context.upgrade.left_out.get(run.partition, ())
@@ -584,11 +569,9 @@ class RecordIntake(EpochListener):
             self._clear_queue(at)
 
     def requeue_uncommitted(self) -> None:
-        """After an abort, queue all uncommitted records again for reprocessing.
+        """After an abort, queue the uncommitted records again for reprocessing.
 
-        To save memory, records that may wait a long time are instead fetched again later. This
-        applies to a partition that is blocked by a sink, has a suspected poison pill, or is read by
-        a paused agent.
+        To save memory, records that may wait a long time are instead fetched again later.
         """
         poll = self.poll
         if poll is None:

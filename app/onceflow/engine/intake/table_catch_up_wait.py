@@ -55,8 +55,6 @@ class TableWaitRule(NamedTuple):
 class TableWaitTracker:
     """Delays records until the tables named in ``after=`` have caught up.
 
-    It tracks which tables each topic waits for, and how far those tables have read.
-
     Fields:
         waits: the tables that records wait for, by the records' topic.
         process_ms: returns the monotonic time in milliseconds.
@@ -69,12 +67,7 @@ class TableWaitTracker:
         cursors: Callable[[Partition], list[SubscriptionCursor]],
         changed: Callable[[], None],
     ) -> None:
-        """Create the tracker.
-
-        ``cursors`` is a function that returns the agents' read positions in a partition.
-        ``changed`` is a callback that runs whenever a table has applied more records from its
-        source topic.
-        """
+        """Create the tracker. It calls ``changed`` whenever a table has applied more records."""
         self.waits: dict[str, TableWaitRule] = {}
         self.process_ms: Callable[[], int] = _monotonic_ms
         self._context = context
@@ -87,10 +80,9 @@ class TableWaitTracker:
     def add_wait_rule(
         self, topic: str, materializers: Mapping[str, frozenset[str]], wait_ms: float
     ) -> None:
-        """Make a topic's records wait until the given tables have caught up.
+        """Make a topic's records wait until the given tables have caught up; see `TableWaitRule`.
 
-        ``materializers`` maps each source topic of the tables to the agents that materialize it. If
-        the topic already has a rule, the two rules are merged, and the longer ``wait_ms`` applies.
+        Rules for the same topic are merged, and the longer ``wait_ms`` applies.
         """
         known = self.waits.get(topic)
         if known is not None:

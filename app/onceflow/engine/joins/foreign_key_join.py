@@ -86,10 +86,9 @@ if TYPE_CHECKING:
     from onceflow.engine.event_time.task_watermarks import TaskWatermarks
 
 RESPONSE_BYTES_MAX: Final = 4_000_000
-"""The maximum bytes of foreign-key join responses per partition and transaction.
+"""The maximum bytes of change notifications per right-table partition and transaction.
 
-The limit applies to responses that notify left-table entries of a changed right-table entry. It
-allows about 10,000 responses, or 50 ms of work. No record is processed during that time.
+This allows about 10,000 responses, or 50 ms during which no record is processed.
 """
 
 _RESPONSE_OVERHEAD_BYTES: Final = 200
@@ -171,19 +170,14 @@ class ForeignKeySubscriberPartition(BackfillingPartition):
 
     @property
     def is_dirty(self) -> bool:
-        """Whether this partition has uncommitted changes, or may have unsent notifications.
-
-        A notification sends a changed right-table value to a left-table entry that references it.
-        """
+        """Whether this partition has uncommitted changes, or may have unsent notifications."""
         return self.is_behind or super().is_dirty
 
     def next_backfill_subscribers(self) -> list[tuple[bytes, bytes]]:
-        """Return the next batch of left-table entries to which the right-table value is resent.
+        """Advance the backfill, and return the subscribers to resend the right-table value to.
 
-        Resending (a backfill) is needed because an application version without the join may have
-        changed the right table. The join then sends the current value to every left-table entry
-        that references it, one batch per transaction. Each call continues where the previous call
-        stopped.
+        Resending is needed because an application version without the join may have changed the
+        right table.
         """
         if self.backfill_position is None:
             return []
@@ -194,10 +188,9 @@ class ForeignKeySubscriberPartition(BackfillingPartition):
         return [(key, row) for key, row in self.take_backfill_batch(rows) if key not in changed]
 
     def read_pending_subscriber_ranges(self) -> dict[bytes, tuple[KeyRange, ...]]:
-        """Return the left-table entries that have not been notified of a right-table change yet.
+        """Return the ranges of subscribers that still await a notification, by right-table key.
 
-        The result maps each changed right-table key to ranges of subscriber keys. It has at most
-        `_PENDING_KEYS_MAX` keys.
+        The result has at most `_PENDING_KEYS_MAX` keys.
         """
         if not self.is_behind:
             return {}
@@ -213,11 +206,7 @@ class ForeignKeySubscriberPartition(BackfillingPartition):
         return {}
 
     def get_pending_subscriber_ranges(self, right_key: bytes) -> tuple[KeyRange, ...]:
-        """Return the left-table entries that have not been notified of a change to ``right_key``.
-
-        These entries reference ``right_key``, and are called its subscribers. The result is a tuple
-        of ranges of subscriber keys.
-        """
+        """Return the ranges of subscribers not yet notified of a change to ``right_key``."""
         if not self.is_behind:
             return ()
         row = self.store.get(self.codec.name, pack_pending_notification_key(right_key))
@@ -245,8 +234,7 @@ class _SubscriptionResponseBatch:
     def add(self, subscriber: ForeignKeySubscriber, version: bytes, right: bytes | None) -> None:
         """Add a response that sends a right-table value to one left-table entry (``subscriber``).
 
-        ``right`` is the encoded value, or None if the right table has no such entry. ``version`` is
-        the version number of the subscription that the response answers.
+        ``version`` is the subscription's version. ``right`` is None if the right entry is missing.
         """
         subscription = ForeignKeySubscription(subscriber.wanted, self._number, int(version))
         status = (
@@ -265,11 +253,9 @@ class _SubscriptionResponseBatch:
         key_ranges: tuple[KeyRange, ...],
         right: bytes | None,
     ) -> tuple[KeyRange, ...]:
-        """Add a response for each left-table entry that references a changed right-table entry.
+        """Add a response with the new value ``right`` for each subscriber in ``key_ranges``.
 
-        These left-table entries are read from the ``key_ranges`` of ``subscribers``. ``right`` is
-        the new right-table value. Stop when the responses reach the size limit of one transaction,
-        and return the key ranges that remain to be notified.
+        Stop at the size limit of one transaction, and return the ranges that remain.
         """
         for place, (start, stop) in enumerate(key_ranges, 1):
             for row_key, version in subscribers.store.scan(subscribers.codec.name, start, stop):
@@ -286,8 +272,7 @@ def _find_changed_subscribed_keys(
 ) -> list[bytes]:
     """Return the right-table keys that changed in this transaction and have subscribers.
 
-    A subscriber is a left-table entry that references the key. Only subscribers from before this
-    transaction count.
+    Only subscribers from before this transaction count.
     """
     if subscribers.store.first_key(subscribers.codec.name) is None:
         return []
@@ -468,9 +453,7 @@ class ForeignKeyJoin(TableJoin):
     ) -> ForeignKeySubscription | None:
         """Return the subscription of a left-table entry that this transaction has not changed.
 
-        A subscription identifies the right-table entry that the left entry references. It is taken
-        from ``state``. If ``state`` is None, it is built from the foreign key in ``row``, the
-        entry's stored value.
+        If ``state`` is None, the subscription is built from ``row``, the entry's stored value.
         """
         if state is not None:
             return state.subscription
@@ -496,11 +479,7 @@ class ForeignKeyJoin(TableJoin):
         return self.right.create_codec()
 
     async def emit_changes(self, out: JoinResultProducer, watermarks: TaskWatermarks) -> None:
-        """Send the join's records for the table changes of the current transaction.
-
-        Left-table partitions send subscriptions and join results. Right-table partitions send
-        responses to subscriptions.
-        """
+        """Send the subscriptions, responses and results for this transaction's table changes."""
         for number in self.left.parts.keys() & self.state.parts.keys():
             task = TaskId(self.left.partition_count, number)
             await self._emit_left_changes(out, number, self.result_timestamp_ms(watermarks, task))

@@ -53,11 +53,9 @@ from onceflow.state.window_key_codec import (
 
 _ROWS_MAX: Final = 64
 _ROWS_BYTES_MAX: Final = 64_000
-"""The size in bytes at which a row of a join buffer is full, so that a new row starts.
+"""The size at which a join buffer row (a store entry with records of one key) is full.
 
-A row is one state store entry, and holds several buffered records with the same key. A row is also
-full at `_ROWS_MAX` records. Longer rows are slower to write, and shorter rows are slower to look
-up.
+Longer rows are slower to write, and shorter rows are slower to look up.
 """
 
 JOINED_ROWS_PER_EPOCH: Final = 20_000
@@ -77,10 +75,7 @@ _RECORD_BYTES: Final = 300
 """Python's memory overhead per buffered record, excluding its value."""
 
 _CACHED_SEGMENTS_MAX: Final = 64
-"""How many recent time segments a join buffer keeps in memory when it evicts its cache.
-
-A time segment (`JoinBufferTimeSegment`) holds the records of one join side and one time interval.
-"""
+"""How many recent segments (`JoinBufferTimeSegment`) a join buffer keeps on eviction."""
 
 _CACHED_PLANS_MAX: Final = 1_024
 """The maximum number of cached `JoinLookupPlan` objects.
@@ -178,8 +173,7 @@ class JoinBufferTimeSegment:
     def buffer_records(self, texts: list[bytes], records: Iterable[BufferedRecord]) -> None:
         """Buffer records so that later records can match them.
 
-        ``texts[i]`` is the encoded key of the i-th record. If there are more keys than records, the
-        extra keys are ignored.
+        ``texts[i]`` is the encoded key of the i-th record. Extra keys are ignored.
         """
         rows = self.rows
         for text, record in zip(texts, records, strict=False):
@@ -302,13 +296,10 @@ class JoinBufferPartition(GraceWindowPartition):
     def plan_lookups(
         self, roles: tuple[JoinSideSpec, ...], times_ms: list[int]
     ) -> list[tuple[JoinLookupPlan, int]]:
-        """Return the parts of the join buffer that records with these timestamps will use.
+        """Return the lookup plans for records with these timestamps, as (plan, count) pairs.
 
-        ``roles`` are the join sides (left, right or both) that the records belong to.
-
-        The result is a list of (plan, count) pairs in record order. For example, ``[(a, 3), (b,
-        2)]`` means that the first three records use plan ``a``, and the next two use plan ``b``.
-        Call `prefetch_rows` next, to load the stored rows for the records' keys.
+        Each plan covers the next ``count`` records. ``roles`` are the join sides that the records
+        belong to. Call `prefetch_rows` next.
         """
         found: list[tuple[JoinLookupPlan, int]] = []
         since_ms = until_ms = start = 0
@@ -380,16 +371,16 @@ class JoinBufferPartition(GraceWindowPartition):
     def _cache_rows(
         self, segment: JoinBufferTimeSegment, found: Iterable[tuple[bytes, bytes, bytes | None]]
     ) -> list[bytes]:
-        """Cache rows of buffered records that were read from the state store in ``segment``.
+        """Cache stored rows in ``segment``, and return the record keys whose row is full.
 
-        Each item of ``found`` is (encoded record key, key in the cache, stored row or None). Return
-        the record keys whose row is full, because their records may continue in a further row.
+        Each item of ``found`` is (encoded record key, key in the cache, stored row or None).
         """
         more: list[bytes] = []
         for text, tail, row in found:
             if row is not None:
                 block = segment.rows[tail] = unpack_buffered_records(row)
                 self._cached_bytes += len(row) + _RECORD_BYTES * len(block)
+                # The key's records may continue in a further row.
                 if is_row_full(block):
                     more.append(text)
         return more
@@ -496,12 +487,9 @@ class ExpiredJoinBufferBlocks(ClosedWindowCollector):
         self.closed_count += self.part.delete_block(row_key, self._rows_max - self.closed_count)
 
     def finish(self, *, is_left: bool) -> None:
-        """Set the partition's backlog flag if expired records may remain to be deleted.
-
-        Records remain if the transaction ran out of time or reached its row limit. ``is_left`` is
-        ignored.
-        """
+        """Set the partition's backlog flag if expired records may remain to be deleted."""
         del is_left
+        # Records remain if the transaction ran out of time or reached its row limit.
         self.part.expiry.backlog = bool(self.stored) or self.closed_count >= self._rows_max
 
     @property
@@ -525,10 +513,9 @@ def _check_join_sides_unchanged(
 
 
 def list_stored_blocks(store: TaskStore, table: str) -> dict[int, list[int]]:
-    """Return the time intervals (blocks) for which a join buffer has stored records.
+    """Return the start times of a join buffer's stored time blocks, keyed by block length.
 
-    The result maps each block length to the start times of the blocks with that length, all in ms.
-    The function needs one store seek per block.
+    All times are in ms. This takes one store seek per block.
     """
     starts_ms: dict[int, list[int]] = {}
     key = store.first_key(table)

@@ -163,15 +163,8 @@ def restart_stale_backfills(
 ) -> None:
     """Make a join recompute its results if an app version without the join has run meanwhile.
 
-    Such a version may have changed the joined tables. It is detected as follows. Each committed
-    offset records its owner, the worker instance that committed it. A version with the join commits
-    the join's topic together with the task's other topics, so they all have the same owner. If the
-    owners differ, a version without the join has run.
-
-    When a worker takes over the partitions, its first transaction records that worker as the owner
-    of all topics, which erases the difference. That transaction therefore also writes a record to
-    the join's changelog that restarts the recomputation (backfill). The first transaction that
-    processes input then writes the same entry to the state store.
+    Such a version may have changed the joined tables. The partition takeover must then commit the
+    join's ``backfill_records``.
     """
     of_joins = {str(topic) for join in joins for topic in join.topics}
     owners: dict[TaskId, set[Incarnation | None]] = defaultdict(set)
@@ -186,8 +179,13 @@ def restart_stale_backfills(
                 own = starts.get(Partition(str(topic), number))
                 others = owners[TaskId(table.partition_count, number)]
                 is_known = part.store.first_key(table.name) is not None
+                # A version with the join commits the join's topic together with the task's other
+                # topics. If their offsets have different owners, a version without the join has
+                # run.
                 if own is not None and is_known and others - {own.last_owner}:
                     part.restart_backfill()
+                    # The takeover gives all offsets the same owner, so it must record the restart
+                    # in the changelog. The first transaction with input writes it to the store.
                     record = JoinBackfillRestartRecord(
                         table.changelog_topic_name, BACKFILL_PREFIX, BACKFILL_KEY, number
                     )
@@ -267,10 +265,9 @@ class TableJoin(ABC):
         return topic
 
     def add_internal_table(self, name: str, like: StoredTable, make_part: Any) -> Any:
-        """Declare an internal table of the join, and return it.
+        """Declare and return an internal table of the join, co-partitioned with ``like``.
 
-        ``like`` is the table with which the new table is co-partitioned. ``make_part`` is the
-        function that creates each partition of the new table.
+        ``make_part`` creates each partition of the table.
         """
         table: Any = self.left.app.Table(name, value_type=bytes)
         clear_declared_partition_counts(
@@ -333,10 +330,9 @@ class TableJoin(ABC):
         results: Mapping[bytes, JoinedPair | None],
         at_ms: int | None,
     ) -> None:
-        """Send join results to one partition of the join's result topic.
+        """Send join results to partition ``number`` of the join's result topic.
 
-        ``number`` is the partition number. ``results`` maps each key to its (left, right) pair, or
-        to None. For None, a tombstone is sent, which retracts the key's previous result.
+        A result of None is sent as a tombstone, which retracts the key's previous result.
         """
         records = {key: pair and pack_joined_values(*pair) for key, pair in results.items()}
         alone = sum([None in pair for pair in results.values() if pair is not None])
@@ -345,10 +341,9 @@ class TableJoin(ABC):
         await out.send(self.pairs, number, records, at_ms)
 
     def result_timestamp_ms(self, watermarks: TaskWatermarks, task: TaskId) -> int | None:
-        """Return the timestamp for a task's results, or None if it is unknown.
+        """Return the timestamp for a task's results: that of its newest input, or None if unknown.
 
-        The timestamp of the newest input record is used. The results are therefore never late for
-        tables that are fed by the same topics.
+        The results are therefore never late for tables that are fed by the same topics.
         """
         last_s = watermarks.progress.get_last_event_time_s
         # Perhaps only subscriptions or responses of other workers were read since the start.
@@ -425,18 +420,13 @@ Each hash is stored under the prefix ``_SENT`` followed by the key of the result
 """
 
 BACKFILL_ROWS_MAX: Final = 2_000
-"""The maximum number of existing entries per table that a join processes per transaction.
-
-The limit applies while a newly added join catches up (backfill). That many entries take about 50
-ms.
-"""
+"""How many existing entries per table a join backfills in one transaction (about 50 ms)."""
 
 
 def prefix_key_with_type_hint(key: bytes, *rows: bytes | None) -> bytes:
-    """Return an encoded key, preceded by the hint that records its Python type, if any.
+    """Return an encoded key, prefixed with its type hint, if any, for `JoinKeyCodec`.
 
-    ``rows`` are values that are stored for this key. The hint is copied from the start of the first
-    value that is not None. `JoinKeyCodec` needs the hint to decode the key.
+    ``rows`` are the values stored for this key. The first that is not None supplies the hint.
     """
     row = next((row for row in rows if row is not None), b"")
     return key if read_leading_hint(row) is None else row[: len(row) - len(row.lstrip())] + key
@@ -503,11 +493,7 @@ class BackfillingPartition(RawRowPartition):
         self.backfill_position = self._committed_position = b""
 
     def take_backfill_batch(self, rows: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-        """Return the first ``rows``, as many as one transaction may backfill.
-
-        A backfill joins the table entries that already exist. This method also advances the
-        backfill position past the returned rows.
-        """
+        """Return as many ``rows`` as one transaction may backfill, and advance past them."""
         rows_max = env.limit("backfilled_rows", BACKFILL_ROWS_MAX)
         batch = list(islice(rows, rows_max))
         self.advance_backfill(batch[-1][0] if len(batch) == rows_max else None)
@@ -546,13 +532,10 @@ class JoinStatePartition(BackfillingPartition):
     ) -> tuple[Iterable[bytes], Mapping[bytes, bytes | None]]:
         """Return the keys whose join result must be recomputed, and advance the backfill.
 
-        A backfill joins the entries that already exist in ``tables``, one batch per transaction.
-
         Returns:
-            A pair (keys, last results). The keys are those in ``changed``, plus the next batch if a
-            backfill is running. The second item is a dict for the keys that the backfill had not
-            reached yet, because their last result cannot be derived from the tables. It maps each
-            such key to the hash of its last result, or to None if no result was sent.
+            A pair (keys, hashes). The keys are ``changed`` plus the backfill's next batch. For each
+            key that the backfill had not reached, ``hashes`` has the hash of its last result. None
+            means that no result was sent.
         """
         start = self.backfill_position
         if start is None:
@@ -569,6 +552,7 @@ class JoinStatePartition(BackfillingPartition):
         found = changed.union(key for key in chain(*stored) if last is None or key <= last)
         self.advance_backfill(last)
         self.put(_DEFINITION_KEY, self._terms)
+        # The last result of these keys cannot be derived from the tables.
         unsure = [key for key in found if key >= start]
         digests = self.store.get_many(name, [_SENT + key for key in unsure])
         return found, dict(zip(unsure, digests, strict=True))

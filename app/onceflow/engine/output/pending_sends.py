@@ -178,11 +178,9 @@ class SendThrottle:
         self._in_turn = 0
 
     async def throttle(self, sent: asyncio.Future[RecordMetadata]) -> None:
-        """Slow down a caller that sends in a loop. Call this after each send.
+        """Wait if too many sends are pending. Call this after each send, with that send's future.
 
-        Once per `_SENDS_PER_TURN` calls, this method yields to the event loop and waits while too
-        many sends are pending. ``sent`` is the future of the send that was just made. It is
-        cancelled if the caller is cancelled during the wait.
+        If the caller is cancelled during the wait, ``sent`` is cancelled too.
         """
         self._in_turn += 1
         if self._in_turn < _SENDS_PER_TURN:

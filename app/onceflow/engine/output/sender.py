@@ -118,8 +118,8 @@ class OutputRecordSender(EpochListener):
     ) -> None:
         """Create the sender.
 
-        ``plain`` is a function that returns the non-transactional producer. ``read`` is a shared
-        collection of the app's input topics. Other code fills it once those topics are known.
+        ``plain`` returns the non-transactional producer. ``read`` holds the app's input topics, and
+        may be filled later.
         """
         self.gate = gate
         self.topic_creator = topic_creator
@@ -212,9 +212,8 @@ class OutputRecordSender(EpochListener):
     ) -> tuple[int | None, Any]:
         """Return the Kafka timestamp in ms and the headers for an output record.
 
-        The record's time is ``timestamp``, in seconds. If that is None, the record inherits the
-        time of the current input record. If the time has to be sent in a header, the returned
-        timestamp is None.
+        ``timestamp`` is in seconds, and defaults to the time of the current input record. The
+        returned timestamp is None if the time is sent in a header.
         """
         if headers is not None and topic in self.timestamps.read:
             # A record that comes back to a topic has a new time there.
@@ -240,10 +239,9 @@ class OutputRecordSender(EpochListener):
     def _can_use_as_timestamps(
         self, topic: str, times_ms: Sequence[int], origin: OutputTimestampOrigin
     ) -> bool:
-        """Return whether all these event times can be sent as Kafka timestamps.
+        """Return whether all these event times can be sent as Kafka timestamps, not in headers.
 
-        Return False if any of them must be sent in a header instead. Raise `SerializationError` if
-        they would be sent as timestamps and the broker would reject one of them.
+        Raise `SerializationError` if the broker would reject one of those timestamps.
         """
         first_ms, last_ms = min(times_ms), max(times_ms)
         if first_ms < 0:
@@ -358,10 +356,9 @@ class OutputRecordSender(EpochListener):
     def _check_send_and_get_producer(
         self, record: RecordEvent, topic: str, savepoint_of: Callable[[Any], Savepoint] | None
     ) -> TransactionalProducer:
-        """Check that an agent may still send for ``record``, and return the transactional producer.
+        """Check that an agent may send for ``record``, and return the transactional producer.
 
-        ``record`` is the input record being processed. This method also notes that processing the
-        record has produced output.
+        Also update ``record.has_effects``.
         """
         transaction = self.transaction
         if transaction is None:
@@ -400,8 +397,8 @@ class OutputRecordSender(EpochListener):
     def _check_timestamp(self, topic: str, ahead_ms: float) -> None:
         """Raise `SerializationError` if the broker would reject a record's timestamp.
 
-        ``ahead_ms`` is how far the timestamp lies in the future; it is negative for the past. Log a
-        warning if the timestamp is so old that the topic's retention may soon delete the record.
+        ``ahead_ms`` is negative for the past. Log a warning if retention may soon delete the
+        record.
         """
         if ahead_ms > TIMESTAMP_AHEAD_MAX_MS:
             limit_ms = self.topic_creator.timestamp_ahead_ms(topic)
@@ -596,18 +593,15 @@ class OutputRecordSender(EpochListener):
         return True
 
     def check_for_rejected_pending_sends(self, *, is_alone: bool) -> bool:
-        """Return whether a broker rejected a pending send in this transaction.
+        """Return whether a broker rejected a pending send (see `PendingSend`) in this transaction.
 
-        A pending send has no input record, and comes from a timer, task or web view. A rejected
-        pending send is retried once. If it is rejected again, its future fails.
-
-        Pass ``is_alone=True`` if no other kind of send was rejected. In that case, the worker stops
-        if a value on an in-memory channel caused the rejected send, because reprocessing would
-        repeat that send forever.
+        Pass ``is_alone=True`` if no other kind of send was rejected. The worker then stops if the
+        rejected send came from an in-memory channel.
         """
         rejected = [entry for entry in self.in_epoch if entry.rejection is not None]
         for entry in rejected if is_alone else ():
             if entry.abort_flag is not None and entry.rejection is not None:
+                # Reprocessing would repeat this send forever.
                 self.on_send_lost(entry.rejection)
         return bool(rejected)
 
@@ -638,8 +632,7 @@ class OutputRecordSender(EpochListener):
     def on_abort(self, ended: EpochEnded | None = None) -> None:
         """After an abort, queue the sends of timers, tasks and web views again, in order.
 
-        Sends that reprocessing will repeat are dropped instead. These are the sends that input
-        records caused, directly or through an in-memory channel.
+        Sends that reprocessing will repeat are dropped, including those from in-memory channels.
         """
         del ended
         self.sent = 0
@@ -698,11 +691,7 @@ def _take_savepoint(transaction: TransactionalProducer) -> Savepoint:
 def _classify_time_origin(time_class: type[float] | None) -> OutputTimestampOrigin:
     """Return where the timestamp of a send comes from.
 
-    The program may have set it explicitly. Otherwise it is inherited from the input record, as
-    either that record's Kafka timestamp or another event time.
-
-    ``time_class`` is the class of the send's ``timestamp=`` argument, or None if the argument was
-    omitted.
+    ``time_class`` is the class of the send's ``timestamp=`` argument, or None if it was omitted.
     """
     if time_class is None:
         return OutputTimestampOrigin.EVENT
@@ -719,8 +708,8 @@ def _classify_time_origin(time_class: type[float] | None) -> OutputTimestampOrig
 def can_send_batch(sender: OutputRecordSender) -> bool:
     """Return whether the caller may use `OutputRecordSender.send_batch`.
 
-    The caller must be processing a record in this application's current transaction. The
-    application must also have no ``on_produce_message`` receivers, because they may add headers.
+    A batch needs a current input record, and cannot carry the headers that ``on_produce_message``
+    receivers may add.
     """
     record = current_record()
     return (

@@ -35,10 +35,9 @@ _RECHECK_S = 1.0
 _INTERNAL_SUFFIXES = (REPARTITION_SUFFIX, PAIRS_SUFFIX, ROWS_SUFFIX, LEADER_SUFFIX)
 
 _MARGIN_S = 5.0
-"""Extra seconds that a starting worker waits for an app id conflict to go away.
+"""Seconds beyond the session timeout that a starting worker waits out an app id conflict.
 
-They are added to the session timeout, because a killed worker can stay in the consumer group
-slightly longer than that timeout.
+A killed worker can stay in the consumer group slightly longer than that timeout.
 """
 
 _SESSIONS_TO_WAIT = 3
@@ -137,12 +136,8 @@ class AppIdConflictDetector:
     ) -> set[Partition]:
         """Return the ``partitions`` last owned by another worker that writes any of ``tables``.
 
-        The last owner is read from the metadata of the committed offset. It counts even if it has
-        since released the partition, because a rebalance revokes all partitions from every group
-        member.
-
-        A newly started program that has never owned its partitions is not reported. In such a
-        conflict, the new program must exit, not this worker.
+        A new program that has never owned its partitions is not reported, because that program must
+        exit, not this worker.
         """
         if not partitions:
             return set()
@@ -150,6 +145,8 @@ class AppIdConflictDetector:
         workers = (await self.offset_backup.read_worker_directory()).workers
         writing: set[Partition] = set()
         for partition, at in markers.items():
+            # The last owner counts even if it has released the partition, because a rebalance
+            # revokes all partitions from every group member.
             owner = None if at.marker is None else at.marker.incarnation
             if owner is None or owner == self.context.incarnation:
                 continue

@@ -26,10 +26,9 @@ _FRAMEWORKS: Final = ("faust.", "mode.", "onceflow.engine.")
 """The module prefixes that identify service tasks of Faust, mode and onceflow itself."""
 
 _until_active: ContextVar[Callable[[], Awaitable[None]] | None] = ContextVar("active", default=None)
-"""A context variable that holds a function that waits until this app version is active.
+"""Holds the function that `wait_until_active` awaits.
 
-`wait_until_active` calls that function. The variable is set inside the tasks, timers and crontabs
-that keep running while this version is inactive in a blue/green upgrade.
+It is set in the background tasks that keep running while this app version is inactive.
 """
 
 

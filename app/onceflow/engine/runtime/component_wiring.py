@@ -390,8 +390,8 @@ class EngineComponents:
     def create_epoch_driver(self, *others: EpochListener) -> EpochDriver:
         """Create the `EpochDriver`, which runs the commit protocol.
 
-        Call this only after the two-phase sinks are known. ``others`` are additional listeners for
-        commits and aborts. They are called after the built-in listeners.
+        Call this only after the two-phase sinks are known. The listeners in ``others`` are called
+        after the built-in listeners.
         """
         context, state_registry, clients = self.context, self.state_registry, self.clients
         standby = StandbyEpochListener(
@@ -448,10 +448,8 @@ class EngineComponents:
     def _create_open_epoch(
         self, standby: StandbyEpochListener, others: Iterable[EpochListener]
     ) -> OpenEpoch:
-        """Create the `OpenEpoch`, which represents the work of the current transaction.
-
-        Its listeners for commits and aborts are listed here, in the order in which they are called.
-        """
+        """Create the `OpenEpoch`, which represents the work of the current transaction."""
+        # At each commit and abort, the listeners are called in this order.
         listeners = (
             self.replay_checkpointer,  # before the watermarks lose their previous values
             self.tasks.watermarks,

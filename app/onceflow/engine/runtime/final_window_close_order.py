@@ -26,8 +26,7 @@ if TYPE_CHECKING:
 _BEFORE_END_MS = 100
 """The gap in ms between the end of a Faust window and the start of the next window.
 
-For example, the 10-second window that starts at 0 ends at 9.9. Watermark limits must allow for this
-gap, because a window's result has the window's end as its timestamp.
+For example, the 10-second window that starts at 0 ends at 9.9.
 """
 
 
@@ -82,6 +81,8 @@ class DownstreamWatermarkLimiter:
         """
         limits_ms: dict[FeedingTopics, int] = {}
         for table, feeds, first_ms in self.iter_first_due_times():
+            # A result's timestamp is its window's end, which is `_BEFORE_END_MS` before the next
+            # window starts.
             limit_ms = max(0, first_ms - _emit_delay_ms(table) - _BEFORE_END_MS - 1)
             for each in self._receivers.get((table.name, feeds), ()):
                 limits_ms[each] = min(limit_ms, limits_ms.get(each, limit_ms))

@@ -94,22 +94,14 @@ class PeerVersionTracker:
         )
 
     def reset_read_limits(self) -> None:
-        """Pause the input of a standby version (blue/green upgrade) after a rebalance.
-
-        The rebalance has changed the worker's tasks. Reading resumes once the tables that the
-        standby copies from the active version have been checked again.
-        """
+        """Pause a standby's input after a rebalance, until its table copies are rechecked."""
         self._pending = None
         self._upgrade.limits = dict.fromkeys(self._upgrade.limits, 0)
 
     async def refresh(self, role: UpgradeRole, other_metadata: MetadataRecords) -> None:
         """Read the other version's progress, and update the upgrade plan and the read limits.
 
-        Call this before the upgrade role ``role`` takes effect.
-
-        The caller must read ``other_metadata`` first, and this method then reads the other
-        version's offsets. That order ensures that the offsets cover the records that closed the
-        windows reported in the metadata.
+        Call this before ``role`` takes effect.
 
         Raises:
             ConfigError: this application version cannot build correct state.
@@ -119,6 +111,8 @@ class PeerVersionTracker:
         self.load_renames(other_metadata)
         if reports := find_worker_reports(other_metadata):
             upgrade.closed = merge_closed_windows(reports.values(), upgrade.names)
+        # Read the offsets after `other_metadata`, so that they cover the records that closed the
+        # windows reported there.
         committed = await self._fetch_committed_offsets(role.other)
         if role.stage is UpgradeStage.SHADOW:
             await self._skipped_records.refresh(role.other, other_metadata)
@@ -167,11 +161,9 @@ class PeerVersionTracker:
         }
 
     async def _advance_read_limits(self, limits: Mapping[Partition, int]) -> None:
-        """Let the standby version read its input up to ``limits`` once its tables have caught up.
+        """Let the standby version read up to ``limits`` once its table copies have caught up.
 
-        In a blue/green upgrade, the standby copies tables from the active version. Waiting for
-        these copies ensures that an agent in the standby sees every table entry that the active
-        version had when it processed the same record.
+        Its agents then see every table entry that the active version had at the same record.
         """
         if self._pending is None:
             if limits == self._upgrade.limits or not self._upgrade.is_role_verified:
@@ -186,11 +178,7 @@ class PeerVersionTracker:
                 self._pending, self._upgrade.limits = None, pending.limits
 
     def _list_shared_changelogs(self) -> list[Partition]:
-        """Return the changelog partitions that the standby must copy before it reads more input.
-
-        These changelogs belong to the active version. Only tables that the standby's agents read
-        are included.
-        """
+        """Return the active version's changelog partitions for tables that the standby reads."""
         plan, tasks = self._upgrade.plan, self.tasks.open
         global_tables = {
             table.name for table in self.state_registry.list_tables() if table.is_global

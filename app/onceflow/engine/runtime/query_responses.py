@@ -27,9 +27,8 @@ def to_client_error(error: OnceflowError) -> Unanswered:
 def build_response(shape: RowDecoder, query: StateQuery, parts: list[ResponseJson]) -> ResponseJson:
     """Merge the query results of several partitions into the response for the client.
 
-    If the table has one value per key, the response has a ``value`` field. Otherwise it has a
-    ``rows`` list. If the key is found in several partitions, the response always has ``rows``, and
-    ``is_split`` is true.
+    The response has ``value`` if the table has one value per key, and ``rows`` otherwise. A key
+    found in several partitions always gets ``rows``, with ``is_split`` set.
     """
     rows = [row for part in parts for row in part["rows"]]
     having = [part for part in parts if part["rows"]] or parts[:1]

@@ -120,8 +120,7 @@ class QueryService(EpochListener):
         self._after: dict[TaskStore, str] = {}
         """Caches each store's committed input offsets, in the format of a query's ``after=``.
 
-        A client passes this string to a later query to get a result that is at least as recent. The
-        cache is cleared at every commit or abort.
+        The cache is cleared at every commit or abort.
         """
         self._owner_searches: dict[TaskId, asyncio.Task[None]] = {}
         """Maps each reassigned stream task to the asyncio task that searches for its new owner."""
@@ -187,12 +186,10 @@ class QueryService(EpochListener):
             raise to_client_error(error) from error
 
     def handle_http_query(self, pending: PendingQuery) -> None:
-        """Answer an interactive query that the HTTP thread has passed to the event loop.
-
-        A weak read of a local value is answered synchronously, and other queries run in an asyncio
-        task. On a busy worker, starting a task takes several times as long as the synchronous read.
-        """
+        """Answer an interactive query that the HTTP thread has passed to the event loop."""
         try:
+            # Try a synchronous read first. On a busy worker, starting a task takes several times as
+            # long.
             found = (
                 self._read_local_value(pending.query)
                 if pending.query.read is ReadConsistency.WEAK
@@ -212,8 +209,7 @@ class QueryService(EpochListener):
     def _read_local_value(self, query: StateQuery) -> ResponseJson | None:
         """Return the response to a single-key query from this worker's store (the fast path).
 
-        Return None if the entry is not local or cannot be read yet. The caller then uses the
-        general path.
+        None means that the caller must use the general path.
         """
         if not self.is_ready or not query.is_simple_lookup:
             return None
@@ -452,11 +448,7 @@ class QueryService(EpochListener):
     async def _route_partitions(
         self, target: QueryTarget, query: StateQuery, numbers: list[int]
     ) -> tuple[list[int], dict[Incarnation, list[int]]]:
-        """Decide which partitions this worker answers itself, and which it forwards.
-
-        Return the local partition numbers, and a dict that maps each other worker to its partition
-        numbers.
-        """
+        """Return the partitions to answer locally, and the partitions to forward, by owner."""
         count = target.partition_count
         if not query.owner:
             remote = [n for n in numbers if self._get_readable_store(target, n, query.read) is None]
@@ -483,9 +475,7 @@ class QueryService(EpochListener):
     def is_partition_local(self, target: QueryTarget, number: int) -> bool:
         """Return whether this worker currently owns a table partition and can answer for it.
 
-        The partition must be assigned to this worker, and the transaction in which the worker took
-        it over must have committed. Before that commit, the store may be open, but it has no
-        committed offsets to report.
+        It cannot answer until its takeover commits, because it has no committed offsets to report.
         """
         task = self.tasks.open.get(TaskId(target.partition_count, number))
         if task is None or number not in target.source.parts:
@@ -551,11 +541,9 @@ class QueryService(EpochListener):
     def build_freshness_info(
         self, copy: StoredTablePartition, task: TaskId, *, is_here: bool
     ) -> ResponseJson:
-        """Return the ``as_of`` part of a query response, which shows how current the data is.
+        """Return the ``as_of`` part of a query response, which shows how current ``copy`` is.
 
-        ``copy`` is the local table partition that was read. ``is_here`` is whether this worker owns
-        that partition. If it does, the result includes the committed input offsets. Otherwise it
-        includes the age of the copy.
+        ``is_here`` is whether this worker owns the partition.
         """
         here = self.tasks.open.get(task)
         as_of: ResponseJson = {
@@ -790,10 +778,9 @@ def _build_row_filter(query: StateQuery) -> RowFilter:
 def _extend_filter_to_equal_keys(
     row_filter: RowFilter, query: StateQuery, copy: StoredTablePartition, shape: RowDecoder
 ) -> RowFilter:
-    """Return a row filter for all stored keys that equal the query's ``equal_to=`` key.
+    """Return a row filter for the stored keys that equal the query's ``equal_to=``, if set.
 
-    Keys that are equal in Python may have different encodings in the store. Without ``equal_to=``,
-    the filter is returned unchanged.
+    Keys that are equal in Python may have different encodings in the store.
     """
     if not query.equal_to:
         return row_filter
@@ -811,8 +798,7 @@ def _read_version_at(
 ) -> RowPage:
     """Return the value that a key of a versioned table had at the query's timestamp.
 
-    ``number`` is the partition to read. ``forms`` are the encodings that the key may have in the
-    store, and are tried in order.
+    ``forms`` are the key's possible encodings, which are tried in order.
     """
     for form in forms:
         version = target.source.parts[number].find_committed_version(form, query.at_ms)

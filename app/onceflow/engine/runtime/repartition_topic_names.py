@@ -57,10 +57,9 @@ def get_group_by_topic_prefixes(context: WorkerContext) -> tuple[str, str]:
 
 
 def _find_required_name_form(context: WorkerContext, existing: Collection[str]) -> str:
-    """Return the naming scheme to which the repartition topics must switch, or "".
+    """Return the naming scheme ("long" or "short") of the existing repartition topics.
 
-    The result is "long" or "short" if the topics already exist in Kafka under that scheme. It is ""
-    if the current scheme fits.
+    Return "" if the current scheme fits.
     """
     names = context.other_names
     others = {*names.values()} - context.repartition_topics
@@ -91,12 +90,8 @@ async def check_repartition_names(context: WorkerContext, clients: KafkaClients)
 def adopt_repartition_names(components: EngineComponents, command: Sequence[str] = ()) -> None:
     """Restart this CLI process if needed, so that it uses the existing repartition topics.
 
-    The topic names are chosen when the application is imported, so switching to other names needs a
-    new process. The process is replaced by ``command``, which defaults to the current command line.
-
-    This function blocks while it queries Kafka. If Kafka does not respond, the names stay
-    unchanged. A CLI command then reports the connection error itself, and a worker later calls
-    `check_repartition_names`.
+    The new process runs ``command``, by default the current command line. This function blocks
+    while it queries Kafka. If Kafka does not respond, the topic names stay unchanged.
     """
     own, names = f"{components.app.conf.id}-", components.context.other_names
     agents = () if components.context.has_other_version else components.app.agents.values()
@@ -105,6 +100,8 @@ def adopt_repartition_names(components: EngineComponents, command: Sequence[str]
     if not wanted or has_name_suffix():
         return
     config = components.clients.config
+    # A CLI command reports a connection error itself, and a worker later calls
+    # `check_repartition_names`.
     with suppress(ConfigError, Unreachable), closing(KafkaAdmin(config)) as admin:
         check_local_broker_listens(config.bootstrap_servers)
         existing |= admin.client.run_request(
@@ -116,6 +113,7 @@ def adopt_repartition_names(components: EngineComponents, command: Sequence[str]
     ) and FORM_VARIABLE not in os.environ:
         sys.stdout.flush()
         environ = {**os.environ, FORM_VARIABLE: form}
+        # The names are chosen when the application is imported, so other names need a new process.
         os.execve(sys.executable, [*(command or sys.orig_argv)], environ)  # noqa: S606 - our own
 
 

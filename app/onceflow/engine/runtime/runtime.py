@@ -64,11 +64,10 @@ from onceflow.settings import Settings
 log = EventLogger(__name__)
 
 _IDLE_S = 4.0
-"""How often, in seconds, an idle worker runs its periodic housekeeping.
+"""How often, in seconds, an idle worker runs its housekeeping, including the stall check.
 
-Housekeeping includes the check for a stalled worker. The stall detector counts only a limited
-amount of time between two checks. This interval must stay below that limit, or the detector would
-underestimate how long the worker has been stalled.
+It must stay below the most time that the stall detector counts between two checks, or stalls would
+be underestimated.
 """
 
 _METRICS_FRESH_S = 1.0
@@ -97,9 +96,7 @@ def get_runtime(app: AppT) -> EngineRuntime:
 class EngineRuntime(EngineComponents):
     """Starts and stops the engine of one app in this process, and updates its metrics.
 
-    The class extends `EngineComponents`, because it uses nearly all components. Commands and tests
-    can therefore reach each component as an attribute of `get_runtime(app)`. No method is
-    overridden.
+    Each component is an attribute of `get_runtime(app)`, inherited from `EngineComponents`.
     """
 
     def __init__(
@@ -243,10 +240,7 @@ class EngineRuntime(EngineComponents):
                 agent.register_async_calls(self.intake.calls)
 
     def _subscribe_to_role_changes(self) -> None:
-        """Notify components of this version's blue/green upgrade role, now and on every change.
-
-        The components handle async I/O, external calls, background tasks and the status page.
-        """
+        """Notify components of this version's blue/green upgrade role, now and on every change."""
         self.background.restrict_leader_to_active_version()
         self.app.exit_stack.callback(self.call_guard.close)
         for part in (self.intake.calls, self.call_guard, self.background, self.status):
@@ -386,18 +380,14 @@ class EngineRuntime(EngineComponents):
             await declare_changelogs()
 
     async def describe_topics(self, names: list[str]) -> list[str]:
-        """Prepare the topics and producers before the worker subscribes to ``names``.
-
-        Create missing topics, and record the ids of the input, outbox and changelog topics. Then
-        wait for the producers, and start the outbox sinks.
+        """Prepare topics, producers and outbox sinks before the worker subscribes to ``names``.
 
         Returns:
             The topics to subscribe to. An input topic is left out if its agent needs a topic with
             an invalid name.
 
         Raises:
-            NameRefused: a topic name is invalid, and a table, a join or a bounded run depends on
-                that topic.
+            NameRefused: a table, join or bounded run needs a topic with an invalid name.
         """
         topic_creator = self.topic_creator
         await topic_creator.create_declared_topics()
@@ -476,17 +466,15 @@ class EngineRuntime(EngineComponents):
         self.status.measure()
 
     def _trim_repartition_topics(self) -> None:
-        """Delete the already processed records from the repartition topics.
+        """Delete processed records from the repartition topics, which have unlimited retention.
 
-        Kafka would never delete them, because these topics have unlimited retention.
-
-        The first call also warns about repartition topics whose records no stream reads. All
-        streams have started by the time of that call.
+        The first call also warns about repartition topics that no stream reads.
         """
         now_s = env.monotonic()
         if now_s - self._trimmed_s < TRIM_INTERVAL_S:
             return
         self._trimmed_s = now_s
+        # All streams have started by now.
         if not self._has_checked_orphans:
             self._has_checked_orphans = True
             asyncio.ensure_future(

@@ -130,13 +130,10 @@ class WorkerStallMonitor:
     def _count_progress_of_awaited_partitions(self, committed: Mapping[Partition, Offset]) -> None:
         """Count a waiting partition as progressing if the partitions that it waits for progress.
 
-        This keeps such a partition from being reported as stalled. A partition can wait for:
-
-        - the source topic of a table;
-        - an agent that is still reading earlier batches of other partitions;
-        - the end of backpressure, which has stopped all fetching.
+        This keeps such a partition from being reported as stalled.
         """
         intake = self.intake
+        # Backpressure stops all fetching, so a partition may wait for any other partition.
         if intake.poll is not None and intake.poll.flow is not BackpressureState.OPEN:
             moved = sum(committed.values())
             for partition, at in committed.items():
@@ -145,6 +142,7 @@ class WorkerStallMonitor:
         for held in intake.get_waiting_partitions(DeliveryWaitReason.TABLES):
             awaited = intake.waits.get_awaited_partitions(held.partition)
             held.moved = sum(committed.get(each, 0) for each in awaited)
+        # A partition may wait for an agent that still reads earlier batches of other partitions.
         for cursor in self.gate.cursors:
             moved = sum(committed.get(each, 0) for each in cursor.done)
             for partition, done in cursor.done.items():
@@ -199,10 +197,9 @@ class WorkerStallMonitor:
         return f"{what} for {stall.stalled_s:.0f} s; {cause}"
 
     async def _exit_if_brokers_respond(self, why: str) -> None:
-        """Make the stalled worker exit with an error, provided that the brokers respond.
+        """Make the stalled worker exit with the error ``why``, provided that the brokers respond.
 
-        If the brokers are down, a restart would not help, so the worker keeps running. ``why``
-        describes the stall in the error message.
+        While the brokers are down, a restart would not help.
         """
         try:
             await self.clients.admin.fetch_end_offsets(

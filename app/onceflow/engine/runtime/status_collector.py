@@ -126,8 +126,7 @@ def summarize_consumer_group(
 class StatusCollector(EpochListener):
     """Collects one worker's status for the status page, health checks and metrics.
 
-    The collector does not change how the other components behave. It takes the whole
-    `EngineComponents` object, because the status page reports on most components.
+    It does not change how the other components behave.
     """
 
     def __init__(self, runtime: EngineComponents, queries: QueryService) -> None:
@@ -274,8 +273,7 @@ class StatusCollector(EpochListener):
     def _measure_commit_duration(self) -> float:
         """Return how many seconds the commit in progress has taken so far, or 0 if there is none.
 
-        The time that the agents need to finish their current records before the commit is not
-        included.
+        The wait for the agents to finish their records is not included.
         """
         gate, now_s = self._runtime.gate, env.monotonic()
         if not gate.closed or not gate.is_drained():

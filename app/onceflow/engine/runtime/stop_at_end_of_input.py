@@ -73,8 +73,7 @@ The timeout is longer than a broker restart takes.
 _WATERMARK_WAIT_S = 10.0
 """How many seconds a bounded run waits for the watermarks of internal topics to catch up.
 
-The watermark of an internal topic lags a few seconds behind its source topics. The wait is an
-optimization: without it, closing the windows takes longer but gives the same results.
+They lag by a few seconds. Waiting closes the windows faster, and does not change the results.
 """
 
 
@@ -166,11 +165,7 @@ def _get_output_topics(reached: Any) -> list[str]:
 
 
 def _get_closing_schedule(table: Any) -> WindowClosingSchedule:
-    """Return the periodic schedule of event times at which a table's windows can close.
-
-    For tumbling and hopping windows with a grace period, the period is the window step. Other
-    tables get `EACH_SECOND`.
-    """
+    """Return the periodic schedule of event times at which a table's windows can close."""
     if isinstance(table, WindowedAggregate):
         spec = table.spec
         is_fixed = spec.gap_ms is None and table.follows_clock
@@ -318,10 +313,9 @@ class BoundedRunDriver:
             is_whole = not self._find_unowned_partitions()
 
     async def _wait_for_ttl_expiry(self) -> None:
-        """Wait until the table entries whose event-time TTL has expired are deleted.
+        """Wait until entries past their event-time TTL are deleted, and the results are processed.
 
-        Also wait until the records that their expiry produced are processed. The watermark is not
-        advanced, so unexpired entries remain.
+        The watermark is not advanced, so unexpired entries remain.
         """
         tables = [
             each
@@ -357,9 +351,8 @@ class BoundedRunDriver:
     async def _close_local_windows(self) -> None:
         """Close all of this worker's windows at the end of a bounded run.
 
-        The result of a closed window may open another window, which is then closed too. This loop
-        ends, because a result can go only into a later window. A timer that keeps rescheduling
-        itself would never end, so it fires only a limited number of times.
+        This includes the windows that their results open. A timer that keeps rescheduling itself
+        fires only a limited number of times.
         """
         watermarks = self.tasks.watermarks
         # Windows that the input has passed close together; stepwise would take much longer.
@@ -381,6 +374,8 @@ class BoundedRunDriver:
             gate=self.gate,
         )
         is_read = False
+        # A result can go only into a later window, so windows eventually run out. The limit on
+        # rounds is for timers that keep rescheduling themselves.
         for _ in range(
             2 * (1 + len(self.context.partition_counts) + len(self.state_registry.list_tables()))
         ):
@@ -425,13 +420,8 @@ class BoundedRunDriver:
     ) -> dict[FeedingTopics, int]:
         """Wait until emitted window results are processed, then return the watermark limits.
 
-        ``awaited`` are the topics that carry these results. A limit is the highest watermark
-        allowed for a table that consumes the window results of other tables. The limits are keyed
-        by the table's input topics.
-
-        More windows may close during the wait, and each result may open a window in a downstream
-        table. Each limit is therefore computed both before and after the final wait, and the lower
-        value is used.
+        ``awaited`` are the topics that carry these results. Each limit is the highest watermark
+        allowed for a downstream table, keyed by the table's input topics.
         """
         if not chained.has_downstream_tables or not awaited:
             return {}
@@ -443,6 +433,8 @@ class BoundedRunDriver:
             await self._wait_for_all_partitions()  # A missing upstream task would set no limit.
             if self.produced.isdisjoint(awaited):
                 break
+        # More windows may have closed during the wait, and their results may open downstream
+        # windows. So use the lower of the limits from before and after the wait.
         after = chained.compute_watermark_limits_ms()
         return before | {each: min(at_ms, before.get(each, at_ms)) for each, at_ms in after.items()}
 
@@ -465,10 +457,9 @@ class BoundedRunDriver:
         return max(watermarks_ms, default=0) + max(delays_ms, default=0)
 
     def _count_open_windows(self, last_ms: int) -> dict[str, int]:
-        """Return ``{label: count}`` of the windows, sessions and timers that are left to close.
+        """Return ``{label: count}`` of the windows, sessions and timers due by ``last_ms``.
 
-        Only those that are due by the watermark ``last_ms`` count. The result is for the progress
-        log, so it is recomputed only once per log interval.
+        The count is for the progress log, and is recomputed only once per log interval.
         """
         if not self._open_windows or env.monotonic() - self._logged_s > LOG_INTERVAL_S:
             self._open_windows = sum(
@@ -480,11 +471,7 @@ class BoundedRunDriver:
         return {"open windows, sessions and timers": self._open_windows}
 
     def _may_have_chained_tables(self) -> bool:
-        """Return whether one event-time table may consume the window results of another table.
-
-        The answer is a conservative guess: it is True if the app has several event-time tables. A
-        real dependency shows only when results arrive, and the first windows may have no results.
-        """
+        """Return whether one event-time table may consume the window results of another table."""
         tables = [
             each
             for each in self.state_registry.list_state_sources()
@@ -493,6 +480,8 @@ class BoundedRunDriver:
         of_joins = {
             id(each.unmatched_timers) for each in tables if isinstance(each, StreamJoinBufferTable)
         }
+        # A conservative guess: a real dependency shows only when results arrive, and the first
+        # windows may have no results.
         return len([each for each in tables if id(each) not in of_joins]) > 1
 
     def _has_feedback_topic(self) -> bool:
@@ -529,18 +518,16 @@ class BoundedRunDriver:
 def _limit_closing_to_first_results(
     closing: WindowClosingTargetWatermark, chained: DownstreamWatermarkLimiter
 ) -> None:
-    """Limit the target watermark so that downstream windows do not miss aggregate results.
+    """Limit ``closing`` so that downstream windows miss no results of a columnar aggregate.
 
-    This applies if the results of a columnar aggregate feed another window. The watermark in
-    ``closing`` then advances only to the time at which the aggregate's next window closes.
-
-    The limit must be set in advance. An aggregate sends its results only at the end of a
-    transaction, and by then the watermark has already advanced.
+    The watermark then advances only until the aggregate's next window closes.
     """
     for table, feeds, first_ms in chained.iter_first_due_times():
         if isinstance(table, WindowedAggregate) and first_ms <= closing.get_watermark_limit_ms(
             feeds
         ):
+            # Set the limit in advance. An aggregate sends its results at the end of a transaction,
+            # when the watermark has already advanced.
             closing.limit_after_callback(
                 first_ms, [e for e in closing.awaited if table.sends_results_to({e})]
             )

@@ -64,9 +64,8 @@ async def check_no_input_before_rescale(
 ) -> None:
     """Check that a new app version does not rebuild tables from records older than a rescale.
 
-    A rescale moves keys to other partitions, but old records stay where they are. A version that
-    rereads all input would therefore split a key's state between two partitions. ``other`` is the
-    previous application version.
+    Such records would split a key's state between two partitions. ``other`` is the previous
+    application version.
 
     Raises:
         ConfigError: an input topic still has records from before a rescale. The exit code is 2.

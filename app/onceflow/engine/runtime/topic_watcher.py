@@ -71,10 +71,9 @@ class TopicChangeWatcher:
         self._running_check: asyncio.Task[None] | None = None
 
     async def pin_topic_ids(self, read: Iterable[str], outboxes: Iterable[str]) -> None:
-        """Record the topic ids of the input, outbox and changelog topics, and run a first check.
+        """Record and check the ids of the input (``read``), outbox and changelog topics.
 
-        The argument ``read`` lists the input topics. Later checks compare against the recorded ids
-        to detect a topic that was deleted and recreated.
+        Later checks use these ids to detect a topic that was deleted and recreated.
         """
         self._read.update(read)
         self._outboxes = frozenset(outboxes)
@@ -144,15 +143,12 @@ class TopicChangeWatcher:
         )
 
     def _require_topic_ids(self, topics: Mapping[str, TopicDescription]) -> None:
-        """Raise `ConfigError` if the brokers report no topic ids and the settings require them.
-
-        Only a topic id shows reliably whether a topic was deleted and recreated. A record cannot
-        identify a topic, because retention may delete it. The group's committed offsets cannot
-        either, because they expire, or a running worker commits them again.
-        """
+        """Raise `ConfigError` if the brokers report no topic ids and the settings require them."""
         unidentified = [name for name, topic in topics.items() if topic.topic_id == NO_TOPIC_ID]
         if not unidentified:
             return
+        # Only a topic id reliably shows that a topic was recreated. Records are deleted by
+        # retention, and committed offsets expire or are committed again by a running worker.
         if self.context.settings.topic_ids == "required":
             raise ConfigError(
                 f"This worker is stopping, because {NO_TOPIC_IDS}: "

@@ -471,8 +471,7 @@ def _get_table_windows(table: Any) -> WindowDimensions | None:
 async def warn_of_orphaned_records(context: WorkerContext, clients: KafkaClients) -> None:
     """Log a warning for each internal topic that has unread records but no reader any more.
 
-    The names of internal topics are derived from the names of `group_by()` calls, joins and agents.
-    If a deployment renames or removes any of these, the records in the old topic stay unread.
+    This happens when a deployment renames or removes an agent, a join or a `group_by()`.
     """
     own = f"{context.app.conf.id}-"
     others = {

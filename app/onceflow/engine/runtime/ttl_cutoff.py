@@ -13,13 +13,9 @@ def get_ttl_ms(source: object) -> int | None:
 
 
 def compute_ttl_cutoff_ms(watermarks: TaskWatermarks, source: object, number: int) -> int | None:
-    """Return the TTL cutoff: entries last written at or before this time have expired.
+    """Return the TTL cutoff: committed entries last written at or before it have expired.
 
-    The result applies to the committed entries of the table partition ``number``. It is None if the
-    table has no TTL or no watermark yet.
-
-    Only the committed watermark is used. The uncommitted watermark could hide an entry that the
-    current transaction has just renewed.
+    Return None if the table has no TTL, or its partition ``number`` has no watermark yet.
     """
     if not isinstance(source, StoredTable) or source.kind.ttl_ms is None:
         return None
@@ -28,5 +24,7 @@ def compute_ttl_cutoff_ms(watermarks: TaskWatermarks, source: object, number: in
     task = watermarks.tasks.get(TaskId(source.partition_count, number))
     if task is None:
         return None
+    # Use the committed watermark. The uncommitted watermark could hide an entry that the current
+    # transaction has just renewed.
     now_ms = task.watermarks.table_watermark_ms(watermarks.feeding_topics(source, task))
     return None if now_ms is None else now_ms - source.kind.ttl_ms

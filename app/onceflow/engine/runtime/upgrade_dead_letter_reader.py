@@ -39,10 +39,9 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
 
 MetadataReader: TypeAlias = Callable[[str], Awaitable[MetadataRecords]]
-"""An async function that returns the metadata records of an application version.
+"""An async function that returns the metadata records of the app version with a given id.
 
-It takes the version's application id. The result is empty if the version's offset backup topic does
-not exist.
+The result is empty if the version's offset backup topic does not exist.
 """
 
 
@@ -69,9 +68,9 @@ async def _read_version_metadata(clients: KafkaClients, version: str) -> Metadat
 def _read_to_end(
     clients: KafkaClients, starts: Mapping[Partition, int], take: Callable[[RecordRun], None]
 ) -> dict[Partition, int]:
-    """Read partitions from the offsets in ``starts`` to their ends. This function blocks.
+    """Pass each batch from the offsets in ``starts`` to the partitions' ends to ``take``.
 
-    ``take`` is called with each batch of records. Return the final read position of each partition.
+    Return the final read positions. This function blocks.
     """
     with closing(clients.open_reader(starts)) as reader:
         for run in chain.from_iterable(poll_until_end(reader)):
@@ -91,10 +90,9 @@ def get_previously_active_versions(metadata: MetadataRecords) -> dict[str, Agent
 
 
 def load_version_history(context: WorkerContext, metadata: MetadataRecords) -> None:
-    """Load the formerly active application versions from metadata into the upgrade state.
+    """Load the formerly active versions from this version's metadata into the upgrade state.
 
-    ``metadata`` holds this version's metadata records. Call this function before the upgrade role
-    in those records takes effect.
+    Call this before the upgrade role in ``metadata`` takes effect.
     """
     app, lineage = context.app, context.upgrade.lineage
     lineage.set_identity(str(app.conf.id), app.agents, metadata)
@@ -186,16 +184,10 @@ class StandbySkippedRecordTracker:
         self._inherited: MetadataRecords = {}
         """A cache of the permanent metadata records of inactive application versions.
 
-        Permanent records are kept even after their version is deleted. They describe dead-letter
-        records and previously deleted versions. They can be cached because they do not change.
+        Permanent records never change, and are kept even after their version is deleted.
         """
         self._permanent_records: MetadataRecords | None = None
-        """The metadata records from which `UpgradeState.left_out` was last computed.
-
-        `UpgradeState.left_out` holds the input records that the standby version skips. Only
-        permanent metadata records are used, which are kept even after their application version is
-        deleted.
-        """
+        """The permanent metadata records from which `UpgradeState.left_out` was last computed."""
 
     async def refresh(self, other: str, other_metadata: MetadataRecords) -> None:
         """Read the active version's new dead-letter records, so that the standby skips their input.

@@ -84,17 +84,15 @@ class StandbyPlanner:
         metadata: MetadataRecords,
         predecessor_metadata: MetadataRecords | None,
     ) -> None:
-        """Decide whether this version copies or rebuilds the previous version's tables.
+        """Decide whether to copy or rebuild the previous version's tables, and set the manifest.
 
-        The decision is stored in the manifest, the published description of this version. The
-        settings decide until this version first becomes active. After that the stored manifest
-        decides, because a rollback must not copy a rebuilt table back.
+        The decision is final once this version has been active.
 
         Args:
             role: this version's upgrade role.
             metadata: this version's metadata records.
-            predecessor_metadata: the previous version's metadata records. It is None unless this
-                version is the standby of the previous version.
+            predecessor_metadata: the previous version's metadata records. None unless this version
+                is its standby.
 
         Raises:
             ConfigError: the previous version's tables cannot be copied.
@@ -102,6 +100,8 @@ class StandbyPlanner:
         upgrade, settings = self._upgrade, self._context.settings
         after = upgrade.version_info.after
         manifest = find_manifest(metadata) or Manifest(ancestors=(after,) if after else ())
+        # The settings decide only until this version first becomes active. After that the stored
+        # manifest decides, because a rollback must not copy a rebuilt table back.
         if predecessor_metadata is not None and not find_deactivation(metadata).period:
             theirs, before = (
                 find_manifest(predecessor_metadata),
@@ -146,11 +146,7 @@ class StandbyPlanner:
             )
 
     def _check_no_rebuild_after_activation(self, manifest: Manifest) -> None:
-        """Raise `ConfigError` if tables were added to ``rebuild=`` after this version went active.
-
-        ``manifest`` is the stored description of this application version, which lists the original
-        tables.
-        """
+        """Raise `ConfigError` if ``rebuild=`` gained tables after this version went active."""
         if added := sorted({*self._resolve_rebuild_setting()} - {*manifest.rebuild}):
             raise ConfigError(
                 f"{self._app_id} has already been active, so it cannot rebuild {', '.join(added)} "

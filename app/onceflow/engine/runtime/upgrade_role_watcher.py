@@ -264,13 +264,11 @@ class UpgradeRoleWatcher:
     async def prepare_partition_takeover(self) -> None:
         """Run the blue/green upgrade checks before this worker takes over partitions.
 
-        This method also arranges for the upgrade role to be read again after the takeover. No
-        records are processed until that read completes.
+        No records are processed until the upgrade role has been read again after the takeover.
 
         Raises:
-            ConfigError: an upgrade is in progress and the worker lacks permission to write to its
-                offset backup topic. Also raised if the upgrade would give the worker's tables wrong
-                contents. The exit code is 2.
+            ConfigError: the upgrade cannot write to the offset backup topic, or would produce wrong
+                state. The exit code is 2.
         """
         upgrade = self._upgrade
         has_backup = self.offset_backup.is_enabled
@@ -305,10 +303,9 @@ class UpgradeRoleWatcher:
             self.inbox.spawn(self._verify_role_after_takeover(self._claims))
 
     async def _verify_role_after_takeover(self, claim: int) -> None:
-        """Read the upgrade role again once a partition takeover commits, then resume processing.
+        """Reread the upgrade role once takeover number ``claim`` commits, and resume processing.
 
-        ``claim`` is the takeover's sequence number. Processing is not resumed if a newer takeover
-        has started in the meantime.
+        Processing stays paused if a newer takeover has started.
         """
         await self.get_epochs().ready.wait()
         await self._retry_while_offsets_pending(

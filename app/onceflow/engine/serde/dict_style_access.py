@@ -42,11 +42,9 @@ class AttributeDict(dict[str, Any]):
 class _InstanceOnlyMethod:
     """A descriptor for a method that is visible on instances but not on their class.
 
-    If the method were visible on the class, it could be mistaken for a field's default value.
-
-    The argument ``rivals`` is a list of method names, such as ``__getattr__``. Adding this method
-    would change the behaviour of those methods. So if the class defines any of them, this method is
-    hidden on instances too.
+    On the class, it could be mistaken for a field's default value. ``rivals`` names the methods
+    whose behaviour it would change, such as ``__getattr__``. A class that defines a rival hides the
+    method on instances too.
     """
 
     def __init__(self, name: str, function: Callable[..., Any], *rivals: str) -> None:

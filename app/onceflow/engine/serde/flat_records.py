@@ -17,10 +17,9 @@ from onceflow.columns.json_parsing import copy_bytes_to_free_spare_buffer, encod
 from onceflow.engine.serde.json_codec import get_faust_model_options
 
 FlatRecordEncoder: TypeAlias = Callable[[Any], bytes | None]
-"""A function that encodes a flat Faust record as JSON.
+"""A function that encodes a Faust record of only strings, numbers and None as JSON.
 
-A record is flat if its fields hold only strings, numbers and None. The function returns None if the
-record needs the general encoder.
+It returns None if the record needs the general encoder.
 """
 
 _ENCODING_ATTRIBUTES = (
@@ -31,11 +30,9 @@ _ENCODING_ATTRIBUTES = (
 
 
 def build_flat_record_encoder(model: type[Any]) -> FlatRecordEncoder | None:
-    """Return a fast JSON encoder for the flat instances of the Faust record class ``model``.
+    """Return a `FlatRecordEncoder` for the Faust record class ``model``, not its subclasses.
 
-    An instance is flat if its fields hold only strings, numbers and None. The encoder does not
-    apply to subclasses. Return None if the class cannot use it, for example because it customizes
-    its JSON.
+    Return None if the class cannot use one, for example because it customizes its JSON.
     """
     if not _writes_fields_unchanged(model):
         return None

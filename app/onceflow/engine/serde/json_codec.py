@@ -40,8 +40,7 @@ JSON_OPTIONS = orjson.OPT_NON_STR_KEYS | orjson.OPT_UTC_Z
 _EXTERNAL_OPTIONS = JSON_OPTIONS | orjson.OPT_PASSTHROUGH_DATACLASS
 """The orjson options for JSON that other programs read, such as topic values.
 
-With these options, orjson does not encode dataclasses itself. It passes them to the conversion
-function.
+They make orjson pass dataclasses to the conversion function.
 """
 
 _STRING_KEY_OPTIONS = _EXTERNAL_OPTIONS & ~orjson.OPT_NON_STR_KEYS
@@ -127,17 +126,14 @@ def write_json(value: Any, convert: Callable[[Any], Any] = _as_external) -> byte
         text = _dump_with_fallback(value, convert, _EXTERNAL_OPTIONS)
     # orjson writes None, NaN and infinity alike as null. Counting is faster than `in` here.
     nulls = text.count(b"null")
+    # If None values account for all nulls, the search for NaN can be skipped.
     if not nulls or nulls == _count_none_members(value) or _has_only_finite_floats(value, convert):
         return text
     return encode_stdlib_json(_to_json_types(value, convert, _EXTERNAL_OPTIONS))
 
 
 def _count_none_members(value: Any) -> int:
-    """Return the number of None values at the top level of a dict, or 0 for other types.
-
-    orjson writes both None and NaN as null. If this count equals the number of nulls in the JSON,
-    the caller can skip the search for NaN.
-    """
+    """Return the number of None values at the top level of a dict, or 0 for other types."""
     return (
         list(cast("dict[str, Any]", value).values()).count(None) if value.__class__ is dict else 0
     )
@@ -254,11 +250,7 @@ _FAUST_FIELD_SETTER: Callable[[Any, Any, Any], None] = cast("Any", fields.FieldD
 
 
 def _set_field(self: Any, instance: Any, value: Any) -> None:
-    """Set a field of a Faust record; a faster replacement for `FieldDescriptor.__set__`.
-
-    If Faust would not convert the value, it is stored directly. Otherwise Faust's own setter is
-    called.
-    """
+    """Set a field of a Faust record; a faster replacement for `FieldDescriptor.__set__`."""
     if type(self) in _PLAIN_FIELDS and not (self.coerce or self.tag):
         instance.__dict__[self.field] = value
     else:
@@ -323,11 +315,7 @@ def _install_time_parser(model: type[Any]) -> None:
 
 
 def has_custom_decoding(record: type[Any]) -> bool:
-    """Return whether decoding a `faust.Record` class needs more than matching field names.
-
-    This is the case with polymorphic fields, a custom ``from_data``, or a field with a different
-    name in the JSON.
-    """
+    """Return whether decoding a `faust.Record` class needs more than matching field names."""
     options = record._options  # noqa: SLF001 - Faust's description of the class
     return (
         options.polymorphic_fields
@@ -387,12 +375,10 @@ def is_direct_json_field(record: Any, name: str) -> bool:
 
 
 def get_unconverted_field_names(record: type[Any]) -> list[str] | None:
-    """Return a Faust record's field names, if its fields need no conversion after decoding.
+    """Return a Faust record's field names, or None if Faust converts any field when decoding.
 
-    Return None if Faust converts any field of the class.
-
-    Without conversions, the decoded JSON can be used directly as the record's ``__dict__``. The
-    exception is JSON with a null that Faust would replace with the field's default.
+    Without conversions, the decoded JSON can serve as the record's ``__dict__``. The caller must
+    still handle nulls, which Faust replaces with the field's default.
     """
     return None if _has_field_conversions(record) else [*get_faust_model_options(record).fields]
 

@@ -68,10 +68,9 @@ be restored from the record's key bytes.
 """
 
 _INEXACT: Final = "?"
-"""The placeholder in an ``onceflow-key`` header for a key that cannot be restored exactly.
+"""The class name in an ``onceflow-key`` header if the key cannot be restored exactly.
 
-This header carries the key of a repartitioned record, normally with the key's class name. The
-placeholder replaces that name. Decoding such a header raises `KeyDecodeError`.
+Decoding such a header raises `KeyDecodeError`.
 """
 
 _JSON_STRING: Final = re.compile(rb'"(?:[^"\\]|\\.)*"')
@@ -143,14 +142,11 @@ def _get_unreadable_computed_fields(kind: Any) -> set[str]:
 def _accept_write_only_fields(
     kind: Any, read: Callable[[bytes | None], Any]
 ) -> Callable[[bytes | None], Any]:
-    """Wrap a key decoder so that it accepts JSON that a pydantic class writes but rejects.
-
-    There are two cases. A model that forbids extra fields rejects its computed fields, so these are
-    removed. An aliased field of a dataclass may be written under its name or its alias, so either
-    is accepted.
-    """
+    """Wrap a key decoder so that it accepts JSON that a pydantic class writes but rejects."""
+    # A model that forbids extra fields rejects its own computed fields.
     computed = _get_unreadable_computed_fields(kind)
     aliases: dict[str, set[str]] = {}
+    # An aliased field of a dataclass may be written under its name or its alias.
     if _is_pydantic_dataclass(kind):
         for name, field in kind.__pydantic_fields__.items():
             given = (field.validation_alias, field.serialization_alias)

@@ -43,10 +43,9 @@ _ATOMS: Final = frozenset(
 """The scalar key classes, which have no components."""
 
 DIGITS_MAX: Final = 40
-"""The maximum number of digits on each side of the point for comparing `Decimal` keys.
+"""The most digits on each side of the point for which equal `Decimal` keys are recognized.
 
-Within this limit, equal keys such as 1.5 and 1.50 are recognized as the same key. For comparison,
-SQL allows 38 digits in total.
+For example, 1.5 and 1.50 are the same key. SQL allows 38 digits in total.
 """
 
 
@@ -154,8 +153,7 @@ def check_key_lossless(key: Any) -> None:
 def _check_json_has_all_key_fields(key: Any, fields: _KeyFieldEqualityRules) -> list[Any]:
     """Check that a key's JSON omits no field that distinguishes the key from other keys.
 
-    ``key`` is an object with fields, such as a dataclass or a pydantic model. Return the values of
-    the fields that ``==`` compares.
+    Return the values of the fields that ``==`` compares.
     """
     members = _get_key_field_values(key)
     if hasattr(key, "model_validate_json") and any(
@@ -221,10 +219,9 @@ _SPELLING_COUNTS: Final[Mapping[type[Any], KeyEncodingCount]] = {
 
 
 def count_equal_key_encodings(key: Any) -> KeyEncodingCount:
-    """Return a `KeyEncodingCount` that says whether keys equal to ``key`` can differ in JSON.
+    """Return how many JSON encodings the keys equal to ``key`` can have.
 
-    For example, the result is `ONE` for a string. It is `MANY` for a float, because the equal keys
-    1.0 and 1 have different JSON.
+    For example, a string has `ONE`. A float has `MANY`, because 1.0 equals 1.
     """
     known = _SPELLING_COUNTS.get(key.__class__)
     if known is not None:
@@ -341,11 +338,9 @@ def expand_faust_model_key(key: Any) -> Any:
 
 
 def _match_key_part_to_json(key: Any, json_part: Any) -> Any:
-    """Return the structure of one component of a composite key, based on the component's JSON.
+    """Return the structure (see `get_key_structure`) of one component of a composite key.
 
-    ``key`` is the component. ``json_part`` is the JSON that was written for it as part of the whole
-    key. The structure shows which parts could be encoded differently in an equal key; see
-    `get_key_structure`.
+    ``json_part`` is the JSON that was written for this component as part of the whole key.
     """
     fields, text = _get_field_rules(key.__class__), encode_key_json(json_part)
     if fields is None:

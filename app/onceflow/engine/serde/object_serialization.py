@@ -241,12 +241,8 @@ def _resolve_tagged_form(state: TypeTaggedValue, form: StateCodec) -> StateCodec
 
 
 def _wrap_inner_state(state: Any) -> Any:
-    """Return the data to store for a wrapper object, given the data of the value inside it.
-
-    An enum member is an example of a wrapper. Normally ``state`` is returned unchanged. If it is a
-    `TypeTaggedValue` (data with a class name), it is nested in a second `TypeTaggedValue`.
-    Otherwise the inner value's class name would later be mistaken for the wrapper's.
-    """
+    """Return the data to store for a wrapper, such as an enum member, given its value's data."""
+    # Without a second tag, the inner value's class name would be mistaken for the wrapper's.
     return TypeTaggedValue("", None, state) if state.__class__ is TypeTaggedValue else state
 
 
@@ -337,8 +333,8 @@ def _are_stored_unchanged(values: Iterable[Any], form: StateCodec) -> bool:
 class SequenceCodec(StateCodec):
     """Converts a list, tuple, set or deque to storable JSON data, and back.
 
-    The argument ``first`` holds one codec for each leading item, as for ``tuple[int, str]``. The
-    argument ``rest`` is the codec for all remaining items.
+    ``first`` has a codec for each leading item, as in ``tuple[int, str]``. ``rest`` is the codec
+    for the remaining items.
     """
 
     def __init__(self, cls: Any, rest: StateCodec, first: tuple[StateCodec, ...] = ()) -> None:
@@ -385,10 +381,8 @@ class SequenceCodec(StateCodec):
 class _MappingCodec(StateCodec):
     """Converts a dict or a `TypedDict` to storable data, and back.
 
-    JSON keys must be strings. If the declared key type cannot restore the keys from strings, a
-    `TypeTaggedValue` records the format. The format ``int`` means that the keys are integers. The
-    format ``pairs`` means that the dict is stored as a list of [key, value] pairs. For a
-    `defaultdict`, the factory is recorded too.
+    A `TypeTaggedValue` records any special key format (see `_encode_keys`), and the factory of a
+    `defaultdict`.
     """
 
     def __init__(
@@ -431,9 +425,11 @@ class _MappingCodec(StateCodec):
     def _encode_keys(self, value: Any) -> tuple[str | None, Iterable[str] | None]:
         """Return the pair (key format, keys as strings) for storing a dict as JSON.
 
-        The format is normally None. It is "int" if the keys are integers although the declared key
-        type is not ``int``. If the keys cannot be stored as strings, the result is ("pairs", None),
-        and the dict is stored as a list of [key, value] pairs.
+        The formats are:
+
+        - None: the declared key type can restore the keys from strings.
+        - "int": the keys are integers, although the declared key type is not ``int``.
+        - "pairs": the dict is stored as a list of [key, value] pairs. The second result is None.
         """
         classes = {*map(type, value)}
         if not classes or (self._has_text_keys and classes == {str}):
@@ -819,8 +815,7 @@ def _find_class(name: str, form: StateCodec) -> Any:
 def _find_renamed_class(data: Any, form: StateCodec) -> Any:
     """Guess the new class of stored data whose class name no longer exists.
 
-    The candidates are the declared classes and their subclasses. Return the candidate that fits the
-    data, or None unless exactly one fits.
+    Return None unless exactly one of the declared classes and their subclasses fits the data.
     """
     if data.__class__ is not dict:
         fitting = [

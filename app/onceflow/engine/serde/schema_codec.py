@@ -274,11 +274,7 @@ class SchemaSerde:
         )
 
     async def prepare_writer(self, value: Any) -> None:
-        """Get the schema for writing from the Schema Registry, before ``value`` is encoded.
-
-        The request runs in a thread. Nothing is done if the schema is already known, or if
-        ``value`` is None or bytes.
-        """
+        """Get the schema for writing from the Schema Registry, if encoding ``value`` needs it."""
         if self.write is None and value is not None and value.__class__ is not bytes:
             self.write = await asyncio.to_thread(
                 self._schemas.create_writer, self.build_writer_spec()
@@ -368,9 +364,8 @@ def to_plain_data(value: Any, form: SerializerInputTypes = _PLAIN) -> Any:
 def _get_record_members(record: ModelT, records: Mapping[str, str] | None) -> Any:
     """Return a Faust record's fields as a dict, for a Schema Registry serializer.
 
-    ``records`` maps type names to their names in the schema. If it is not empty, the result also
-    has a `UNION_TYPE` entry with the record's type name. That entry selects a member of a union in
-    the schema.
+    If ``records`` is not empty, add the record's type name as `UNION_TYPE`, to select a member of a
+    union in the schema.
     """
     members = dict(record.to_representation())
     members.pop("__faust", None)
@@ -381,10 +376,9 @@ def _get_record_members(record: ModelT, records: Mapping[str, str] | None) -> An
 
 
 def _resolve_union_type(members: dict[Any, Any], records: Mapping[str, str]) -> dict[Any, Any]:
-    """Return ``members`` with its `UNION_TYPE` entry changed to the schema's name for the type.
+    """Return ``members`` with its `UNION_TYPE` entry set to the schema's name for the type.
 
-    This entry holds a type name, which selects a member of a union in the schema. ``records`` maps
-    type names to their names in the schema. The entry is removed if the schema has no such type.
+    ``records`` maps type names to the schema's names. The entry is removed for an unknown type.
     """
     known = records.get(members[UNION_TYPE])
     own = {name: each for name, each in members.items() if name != UNION_TYPE}

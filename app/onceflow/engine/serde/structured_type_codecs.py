@@ -106,17 +106,14 @@ def build_model_decoder(
 
 
 def encode_table_value(registry: Any, kind: Any, value: Any, serializer: Any) -> bytes | None:
-    """Encode a table value with Faust's serializer, without losing any of its fields.
-
-    Faust's JSON cannot represent nested bytes, and omits certain dataclass fields. Structured
-    values are therefore converted with `to_table_storage_form` first.
-    """
+    """Encode a table value with Faust's serializer, without losing any of its fields."""
     if (
         kind not in _FAUST_TYPES
         and is_structured_type(kind)
         and not (value is None or isinstance(value, bytes | ModelT))
         and is_json_first_codec(serializer or registry.value_serializer)
     ):
+        # Faust's JSON cannot represent nested bytes, and omits certain dataclass fields.
         value = to_table_storage_form(value)
     return registry.dumps_value(kind, value, serializer=serializer)
 

@@ -279,15 +279,10 @@ def _contains_instance_of(value: Any, classes: tuple[type[Any], ...]) -> bool:
 def _find_round_trip_difference(
     reader: _DeclaredInputType, sent: Any, got: Any, place: str, *, is_declared_json: bool = False
 ) -> str | None:
-    """Return the path of the first difference between ``sent`` and its decoded copy ``got``.
+    """Return the path of the first difference between ``sent`` and its decoded copy, or None.
 
-    ``place`` is the path of ``sent`` itself. Return None if there is no difference. These expected
-    conversions are ignored:
-
-    - A JSON value is converted to the declared type of its field.
-    - A value in an untyped field arrives as plain JSON.
-    - An object such as a `UUID` arrives as plain JSON because its field is declared with a JSON
-      type, such as ``str``. ``is_declared_json`` is True inside such a field.
+    Expected type conversions are ignored. ``place`` is the path of ``sent``. ``is_declared_json``
+    is True inside a field that is declared with a JSON type, such as ``str``.
     """
     if sent.__class__ in _JSON_SCALARS and sent == got:
         return None
@@ -316,9 +311,12 @@ def _find_round_trip_difference(
         return None
     is_same_class = sent.__class__ is got.__class__
     has_secret = hasattr(sent, "get_secret_value")
+    # A JSON value may be converted to its field's type. An object such as a UUID may arrive as
+    # plain JSON in a field that is declared with a JSON type.
     is_converted = sent.__class__ in _JSON_VALUES or (is_declared_json and not has_secret)
     if is_converted and not is_same_class and got is not None:
         return None
+    # A value in an untyped field arrives as plain JSON.
     is_untyped = is_same_class or (reader.has_untyped and got.__class__ in _JSON_VALUES)
     is_same = (
         is_untyped and not has_secret and _to_comparable_json(sent) == _to_comparable_json(got)
@@ -337,8 +335,7 @@ def _to_comparable_json(value: Any) -> bytes:
 def _get_fields_lost_in_round_trip(cls: Any) -> frozenset[str]:
     """Return the fields of a pydantic model that do not survive encoding and decoding.
 
-    Either pydantic omits such a field, or it writes and reads the field under different names. The
-    field may then arrive with its default value. That is a loss of data, not a type conversion.
+    Such a field may arrive with its default value, which is data loss and not a type conversion.
     """
     if not hasattr(cls, "__pydantic_fields__"):
         return frozenset()
@@ -350,16 +347,14 @@ def _get_fields_lost_in_round_trip(cls: Any) -> frozenset[str]:
 
 
 def _find_lost_private_attr(sent: Any, got: Any, place: str) -> str | None:
-    """Return the path of a pydantic private attribute that serialization lost, or None.
-
-    Attributes that a default factory or the class's own code sets are ignored, because they may
-    differ between instances.
-    """
+    """Return the path of a pydantic private attribute that serialization lost, or None."""
     if not hasattr(sent, "__pydantic_private__") or not sent.__pydantic_private__:
         return None
     arrived: Mapping[str, Any] = got.__pydantic_private__ or {}
     for name, value in sent.__pydantic_private__.items():
         declared = sent.__private_attributes__.get(name)
+        # Attributes that a default factory or the class's own code sets may differ between
+        # instances.
         if declared is None or declared.default_factory or value.__class__.__eq__ is object.__eq__:
             continue
         if arrived.get(name, declared.default) == declared.default != value:

@@ -109,10 +109,9 @@ A state hint holds the parts of a stored value that its JSON omits. The hint is 
 whitespace inside that JSON.
 """
 _BY_ROW = b"\r "
-"""The prefix of a state hint that is decoded without the table's declared value type.
+"""The prefix of a state hint (see `BY_TYPE`) that is decoded without the declared type.
 
-A state hint holds the parts of a stored value that its JSON omits, encoded as whitespace. This
-prefix is used for Faust models, and in tables that declare no type.
+It is used for Faust models, and in tables that declare no type.
 """
 _BLANKS_AT = re.compile(rb"\s*").match
 _HINTS_CACHED = 256
@@ -209,25 +208,18 @@ def encode_typed_value(value: Any, given: type[Any] | None = None) -> tuple[byte
 
 @lru_cache(CLASSES_CACHED_MAX)
 def _get_flat_record_encoder(cls: type[Any]) -> FlatRecordEncoder | None:
-    """Return the fast encoder for flat instances of a Faust record class, or None.
+    """Return the `FlatRecordEncoder` of a Faust record class, or None if it has none.
 
-    An instance is flat if its fields hold only strings, numbers and None. The result is None if the
-    class has no such encoder, or if Faust might not decode its instances exactly.
+    Also return None if Faust might not decode the class's instances exactly.
     """
     encode = build_flat_record_encoder(cls)
     return None if encode is None or _get_defaulted_fields(cls) is None else encode
 
 
 def _write_with_round_trip(value: Any, given: type[Any] | None) -> tuple[bytes, Any]:
-    """Encode a table value as JSON, and decode the JSON again to check that nothing was lost.
+    """Encode a table value as JSON, with hints if decoding the JSON does not restore it.
 
-    If JSON alone cannot restore the value (a tuple would become a list, for example), append a
-    *type hint*: a note that names the lost types. This is not a Python annotation; see the module
-    docstring.
-
-    Return the bytes and the decoded copy that the check created, so that the caller need not
-    decode the bytes again. None replaces the copy if the value is a string or a float, contains
-    or is a Faust model, or needs a hint.
+    Return the bytes and a decoded copy that the caller can reuse. The copy may be None.
     """
     cls = value.__class__
     is_model = cls not in _BUILT_IN and isinstance(value, ModelT)
@@ -329,10 +321,9 @@ def _includes_class_metadata(value: Any) -> bool:
 
 
 def _get_state_hint_codec(data: Any, state: Any, given: type[Any] | None) -> StateCodec:
-    """Return the codec that restores a stored value from ``state``, its exact stored data.
+    """Return the codec with which `_write_with_hints` turned a value into ``state``.
 
-    ``data`` is the value's decoded JSON. ``given`` is the Faust model that the table declares, or
-    None. The result is the codec that `_write_with_hints` used to store the value.
+    ``data`` is the value's decoded JSON. ``given`` is the table's declared Faust model, or None.
     """
     if state.__class__ is TypeTaggedValue and state.name:
         return UNTYPED if given is None else get_state_codec(given)
@@ -347,11 +338,8 @@ def _accept_any_class(cls: Any) -> bool:
 def _needs_state_hint(value: Any, is_expected: Callable[[Any], bool]) -> bool:
     """Return whether restoring a value takes more than its JSON and its type names.
 
-    For example, a datetime with a named time zone needs the zone's name too. Faust models can also
-    hold data that their JSON loses.
-
-    ``is_expected`` takes a class, and returns whether its instances can normally be restored
-    without such extra data.
+    For example, a datetime may need its time zone's name. ``is_expected`` returns whether a class
+    normally needs no such extra data.
     """
     cls = value.__class__
     if cls is datetime or cls is time:
@@ -409,11 +397,9 @@ def _get_defaulted_fields(model: Any) -> tuple[str, ...] | None:
 
 
 def add_state_hint(row: bytes, state: Any, kind: bytes) -> bytes:
-    """Add to the JSON ``row`` the data that is needed to restore its value exactly.
+    """Return the JSON ``row`` with a state hint: its difference from the complete ``state``.
 
-    ``state`` is the value's complete data. Only its difference from the JSON is added. That
-    difference (the *state hint*) is encoded as whitespace, and begins with the prefix ``kind``.
-    Return the new bytes.
+    The hint is encoded as whitespace, and begins with the prefix ``kind``.
     """
     hint = kind + _encode_patch(_compute_row_patch(row, state))
     if row[:1] in b"{[":
@@ -446,11 +432,9 @@ def _encode_patch(patch: Any) -> bytes:
 
 
 def apply_stored_state_hint(row: bytes, kind: bytes) -> tuple[Any] | None:
-    """Return the complete data of a stored value: its JSON, patched with its state hint.
+    """Return a 1-tuple of the JSON in ``row``, patched with its hint from `add_state_hint`.
 
-    A state hint holds the data that the JSON omits, and is encoded as whitespace inside ``row``.
-    The result is wrapped in a 1-tuple. Return None if ``row`` has no state hint that begins with
-    the prefix ``kind``.
+    Return None if ``row`` has no state hint with the prefix ``kind``.
     """
     row = row.lstrip()
     if row[1:3] == kind and row[:1] in b"{[":
@@ -529,10 +513,9 @@ def read_trailing_hint(row: bytes) -> Any:
 
 
 def read_leading_hint(row: bytes) -> Any:
-    """Return the type hint of a table key, or None if there is no hint.
+    """Return the hint that records a table key's Python type, or None.
 
-    The hint records the key's Python type. It is encoded as whitespace at the start of ``row``, the
-    value that is stored for the key.
+    The hint is encoded as whitespace at the start of ``row``, the key's stored value.
     """
     return None if not row or row[:1] > b" " else _decode_hint(row[: len(row) - len(row.lstrip())])
 

@@ -57,10 +57,9 @@ The cache takes about 2 MB. It helps because keys often share a timestamp, such 
 """
 
 _KEYS_SURVEYED: Final = 256
-"""How many stored keys are scanned each time that the lookup of an integer key misses.
+"""How many stored keys are scanned when an integer key lookup misses (about 0.2 ms).
 
-The scan looks for float, boolean and decimal keys, because such a key can equal an integer, as
-``1.0`` equals ``1``. Scanning this many keys takes about 0.2 ms.
+The scan looks for keys of other types that can equal an integer, such as ``1.0``.
 """
 
 
@@ -234,9 +233,8 @@ def iter_equal_set_prefixes(key: Any, bounds: bytes, seek: Seek) -> Iterator[byt
 def has_same_quote_count(text: bytes, other: bytes) -> bool:
     """Return whether two JSON texts contain the same number of quote characters.
 
-    If the counts of two encoded keys differ, the keys must be decoded to find out whether they are
-    equal. For example, the JSON ``"1"`` may be a decimal, which equals the key ``1``, or a string,
-    which does not.
+    If the counts differ, two keys must be decoded to be compared: ``"1"`` equals ``1`` if it is a
+    decimal, but not if it is a string.
     """
     return text.count(b'"') == other.count(b'"')
 
@@ -247,13 +245,10 @@ def committed_key_seeker(store: TaskStore, table: str) -> Seek:
 
 
 class SortedKeyView:
-    """A sorted view of a table partition's keys, both stored and cached.
+    """A sorted view of a table partition's stored and cached keys, for finding equal keys.
 
-    The view is used to find equal keys with different encodings, such as ``1`` and ``1.0``.
-
-    For integer keys, that search is rarely needed, because few tables also have float or decimal
-    keys. The view therefore scans the store for float and decimal keys, a little at a time. If it
-    finds none, lookups of integer keys skip the search from then on.
+    Equal keys can have different encodings, such as ``1`` and ``1.0``. The view gradually scans the
+    store for float and decimal keys. If it finds none, integer lookups skip the search.
     """
 
     def __init__(

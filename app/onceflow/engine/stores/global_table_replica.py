@@ -152,15 +152,14 @@ class GlobalTableReplica:
     ) -> None:
         """Write changes that this worker has just committed directly into the replica.
 
-        ``number`` is the partition number. The argument ``before`` is the changelog offset that the
-        partition had prior to the commit. If the replica has not reached that offset, nothing is
-        written now, and the changes arrive later through the changelog.
+        ``before`` is the changelog offset of partition ``number`` before the commit.
         """
         position = change.position
         invariant(
             position is not None,
             "INV-STATE-2: the changes of an epoch must have a changelog offset",
         )
+        # A replica that has not reached `before` gets the changes later, from the changelog.
         if before <= self.position(number) <= (position or 0):
             self.store.replay(str(number), change, now_ms=now_ms)
             self.clear_read_cache()
@@ -262,17 +261,14 @@ class GlobalReplicaManager:
             self._fail(tail.exception())
 
     def _record_caught_up(self, reader: ChangelogReader) -> None:
-        """If the replicas have caught up with their changelogs, record the current time.
-
-        About once an hour, the time is also written to the stores. A store without a recent time is
-        discarded when it is next opened.
-        """
+        """If the replicas have caught up with their changelogs, record the current time."""
         if reader.count_remaining():
             return
         now_ms = self.complete_ms = wall_ms()
         if env.monotonic() - self._heartbeat_s < STORE_HEARTBEAT_S:
             return
         self._heartbeat_s = env.monotonic()
+        # A store without a recent time would be discarded when it is next opened.
         for replica in self.by_table.values():
             for loader in replica.loaders.values():
                 loader.mark_caught_up(now_ms=now_ms)

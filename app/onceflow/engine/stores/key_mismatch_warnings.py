@@ -103,11 +103,7 @@ def iter_misplaced_records(
 ) -> Iterator[tuple[int, int]]:
     """Yield the polled records that are not in the partition that their key hashes to.
 
-    ``count`` is the topic's partition count. If ``first`` is given, only that many records at the
-    start of ``run`` are checked.
-
-    Some producers hash a key together with its Schema Registry prefix, and others without it. Both
-    partitions are accepted.
+    ``count`` is the topic's partition count. ``first`` limits how many records are checked.
 
     Yields:
         the record's index in ``run``, and the partition that its key hashes to.
@@ -115,6 +111,7 @@ def iter_misplaced_records(
     keyed = [(index, key) for index, key in enumerate(run.keys[:first]) if key is not None]
     chosen = partitions_for([key for _, key in keyed], count)
     for (index, key), number in zip(keyed, chosen, strict=True):
+        # Some producers hash a key with its Schema Registry prefix, and others without it.
         if number != run.number and partition_for(strip_schema_prefix(key), count) != run.number:
             yield index, number
 
@@ -153,10 +150,9 @@ The limit applies per table and transaction. Each read takes a few microseconds.
 """
 
 _CELLS_MAX: Final = 8
-"""How many of a partition's newest cache entries are checked at each commit.
+"""How many of a partition's newest cache entries each commit checks for failed lookups.
 
-The check looks for keys that an agent looked up and did not find, because they may be stored in
-another partition.
+A key that was not found may be stored in another partition.
 """
 
 _ROWS_COMPARED: Final = 16
@@ -286,11 +282,7 @@ def _extract_record_key(part: TablePartition, store_key: bytes) -> bytes:
 
 
 _TEXT, _BEHIND_TEXT = b'"', b"#"
-"""The bounds of the store key range that contains all JSON strings.
-
-`_TEXT` is the opening quote, where the range starts. `_BEHIND_TEXT` is the next higher byte value,
-which is the exclusive end.
-"""
+"""The start and the exclusive end of the store key range that contains all JSON strings."""
 
 _COMPOSITE_PREFIXES: Final = (b"[", b"{", b"null")
 """The first bytes of table keys that cannot be record keys: arrays, objects and null.

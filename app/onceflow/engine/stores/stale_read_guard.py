@@ -29,11 +29,9 @@ class AsyncCallTableReadGuard:
         self._writing: set[str] = set()
 
     def check_read(self, event: AheadEvent) -> None:
-        """Raise `ConfigError` if a function that runs before the agent must not read the table.
+        """Raise `ConfigError` if an ``ahead=`` or ``time=`` function must not read the table.
 
-        A timestamp extractor (``time=``) must never read the table. An async I/O function
-        (``ahead=``) must not read it if records of the function's own topic update the table. Other
-        reads are allowed, and the first such read per topic logs a warning.
+        The first allowed read per topic logs a warning.
         """
         if isinstance(event, TimestampExtractorEvent):
             raise ConfigError(

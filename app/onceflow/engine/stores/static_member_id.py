@@ -55,9 +55,8 @@ class StaticMemberId:
     def acquire(self, configured_id: str | None) -> str | None:
         """Choose this worker's static member id, lock its file, and return the id.
 
-        ``configured_id`` is used if it is given. Otherwise an unused id is taken from the data
-        directory, or a new id is generated. If the directory cannot store ids, return
-        ``configured_id``, which may be None.
+        ``configured_id`` takes precedence. None means that no id is configured and the data
+        directory cannot store one.
         """
         with suppress(OSError):
             self._directory.mkdir(parents=True, exist_ok=True)

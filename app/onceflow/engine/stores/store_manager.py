@@ -83,11 +83,7 @@ class StoreManager:
         topic_creator: TopicCreator,
         sources: Callable[[], Sequence[ChangelogBackedState]],
     ) -> None:
-        """Create the manager.
-
-        ``sources`` is a function that returns the application's tables and aggregates. The manager
-        later fetches the configs of their changelog topics, and shares them with ``topic_creator``.
-        """
+        """Create the manager. ``sources`` returns the application's tables and aggregates."""
         self.restored = 0
         self._context = context
         self._sources = sources
@@ -188,8 +184,7 @@ class StoreManager:
     def _compute_open_files_per_store(self) -> int:
         """Return how many RocksDB files each store may keep open.
 
-        This also raises the process's open file limit. A warning is logged if the limit stays too
-        low, because lookups are then slow.
+        This also raises the process's open file limit.
         """
         allowed, needed = raise_open_file_limit(), min_open_file_limit(self._stores_max)
         if allowed < needed:
@@ -316,10 +311,9 @@ def _format_alter_command(bootstrap: str, topic: str, config: str) -> str:
 
 
 _TEMP_PREFIX = "."
-"""The prefix of the temporary name that a worker's liveness file has until it is locked.
+"""The name prefix of a worker's liveness file until the worker has locked the file.
 
-A worker keeps its liveness file locked while it runs. Files with this prefix are ignored in the
-search for dead workers.
+An unlocked liveness file indicates a dead worker, unless its name has this prefix.
 """
 
 

@@ -124,11 +124,9 @@ class TypedValueCodec:
         return write_with_type_hint(value)
 
     def _encode_via_library(self, value: Any, error: Exception) -> bytes:
-        """Encode a value as ordinary JSON, because its internal state could not be captured.
+        """Encode a value as ordinary JSON, after capturing its state failed with ``error``.
 
-        ``error`` is the exception from that failed attempt. Decoding the JSON relies on the library
-        of the value's class, such as pydantic. Raise `TypeError` if decoding would not restore the
-        value exactly.
+        Raise `TypeError` if the value's library, such as pydantic, would not decode it exactly.
         """
         try:
             row = self._encode_public_json(value)
@@ -188,12 +186,11 @@ class TypedValueCodec:
             return None
 
     def _choose_closest_value(self, validated: Any, data: Any, row: bytes) -> Any:
-        """Return whichever of two decodings of the stored JSON ``row`` differs less from it.
+        """Return the decoded value that differs least from the stored JSON ``row``.
 
-        The first candidate is ``validated``. It was decoded by the class's library, such as
-        pydantic, whose validators may alter the data. The second candidate is built from the parsed
-        JSON ``data`` without validation. ``validated`` wins a tie.
+        The candidates are ``validated``, and a value built from ``data`` without validation.
         """
+        # The validators of a library such as pydantic may have altered the data.
         changed = (
             math.inf if validated is _UNREAD else self._count_differences_from_row(validated, row)
         )
@@ -303,10 +300,9 @@ def encode_untyped_row(value: Any) -> bytes:
 
 
 def _attach_unknown_json_fields(value: Any, data: Any) -> Any:
-    """Set attributes on ``value`` for the JSON fields that its class does not declare.
+    """Copy the JSON fields that a value's class does not declare to the value, and return it.
 
-    ``data`` is the JSON from which ``value`` was decoded. The undeclared fields would otherwise be
-    lost. Nested objects are handled too. Return ``value``.
+    ``data`` is the JSON from which ``value`` was decoded. These fields would otherwise be lost.
     """
     cls = value.__class__
     inner: Iterable[tuple[Any, Any]] = ()

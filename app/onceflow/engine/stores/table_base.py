@@ -744,10 +744,9 @@ class StoredTable(TableMapping[K, V]):
         self.callback, self._on_window_close = name, function
 
     def route_callback_rows(self, rows: TopicT, send: Any) -> None:
-        """Replace the table's window or timer callback with the function ``send``.
+        """Replace the table's window or timer callback with its wrapper ``send``.
 
-        ``send`` wraps the original callback. The callback yields rows for sinks, and the wrapper
-        sends them to a topic. The argument ``rows`` is that topic.
+        The wrapper sends the sink rows that the callback yields to the topic ``rows``.
         """
         self.rows = rows
         update_wrapper(send, self.callback_function)

@@ -64,10 +64,9 @@ _CELL_BYTES = 350
 """The memory used by one cache entry and its key, excluding the encoded value."""
 
 _PREFETCH_MIN, _PREFETCH_MAX = 64, 1_024
-"""The limits on the number of upcoming records whose table entries are read in one batch.
+"""The initial and the largest number of records whose table entries are read in one batch.
 
-`_PREFETCH_MIN` is the initial number, and `_PREFETCH_MAX` is the largest. Larger batches cost less
-per entry, so the number doubles as long as the agent uses all prefetched entries.
+The number doubles while the agent uses all entries, because larger batches cost less per entry.
 """
 
 _PREFETCH_SLOW_S = 0.003
@@ -209,19 +208,15 @@ class TablePartition(ExpiringPartition):
     Every read can then return the cached object instead of a copy.
     """
     index_entry_value: bytes | None = None
-    """The value that every entry in this table's due-time index has, such as ``b"timer"``.
+    """The value of every entry in the table's due-time index, such as ``b"timer"``.
 
-    Timer and session tables use this index to find the entries that are due. The attribute is None
-    if the table has no such index.
-
-    The value shows which kind of table wrote the stored data. For that reason, every table entry
-    needs an index entry.
+    Only timer and session tables have this index; other tables have None. The value shows which
+    kind of table wrote the data, so every table entry needs an index entry.
     """
     overwritten: deque[Any]
-    """The arguments for ``on_expire`` calls that have yet to be made.
+    """The arguments of pending ``on_expire`` calls for expired entries that a write replaced.
 
-    They belong to entries that had already expired when a write replaced them. Only tables with an
-    ``on_expire`` callback have this attribute.
+    Only tables with an ``on_expire`` callback have this attribute.
     """
     is_plain = True
     """Whether each key has a single value that `write` sets directly.
@@ -325,8 +320,7 @@ class TablePartition(ExpiringPartition):
     def _find_cache_entry(self, key: Any) -> tuple[TableCacheEntry, bytes | None]:
         """Find or create a key's cache entry, and return ``(entry, hint)``.
 
-        ``hint`` is normally None. If the entry was created for a key of another type with the same
-        JSON, ``hint`` is the type hint of ``key``.
+        ``hint`` is the key's type hint if the entry belongs to a key of another type, else None.
         """
         codec = self.codec
         store_key, inner = codec.store_key(key), key[0] if codec.windowed else key
@@ -374,11 +368,10 @@ class TablePartition(ExpiringPartition):
         return cell
 
     def _reassign_cache_entry_to_key(self, cell: TableCacheEntry, key: Any, mark: bytes) -> None:
-        """Give the cache entry ``cell`` to ``key``, in place of the key that created the entry.
+        """Give a cache entry to ``key``, which has the same JSON as the entry's current key.
 
-        The two keys have different types but identical JSON. ``mark`` is the hint that records the
-        type of ``key``. Raise `KeyConflict` if the entry holds a value and the two keys are not
-        equal.
+        ``mark`` is the type hint of ``key``. Raise `KeyConflict` if the entry holds the value of an
+        unequal key.
         """
         is_empty = cell.fresh and cell.value is ABSENT
         if not is_empty and (cell.mark or cell.owner is not None):
@@ -396,11 +389,7 @@ class TablePartition(ExpiringPartition):
         self.panes = {}
 
     def _find_alternate_store_key(self, key: Any, store_key: bytes) -> bytes:
-        """Return the store key to use for a key that was not found under ``store_key``.
-
-        The entry may exist in the encoding of an earlier onceflow version, or under an equal key
-        such as 1.0 for 1. Otherwise return ``store_key``.
-        """
+        """Return another store key under which ``key`` exists, or else ``store_key``."""
         # A row that an earlier version wrote keeps its key until it is deleted.
         former = self.codec.legacy_key(key)
         if former is not None and self._read_stored_row(former) is not None:
@@ -500,15 +489,13 @@ class TablePartition(ExpiringPartition):
         return row
 
     def _keys_to_prefetch(self, run: RecordRun, coming: slice, store_key: bytes) -> list[bytes]:
-        """Return the store keys to read in advance for upcoming records, omitting cached keys.
+        """Return the uncached store keys to read in advance for the records ``run[coming]``.
 
-        ``coming`` is the slice of ``run`` that holds these records, starting with the current
-        record. ``store_key`` is the key that is being read now. The list is empty unless it is the
-        current record's key. In a windowed table, only keys in the window of ``store_key`` are
-        returned.
+        ``coming`` starts at the current record. ``store_key`` is the key that is being read now.
         """
         present, head = run.keys[coming.start], store_key[: self.head_bytes]
         quote = _QUOTES.get(len(store_key) - len(head) - len(present)) if present else None
+        # Upcoming reads are predictable only if the agent reads the current record's key.
         if quote is None or b"%b%b%b%b" % (head, quote, present, quote) != store_key:
             return []
         keys = run.keys[coming]
@@ -712,9 +699,7 @@ class TablePartition(ExpiringPartition):
     def lateness_watermark_ms(self, watermark_ms: int | None) -> int | None:
         """Return the watermark to use when deciding whether a record is late.
 
-        The result is normally ``watermark_ms``. If this partition has already closed windows that
-        would still be open at ``watermark_ms``, a higher watermark is returned, so that they stay
-        closed.
+        It is ``watermark_ms``, raised if necessary so that closed windows stay closed.
         """
         return (
             watermark_ms if self.closed is None else self.closed.lateness_watermark_ms(watermark_ms)
@@ -801,10 +786,9 @@ def extract_type_hint(row: bytes) -> bytes:
 
 
 NO_TYPE_HINT: Final = b" "
-"""A placeholder that means "this table key is known to need no type hint".
+"""Marks a table key that is known to need no hint about its Python type.
 
-A type hint records a key's Python type. An empty hint cannot express this meaning, because entries
-written by Faust have empty hints whatever their key's type.
+An empty hint cannot mean that, because all entries written by Faust have empty hints.
 """
 
 

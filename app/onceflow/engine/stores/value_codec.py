@@ -105,11 +105,7 @@ class ValueCodec:
 _CLASS_NAME = re.compile(rb',?"__faust":\{"ns":"[^"]*"\}')
 
 _UNUSUAL_NUMBER = re.compile(rb"\d(?:\.0\b|e|\d{18})")
-"""A pattern that finds numbers in JSON that may need to be normalized.
-
-It matches floats that may equal an integer, such as ``1.0``. It also matches integers that orjson
-reads as floats.
-"""
+"""Matches JSON numbers to normalize: floats like ``1.0``, and integers too large for orjson."""
 
 
 def canonicalize_row(row: bytes) -> bytes:

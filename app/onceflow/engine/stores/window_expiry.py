@@ -185,12 +185,10 @@ class ExpiryScanner:
     def scan_ttl_index(self, horizon: bytes, extra: int) -> tuple[list[bytes], list[bytes]]:
         """Return the oldest entries of the TTL index whose keys are below ``horizon``.
 
-        The scan stops at a limit on the number of index keys. That limit is the limit of
-        `scan_expired` plus ``extra``.
+        The scan may cover ``extra`` more index keys than the limit of `scan_expired`.
 
         Returns:
-            Two lists: the store keys of the entries, and the index keys that these entries contain.
-            One stored entry can contain several index keys.
+            The store keys of the entries, and the index keys. An entry can hold several index keys.
         """
         stored: list[bytes] = []
         keys: list[bytes] = []
@@ -295,9 +293,8 @@ class WindowCloseTimeStore:
     def lateness_watermark_ms(self, watermark_ms: int | None) -> int | None:
         """Return the watermark to use when deciding whether a record is late.
 
-        The result is normally ``watermark_ms``. This partition may already have closed windows that
-        would still be open at ``watermark_ms``, for example under a shorter grace period. A higher
-        watermark is then returned, so that those windows stay closed.
+        It is ``watermark_ms``, raised if necessary so that closed windows stay closed. That matters
+        after the grace period was extended, for example.
         """
         return lateness_watermark_ms(self._closed_before_ms, self._grace_ms, watermark_ms)
 

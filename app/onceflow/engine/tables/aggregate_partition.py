@@ -201,8 +201,7 @@ class FixedWindowPartition(AggregatePartition):
     def collect_results(self, watermark_ms: int | None) -> AggregateEpochResults:
         """Aggregate the transaction's records, and delete the closed windows.
 
-        Return the state changes and the output records. ``watermark_ms`` determines which windows
-        are closed, if the aggregate has a grace period.
+        Return the state changes and the output records.
         """
         latest_ms = self.fold.latest_ms(self.number)
         folded = self.fold.collect_changes(self.number)
@@ -222,10 +221,8 @@ class FixedWindowPartition(AggregatePartition):
     def _close_windows(
         self, rows: PartitionRowChanges, latest_ms: int | None, watermark_ms: int | None
     ) -> dict[bytes, bytes]:
-        """Delete the closed or expired windows, and return their rows by store key.
+        """Add deletions of closed or expired windows to ``rows``, and return their entries.
 
-        The deletions are added to ``rows``. With a grace period, ``watermark_ms`` determines which
-        windows are closed. Otherwise windows expire by the newest event time seen so far.
         ``latest_ms`` is the newest event time in the current transaction.
         """
         if latest_ms is not None:
@@ -249,12 +246,11 @@ class FixedWindowPartition(AggregatePartition):
     ) -> dict[bytes, bytes]:
         """Delete the windows with store keys below ``horizon``, and return their entries.
 
-        ``rows`` holds the current transaction's changes, and the deletions are added to it. Any
-        write to such a window in ``rows`` becomes a deletion too. A late record therefore always
-        finds its window empty.
+        The deletions are added to ``rows``, the current transaction's changes.
         """
         pairs = zip(rows.store_keys, rows.values, strict=True)
         late = {key: row for key, row in pairs if key < horizon}
+        # Writes to these windows become deletions, so a late record always finds its window empty.
         if late:
             pairs = zip(rows.store_keys, rows.values, strict=True)
             rows.values = [None if key in late else row for key, row in pairs]
@@ -399,11 +395,7 @@ class SessionAggregatePartition(AggregatePartition):
         )
 
     def horizon_key(self, watermark_ms: int | None) -> bytes:
-        """Return the store key at which to stop scanning for sessions to close.
-
-        The store has an index of the sessions, sorted by closing time. Index entries below the
-        returned key are due to close at ``watermark_ms``.
-        """
+        """Return the index key below which sessions are due to close at ``watermark_ms``."""
         return b"" if watermark_ms is None else encode_window_key_prefix(watermark_ms + 1)
 
     def _first_index_time_ms(self) -> int | None:
@@ -422,8 +414,7 @@ class SessionAggregatePartition(AggregatePartition):
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
         """Return the earliest and latest closing time of the stored sessions, or None.
 
-        A session counts only if its last record is at or before ``timestamp_ms``. The result is
-        None if no session counts.
+        Only sessions whose last record is at or before ``timestamp_ms`` count.
         """
         timestamp_ms += self._windows.close_delay_ms
         first_ms = self._first_index_time_ms()

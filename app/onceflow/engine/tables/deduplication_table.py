@@ -106,8 +106,7 @@ class DeduplicationTable(Table[bytes, int]):
     ) -> Verdict:
         """Return whether a record is new, a duplicate, or late. The record must have a key.
 
-        The record's id is stored if the record will be passed on to the agent. A late record is
-        passed on unless the table has a topic for late records.
+        The record's id is stored if later duplicates must be detected.
         """
         part, run = cast("TtlPartition", self.parts[event.batch.number]), event.batch.run
         key = b"%b%b%b" % (run.keys[event.index], _SEPARATOR, id_json)
@@ -126,6 +125,7 @@ class DeduplicationTable(Table[bytes, int]):
         is_late = now_ms - at_ms > interval.grace_ms
         if is_late:
             self._count_late_record(event, now_ms - at_ms)
+        # Without a topic for late records, a late record is passed on to the agent too.
         if not is_late or (self.late is None and expiry_ms > now_ms):
             self.part_for_write()
             part.write_at(part.cell_to_write(key), at_ms, expiry_ms)

@@ -136,10 +136,9 @@ class ReplicatedTable(Table[K, V]):
     def _find_equal_replica_key(
         self, replica: GlobalTableReplica, key: Any, store_key: bytes
     ) -> bytes | None:
-        """Return another store key under which ``replica`` may hold a key equal to ``key``.
+        """Return a store key to try in ``replica`` besides ``store_key``, or None.
 
-        Equal keys can have different encodings: the key 1 may be stored as 1.0. ``store_key`` is
-        the encoding of ``key`` itself. Return None if there is no other store key to try.
+        Equal keys can have different encodings: the key 1 may be stored as 1.0.
         """
         codec = self.shared_codec
         variety = codec.variety(key[0] if codec.windowed else key)

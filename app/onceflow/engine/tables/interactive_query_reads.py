@@ -35,8 +35,7 @@ from onceflow.state.timer_codec import session_page_key, unpack_timer_or_session
 _KEYS_SAMPLED = 8
 """How many table keys are sampled to detect keys that are stored in the wrong partition.
 
-Each check samples this many keys, either from a transaction's changes or from a store. A small
-sample is enough, because an application usually writes the same kinds of key for every record.
+A few are enough, because an application usually writes the same kinds of key for every record.
 """
 
 _ROWS_PER_TIME_CHECK = 32
@@ -69,10 +68,9 @@ class RowPage(NamedTuple):
 
 
 Candidates = Generator[tuple[bytes, bytes | None], None, None]
-"""The type of a generator that yields the stored entries that may match a query.
+"""A generator of the (store key, encoded value) pairs that may match a query.
 
-Each item is a (store key, encoded value) pair. The value is None if the key was looked up but does
-not exist.
+The value is None if the key does not exist.
 """
 
 
@@ -244,17 +242,14 @@ def _prefix_upper_bound(prefix: bytes) -> bytes | None:
 def has_keys_in_wrong_partition(
     decoder: RowDecoder, store_keys: Iterable[bytes], number: int, count: int
 ) -> bool:
-    """Return whether a sample of ``store_keys`` has a key that belongs in another partition.
+    """Return whether a sample of ``store_keys`` has a key that hashes to another partition.
 
-    The keys are stored in partition ``number`` of a table with ``count`` partitions. A key belongs
-    in the partition that it hashes to.
-
-    Keys that are too short to parse are skipped: an earlier application version may have left rows
-    of another kind.
+    The keys are stored in partition ``number`` of a table with ``count`` partitions.
     """
     if decoder.bounds_bytes is None:
         return False  # Joins have the keys of their records.
     for store_key in islice(store_keys, _KEYS_SAMPLED):
+        # An earlier application version may have left entries of another kind, with shorter keys.
         is_row = len(store_key) > decoder.bounds_bytes and store_key >= decoder.rows_from
         if not is_row or store_key in decoder.metadata_keys:
             continue

@@ -286,8 +286,7 @@ class VersionedRowDecoder(TableRowDecoder):
     def split_key(self, store_key: bytes) -> RowKeyParts:
         """Split a versioned table's store key into its parts.
 
-        One table key can have several stored entries, whose store keys differ in a prefix. The
-        result's ``member`` field holds that prefix.
+        ``member`` holds the prefix that distinguishes the stored entries of one table key.
         """
         bounds, inner = store_key[:BOUNDS_BYTES], split_window_key(store_key).inner
         return RowKeyParts(inner, _ALL_TIME, bounds)
@@ -399,11 +398,8 @@ def hide_expired_entries(decoder: RowDecoder, ttl_cutoff_ms: int | None) -> RowD
 
 
 def make_decoder_return_hex_values(decoder: RowDecoder) -> RowDecoder:
-    """Return a decoder that leaves the application's values encoded, as hexadecimal digits.
-
-    Decoders of aggregates and join buffers are returned unchanged, since they do not use the
-    application's types.
-    """
+    """Return a decoder that leaves the application's values encoded, as hexadecimal digits."""
+    # Aggregates and join buffers do not use the application's types.
     is_own = isinstance(decoder, AggregateRowDecoder | JoinBufferDecoder)
     return decoder if is_own else replace(decoder, decode=bytes.hex)
 
@@ -471,8 +467,7 @@ def prefix_encodings(text: str) -> tuple[bytes, ...]:
 def decode_for_display(raw: bytes | None, *, is_json: bool) -> Any:
     """Decode stored bytes for display: as JSON, as text, or as ``{"hex": digits}``.
 
-    None stays None. Numbers that JSON cannot represent become strings, such as ``"NaN"``. JSON that
-    is nested too deeply for Python is shown as text.
+    Numbers that JSON cannot represent become strings, such as ``"NaN"``.
     """
     if raw is None:
         return None

@@ -175,11 +175,10 @@ class SetTablePartition(TablePartition):
     def __init__(self, codec: Any, number: int, store: Any) -> None:
         super().__init__(codec, number, store)
         self._changed: dict[bytes, dict[bytes, TableCacheEntry]] = {}
-        """An index of the set members that the current transaction has changed, grouped by set.
+        """The set members that the current transaction has changed, by the set's key prefix.
 
-        Each set is identified by its store key prefix. `iter_member_keys` builds the index on
-        demand from ``dirty``, the list of changed cache entries. ``_sorted`` counts how many
-        entries of that list are already indexed.
+        `iter_member_keys` fills it on demand from ``dirty``. ``_sorted`` counts the entries of
+        ``dirty`` that were already added.
         """
         self._sorted = 0
 
@@ -188,10 +187,8 @@ class SetTablePartition(TablePartition):
     ) -> bytes:
         """Return the store key to use for ``key``, which is a (set key, member) pair.
 
-        Equal values can have different encodings, like 1 and 1.0. If the set already has an equal
-        member, return that member's store key. Otherwise return a new store key with the prefix
-        under which the set is already stored. ``store_key`` is the pair's own encoding, and is the
-        default.
+        An equal set key or member, such as 1.0 for 1, keeps its stored encoding. The default is
+        ``store_key``.
         """
         (of_set, member), codec = key, cast("SetTableCodec", self.codec)
         own = codec.encode_prefix(of_set)
@@ -206,10 +203,9 @@ class SetTablePartition(TablePartition):
         return store_key if own in prefixes else prefixes[0] + text
 
     def find_equal_prefixes(self, key: Any, seek: Seek) -> list[bytes]:
-        """Return the store key prefixes of the sets whose key equals ``key``.
+        """Return the store key prefixes of the sets whose key equals ``key``, such as 1.0 for 1.
 
-        Equal keys can have different encodings, like 1 and 1.0. If ``key`` can be encoded in only
-        one way, no search is needed, and the list is empty.
+        The list is empty if ``key`` has only one possible encoding.
         """
         codec = cast("SetTableCodec", self.codec)
         is_varied = self.store_keys.may_have_other_key_encoding(codec.variety(key))

@@ -58,11 +58,7 @@ class StatefulOperatorRegistry:
         return frozenset[str]().union(*(each.materialized_topics for each in self.list_tables()))
 
     def list_state_with_pending_work(self, excluded: Container[str]) -> list[str]:
-        """Return the names of the tables and joins that have work left even without new input.
-
-        A table is listed if it has expired windows to delete. A join is listed if it has results to
-        emit. Names in ``excluded`` are skipped.
-        """
+        """Return the names of the tables and joins that have work left even without new input."""
         expiring = [
             table.name
             for table in self.list_tables()

@@ -94,10 +94,9 @@ class StreamJoinResults:
     def add_pairs(
         self, side: JoinSide, run: RecordRun, indexes: list[int], matches: list[BufferedRecord]
     ) -> None:
-        """Append matched pairs of new and buffered records to the results.
+        """Append each new record ``indexes[i]`` of ``run``, paired with ``matches[i]``.
 
-        ``run`` is a batch of new records on the join side ``side``. Its record at position
-        ``indexes[i]`` is paired with the buffered record ``matches[i]``.
+        ``side`` is the join side of the new records.
         """
         own, others = self.get_own_and_other_values(side)
         for index, (match_ms, _, value) in zip(indexes, matches, strict=True):
@@ -209,12 +208,7 @@ class StreamJoinBufferTable(Table):
     def _handle_unmatchable_record(
         self, part: JoinBufferPartition, event: RecordEvent, index: int, results: StreamJoinResults
     ) -> None:
-        """Handle a record that cannot match: a tombstone, a late record, or one without a key.
-
-        A tombstone is ignored. A late record goes to the late topic, if there is one. A record
-        without a key is added to ``results`` as unmatched, if the join emits unmatched records of
-        its side.
-        """
+        """Handle a record that cannot match: a tombstone, a late record, or one without a key."""
         run = event.batch.run
         value, at_ms, roles = run.values[index], run.event_times[index], self._roles[run.topic]
         if value is None:
@@ -272,13 +266,10 @@ class StreamJoinBufferTable(Table):
         texts: list[bytes],
         results: StreamJoinResults,
     ) -> int:
-        """Match consecutive new records against the join buffer, and then buffer them too.
+        """Match new records against the buffer, buffer them, and return the next record's index.
 
-        The records begin at position ``index`` of the batch ``run``, and ``texts`` holds their
-        encoded keys. ``searches`` specifies the time spans (segments) of the buffer that all of
-        these records use. The matched pairs are added to ``results``.
-
-        Return the index of the next record to process.
+        ``texts`` holds the encoded keys of the records from ``index`` on. All these records must
+        use the time spans (segments) of the buffer that ``searches`` specifies.
         """
         # In a self-join, each record must also match the earlier records of the same run.
         step = len(texts) if len(searches) == 1 else 1
@@ -308,14 +299,11 @@ class StreamJoinBufferTable(Table):
     ) -> list[str]:
         """Match new records against buffered records, and add the pairs to ``results``.
 
-        The new records begin at position ``start`` of the batch ``run``, and ``texts`` holds their
-        encoded keys.
-
-        In an outer join, a record without a match gets a timer, which later emits the record as
-        unmatched. Matching stops early once ``results`` holds `_PAIRS_PER_STEP` results.
+        ``texts`` holds the encoded keys of the records from ``start`` on. Matching stops early at
+        `_PAIRS_PER_STEP` results.
 
         Returns:
-            One timer name per processed record, or "" if the record needs no timer.
+            Per processed record, the name of the timer that emits it as unmatched, or "".
         """
         role, timers, times_ms = search.role, self.unmatched_timers, run.event_times
         segments = [segment for segment in search.others if segment.rows]
@@ -354,10 +342,7 @@ class StreamJoinBufferTable(Table):
     ) -> str:
         """Set or cancel the timers that emit unmatched records, for one new record.
 
-        The new record is at position ``index`` of the batch ``run``, and ``text`` is its encoded
-        key. ``matches`` holds the buffered records that it has matched, and their timers are
-        cancelled. If there are none, the new record gets a timer, provided that the join emits
-        unmatched records of its side.
+        ``text`` is the record's encoded key.
 
         Returns:
             The name of the new record's timer, or "" if it needs none.

@@ -118,9 +118,8 @@ class Timers(Table[K, Timer[V]]):
     def callback_delay_ms(self) -> int:
         """How long a timer's callback is delayed in event time: ``grace`` plus ``ahead_ms``.
 
-        Both are constructor arguments. Normally ``ahead_ms`` is 0, and the delay is counted from
-        the time for which the timer is set. The timers of an outer join use ``ahead_ms`` to wait
-        for matches. Their delay is counted from the time of the record that set the timer.
+        In an outer join, the delay counts from the time of the record that set the timer. Otherwise
+        it counts from the timer's time.
         """
         return self._ahead_ms + self._grace_ms
 

@@ -231,10 +231,9 @@ class VersionedPartition(GraceWindowPartition):
     # -- expiry --
 
     def purge_deleted_key(self, text: bytes, end_ms: int) -> None:
-        """Remove the last stored entry of a deleted key, once its whole history has expired.
+        """Remove a deleted key's last stored entry if all its versions ended by ``end_ms``.
 
-        ``text`` is the key, encoded as JSON. The entry is removed only if all versions of the key
-        had ended by the time ``end_ms``.
+        ``text`` is the key, encoded as JSON.
         """
         head: VersionTreeHead | None = self._read_decoded_row(HEADS_FROM + text)
         if head is not None and head.is_expired(end_ms):
@@ -270,13 +269,11 @@ class ExpiredVersionRows(ClosedWindowCollector):
     part: VersionedPartition
 
     def pop_due(self, row_key: bytes) -> None:
-        """Delete the stored entry at ``row_key``, which holds expired versions of a table key.
-
-        If that entry is a tombstone, also remove the entry that holds the key's latest version. The
-        latter is kept if the key has a version that is newer than the tombstone.
-        """
+        """Delete the stored entry at ``row_key``, which holds expired versions of a table key."""
         super().pop_due(row_key)
         address, text = split_version_node_key(row_key)
+        # After a tombstone has expired, the entry with the key's latest version may be obsolete
+        # too.
         if address.level == TOMBSTONE_LEVEL:
             self.part.purge_deleted_key(text, address.end_ms)
 

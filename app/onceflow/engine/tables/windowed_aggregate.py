@@ -211,11 +211,7 @@ class WindowedAggregate(LookupMixin):
         self._touched: set[int] = set()
         self._sealed: dict[int, PartitionRowChanges] = {}
         self._has_metadata: set[int] = set()
-        """The numbers of the partitions whose stores already hold the aggregate's metadata.
-
-        The metadata consists of the names of the aggregated numbers, such as count and sum, and the
-        window size.
-        """
+        """The numbers of the partitions whose stores already hold `_metadata_rows`."""
         self._context, self._gate, self._sender = (
             get_context(app),
             get_delivery_gate(app),
@@ -337,10 +333,9 @@ class WindowedAggregate(LookupMixin):
 
     @cached_property
     def _metadata_rows(self) -> dict[bytes, bytes]:
-        """The store entries that describe this aggregate: what it computes, and its window size.
+        """The store entries that record what this aggregate computes, and its window size.
 
-        The stored windows themselves do not contain this information. These entries are compared
-        with the store's copies to detect incompatible state.
+        They reveal incompatible state, which the stored windows alone cannot.
         """
         numbers = ",".join(("count", *self.spec.numbers)).encode()
         return {NUMBERS_KEY: numbers, SIZE_KEY: b"windows of %d ms" % self.spec.size_ms}

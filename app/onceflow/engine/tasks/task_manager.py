@@ -111,11 +111,7 @@ class TaskManager:
     def record_if_keys_misplaced(
         self, table: Any, number: int, store_keys: Iterable[bytes]
     ) -> None:
-        """Check a sample of the keys in table partition ``number`` for misplaced keys.
-
-        A key is misplaced if it hashes to a different partition. The table's name is then added to
-        ``scattered``.
-        """
+        """Add the table to ``scattered`` if a sampled key does not hash to partition ``number``."""
         name = table.name
         if name not in self.scattered:
             shape = self._shapes.get(name) or self._shapes.setdefault(
@@ -172,22 +168,16 @@ class TaskManager:
         ]
 
     def list_tables_needing_no_backfill(self, partition: Partition) -> tuple[str, ...]:
-        """Return the names of the tables that need no backfill from this input partition.
-
-        Only tables that are materialized from the partition's topic are considered. A backfill
-        gives a table the earlier records that it has missed.
-        """
+        """Return the names of the tables materialized from this partition that lack no records."""
         tables = self._get_materialized_tables(partition)
         return tuple(each.name for each in tables if not self.backfill.is_pending(each, partition))
 
     def find_tables_to_backfill(
         self, partition: Partition, complete: Collection[str] | None
     ) -> list[Any]:
-        """Return the tables that must catch up on earlier records of this input partition.
+        """Return the tables materialized from this partition that lack its earlier records.
 
-        Only tables that are materialized from the partition's topic are considered. ``complete``
-        contains the names of the tables that have missed no records, or is None if that is unknown.
-        A table must catch up if it is missing from ``complete``, or if its changelog is empty.
+        ``complete`` names the tables that have missed no records; None if that is unknown.
         """
         count = self._context.partition_counts[partition.topic]
         store = self.get_store(TaskId(count, partition.number))
@@ -386,8 +376,7 @@ class TaskManager:
     def apply(self, sealed: EpochStoreChanges, held: frozenset[Partition]) -> None:
         """Write the table changes of a committed transaction to the local state stores.
 
-        ``sealed`` contains the changes. ``held`` contains the partitions that this worker still
-        owns. Changes to other partitions are skipped.
+        Only the partitions in ``held``, which this worker still owns, are written.
 
         INV-STATE-1: call this method only after Kafka has committed the transaction.
         """
@@ -413,27 +402,21 @@ class TaskManager:
                     self._replicas.apply_local_commit(name, task_id.number, before[name], change)
 
     def heartbeat(self) -> None:
-        """Renew the timestamp of one idle state store, so that it is not considered stale.
-
-        A store is idle after an hour without writes. Each call updates only one store, because the
-        write blocks the event loop and a worker may have a thousand stores.
-        """
+        """Renew the timestamp of one idle state store, so that it is not considered stale."""
         for task, store in self._list_open_stores():
             quiet_s = env.monotonic() - task.applied_s
             if quiet_s > STORE_HEARTBEAT_S and self._is_task_open(task.id):
                 store.apply({}, now_ms=wall_ms())
                 task.applied_s = env.monotonic()
+                # One store per call: the write blocks the event loop, and a worker may have a
+                # thousand stores.
                 return
 
     def _is_task_open(self, task: TaskId) -> bool:
         return any(task.number in table.parts for table in self._get_tables_of_task(task).values())
 
     async def close(self, partitions: Iterable[Partition]) -> None:
-        """Close every task that contains one of these partitions, including its state store.
-
-        The stores are closed on a thread. Closing a store takes about 0.1 s, and longer on a slow
-        disk.
-        """
+        """Close every task that contains one of these partitions, including its state store."""
         gone = frozenset(partitions)
         closing: list[TaskStore] = []
         for task in [each for each in self.open.values() if each.partitions & gone]:
@@ -450,6 +433,7 @@ class TaskManager:
         self._replicas.on_partitions_changed()
         self._context.health.set_assigned_tasks(list(self.open))
         if closing:
+            # Closing a store takes about 0.1 s, and longer on a slow disk.
             job = asyncio.ensure_future(asyncio.to_thread(_close_stores, closing))
             self._closing.add(job)
             job.add_done_callback(self._closing.discard)

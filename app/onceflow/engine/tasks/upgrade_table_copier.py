@@ -73,10 +73,9 @@ amount.
 """
 
 _RECORD_INTERVAL_S: Final = 10.0
-"""How often a blue/green upgrade saves its progress in copying a table.
+"""How often a blue/green upgrade saves a table copy's progress, except during a cutover.
 
-The progress is saved as a metadata record in Kafka. The interval is long, because every worker
-reads all of these records. It does not apply during a cutover.
+The interval is long, because every worker reads all of these records from Kafka.
 """
 
 _MEASURE_S: Final = 5.0
@@ -131,37 +130,26 @@ class _ChangelogPartitionCopy:
     def compute_position_after(
         self, known: ChangelogCopyPosition, runs: int
     ) -> ChangelogCopyPosition:
-        """Return how far the source changelog will be copied after the next commit.
-
-        ``known`` is the current position. ``runs`` is the number of buffered record batches that
-        the commit includes.
-        """
+        """Return the position that follows ``known`` once ``runs`` buffered batches commit."""
         offset = self.runs[runs].offsets[0] if runs < len(self.runs) else self.read_to
         if self.end is not None and offset >= self.end[0]:
             return replace(known, offset=offset, complete_ms=self.end[1])
         return replace(known, offset=offset)
 
     def should_record_position(self, position: ChangelogCopyPosition, role: UpgradeRole) -> bool:
-        """Return whether the progress of this table copy should now be saved in Kafka.
-
-        Progress is normally saved at long intervals. A CLI command can request current progress by
-        incrementing ``role.number``. After such a request, every advance is saved until the cutover
-        timeout has passed. Saving once would not be enough, because the active version keeps
-        writing to its changelogs while it drains.
-        """
+        """Return whether the progress of this table copy should now be saved in Kafka."""
         recorded, (number, requested_s), now_s = self.recorded, self.requested, env.monotonic()
         if recorded is None or position.complete_ms - recorded.complete_ms > self.trusted_ms // 8:
             return True
+        # A CLI command requests the progress by incrementing `role.number`. Saving it once is not
+        # enough, because the active version keeps writing while it drains.
         is_requested = role.number != number or now_s - requested_s < CUTOVER_S_MAX
         is_awaited = self.is_global or role.stage is UpgradeStage.READY or is_requested
         is_old = now_s - self.recorded_s > _RECORD_INTERVAL_S
         return position.offset != recorded.offset and (is_awaited or is_old)
 
     def may_miss_tombstones(self, position: ChangelogCopyPosition, end: int) -> bool:
-        """Return whether compaction may have removed tombstones that were not copied yet.
-
-        The uncopied part of the source changelog reaches from ``position`` to the offset ``end``.
-        """
+        """Return whether compaction may have removed tombstones from ``position`` to ``end``."""
         is_old = wall_ms() - position.complete_ms > self.trusted_ms
         return is_old and 0 < position.offset < end and not self.layout.has_sets
 
@@ -170,12 +158,10 @@ class _ChangelogPartitionCopy:
     ) -> bool:
         """Return whether copying can resume at ``position`` without missing any tombstone.
 
-        ``topic_id`` and ``marks`` are the source changelog's current id and its start and end
-        offsets. A recreated changelog cannot be resumed.
-
-        Tombstones are removed by compaction, and in windowed tables also by retention. That is
-        because Faust creates the changelog of a windowed table with a retention time.
+        ``topic_id`` and ``marks`` describe the source changelog as it is now.
         """
+        # Faust gives the changelog of a windowed table a retention time, which removes tombstones
+        # too.
         is_cut = 0 < position.offset < marks.low and self.layout is StoreKeyLayout.WINDOWED
         return is_same_topic(position.topic_id, topic_id) and not (
             is_cut or self.may_miss_tombstones(position, marks.high)

@@ -60,8 +60,7 @@ Functions, classes and other values all count.
 _VALUES_MAX: Final = 100_000
 """The maximum size of a collection that is searched for tables and topics.
 
-Searching this many items takes tens of milliseconds. The limit is needed because a program may have
-a cache with millions of entries.
+This many items take tens of milliseconds, and a program's cache may have millions.
 """
 
 _COLLECTIONS = (dict, list, tuple, set, frozenset)
@@ -72,18 +71,17 @@ _LEAF_TYPES = (
 )
 """The types that the search for an agent's tables and topics does not look inside.
 
-Values of these types cannot refer to tables or topics. Modules are a special case: the search
-inspects only the module attributes that the code loads.
+Their values cannot refer to tables or topics, except for modules. Only the module attributes that
+the code loads are inspected.
 """
 
 _LIBRARIES: Final = sys.stdlib_module_names | {
     *("faust", "mode", "orjson", "msgspec", "pydantic", "attr"),
     *("numpy", "pyarrow", "polars", "pandas", "duckdb"),
 }
-"""The libraries that are skipped when an agent's code is searched for tables and topics.
+"""The top-level packages that the search for an agent's tables and topics skips.
 
-Each item is the name of a top-level package. Its code is assumed not to use the application's
-objects.
+Their code is assumed not to use the application's objects.
 """
 
 _UNBOUNDED_NAMES: Final = frozenset(
@@ -197,13 +195,13 @@ def iter_values_loaded_by_code(code: CodeType, known: dict[str, Any]) -> Iterato
     """Yield the values of the variables and module attributes that a code object loads.
 
     ``known`` maps variable names to their values. The attributes of library modules are skipped.
-    The attributes of other objects are skipped too: in ``seen.add(x)``, ``add`` must not be
-    mistaken for an agent with that name.
     """
     for name, *attributes in _scan_bytecode(code).loads:
         value = known.get(name)
         while value is not None:
             yield value
+            # Follow only attributes of modules: in `seen.add(x)`, `add` must not be mistaken for an
+            # agent with that name.
             is_own = isinstance(value, ModuleType) and not _is_known_library_module(value.__name__)
             value = vars(value).get(attributes.pop(0)) if is_own and attributes else None
 
@@ -322,16 +320,14 @@ def find_deduplicate_call(function: Any) -> DeduplicateCall | None:
 def _parse_deduplicate_call(call: ast.Call, known: dict[str, Any]) -> DeduplicateCall | None:
     """Extract the arguments of a ``deduplicate`` call from its syntax tree.
 
-    ``known`` maps variable names to their values.
-
-    Return None if the ``name`` or ``scope`` argument cannot be determined before run time. Also
-    return None if the call has no ``within=``. Such a call belongs to an unrelated method that is
-    also named ``deduplicate``.
+    ``known`` maps variable names to their values. Return None unless the call is recognized as
+    `Stream.deduplicate` with a known name and scope.
     """
     given = {each.arg: each.value for each in call.keywords}
     name = _evaluate_constant(given.get("name"), known)
     scope = _evaluate_constant(given["scope"], known) if "scope" in given else "topic"
     has_known_name = isinstance(name, str) or _is_none(given.get("name"), known)
+    # A call without `within=` belongs to an unrelated method with the same name.
     if "within" not in given or not has_known_name or not isinstance(scope, str):
         return None
     has_key = not _is_none(call.args[0] if call.args else given.get("key"), known)

@@ -172,9 +172,8 @@ class DataflowGraph:
     def map_tables_to_input_topics(self) -> dict[str, set[str]]:
         """Map each table or aggregate to the input topics of the agents that use it.
 
-        A table is left out if one of its agents calls ``group_by`` or ``through``. The topic that
-        such an agent really reads is known only at run time. A table that is materialized from
-        topics is mapped to those topics only.
+        A materialized table maps to its source topics only. A table is left out if its topics are
+        known only at run time.
         """
         found: dict[str, set[str]] = {}
         unknown: set[str] = set()
@@ -218,8 +217,7 @@ class DataflowGraph:
     def reachable_by_callbacks(self) -> list[Any] | None:
         """All tables, topics and agents that window-close and timer callbacks could access.
 
-        These callbacks are ``on_window_close`` and ``on_due``. The value is None if inspecting
-        their code cannot give a complete list.
+        The value is None if inspecting their code cannot give a complete list.
         """
         callbacks = [each.callback_function for each in self._state.list_tables()]
         return self._find_objects_reachable_from(
@@ -299,9 +297,8 @@ class DataflowGraph:
     def _find_result_topics(self, source: Any, seen: set[int]) -> set[str]:
         """Return the topics to which a table's callback or an aggregate sends its results.
 
-        ``source`` is the table or aggregate. If the callback uses other tables, the result topics
-        of those tables are included. ``seen`` collects the ``id()`` of each visited source, so that
-        cycles end.
+        The tables that the callback uses are searched too. ``seen`` holds the ``id()`` of each
+        visited source.
         """
         seen.add(id(source))
         if source in self._state.aggregates:
@@ -353,14 +350,9 @@ class DataflowGraph:
         return known
 
     def find_internal_topic_sources(self) -> Mapping[str, UpstreamTopicSources]:
-        """Map each intermediate topic to the topics that feed it.
+        """Map each topic that the application both writes and reads to the topics that feed it.
 
-        An intermediate topic is a topic that the application both writes and reads. For example, if
-        an agent reads A and sends to B, then B maps to A. B is included only if its records reach a
-        table that uses event time.
-
-        If B also feeds A, then A is not listed for B. Otherwise the watermarks of the two topics
-        would wait for each other.
+        A topic is included only if its records reach a table that uses event time.
         """
         self._invalidate_if_stale()
         if self._causes is None:
@@ -375,6 +367,8 @@ class DataflowGraph:
             for topic in (
                 _transitive_closure(set().union(*feeding), sources, self.origins) & sent.keys()
             ):
+                # Omit the sources that this topic also feeds: their watermarks would wait for each
+                # other.
                 found = {
                     name: later_ms
                     for name, later_ms in sent[topic]
@@ -484,10 +478,9 @@ def _transitive_closure(topics: Iterable[str], *sources: Mapping[str, Iterable[s
 
 
 def is_onceflow_function(function: Any) -> bool:
-    """Return whether a callback is part of onceflow rather than of the application.
+    """Return whether a callback is None or part of onceflow.
 
-    Also return True for None. Such a callback needs no code inspection, because onceflow's
-    callbacks use only the table that they belong to.
+    Such a callback needs no code inspection, because it uses only its own table.
     """
     if function is None:
         return True

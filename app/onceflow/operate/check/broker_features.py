@@ -23,11 +23,9 @@ _TRIMMED_TOPIC_ROLES = frozenset({TopicRole.OUTBOX, TopicRole.REPARTITION})
 def check_optional_broker_features(
     versions: Mapping[int, int], settings: Settings, facts: AppKafkaState | None
 ) -> Iterator[Finding]:
-    """Report the optional features that the brokers do not support, or that ACLs deny.
+    """Report the needed optional features that the brokers lack or that ACLs deny.
 
-    ``versions`` has the API versions that the brokers support. ``facts`` is None if the user ran
-    ``onceflow check`` without an application. Otherwise only the features that the application
-    needs are reported.
+    ``versions`` has the brokers' API versions. ``facts`` is None if no application was named.
     """
     problems = {
         feature: problem
@@ -90,11 +88,9 @@ def _build_feature_warning(feature: BrokerFeature, problem: str) -> Finding:
 
 
 async def check_history_retention(admin: KafkaAdmin, facts: AppKafkaState, keep_ms: int) -> Finding:
-    """Check that compaction will not delete old table values within ``keep_ms``.
+    """Check that compaction leaves old table values in the changelogs for ``keep_ms``.
 
-    These values in the changelog topics are the application's state history. If a changelog's
-    ``min.compaction.lag.ms`` is below ``keep_ms``, also check that a worker is allowed to raise
-    that setting.
+    Also check that workers may raise ``min.compaction.lag.ms`` where it is too low.
     """
     changelogs = {
         t.name: t.config for t in facts.topology.topics if COMPACTION_LAG_CONFIG in t.config

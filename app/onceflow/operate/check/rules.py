@@ -135,11 +135,7 @@ def compute_overall_result(findings: Iterable[Finding]) -> OverallCheckResult:
 
 
 _TXN_OFFSET_COMMIT, _OFFSET_FETCH, _END_TXN, _GROUP_HEARTBEAT = 28, 9, 26, 68
-"""The API keys of four Kafka requests, each in the constant named after its request.
-
-For example, ``_END_TXN`` is the API key of EndTxn. ``_GROUP_HEARTBEAT`` is that of
-ConsumerGroupHeartbeat.
-"""
+"""The API keys of TxnOffsetCommit, OffsetFetch, EndTxn and ConsumerGroupHeartbeat."""
 
 _MIN_API_VERSIONS = {_TXN_OFFSET_COMMIT: 3, _OFFSET_FETCH: 7}
 """The minimum API version that the brokers must support, by request type."""
@@ -153,7 +149,7 @@ A larger skew makes record ages and log timestamps misleading.
 _SKEW_FAILURE_S = 1_800.0
 """The clock skew between this machine and a broker above which ``onceflow check`` fails.
 
-By default, Kafka accepts timestamps up to one hour in the future. This value is half an hour.
+It is half of the hour by which Kafka lets timestamps be in the future by default.
 """
 
 INTERNAL_TOPICS = ("__transaction_state", CONSUMER_OFFSETS_TOPIC)
@@ -161,14 +157,11 @@ INTERNAL_TOPICS = ("__transaction_state", CONSUMER_OFFSETS_TOPIC)
 
 
 def check_api_versions(versions: Mapping[int, int]) -> Finding:
-    """Check that the brokers support the API versions of Kafka 2.5 or later.
-
-    Exactly-once processing needs two features of that release: fencing by consumer group metadata,
-    and stable offset fetches.
-    """
+    """Check that the brokers support the API versions of Kafka 2.5 or later."""
     report = CheckFindingFactory("version")
     if not versions:
         return report.skipped("the client library did not report the brokers' API versions")
+    # Exactly-once processing needs fencing by consumer group metadata, and stable offset fetches.
     if any(versions.get(request, 0) < minimum for request, minimum in _MIN_API_VERSIONS.items()):
         return report.failure(
             "the brokers are older than Kafka 2.5: they lack stable offsets, which "
@@ -286,11 +279,7 @@ def _format_days(days: float) -> str:
 
 
 def check_poll_interval(settings: Settings) -> Finding:
-    """Check that ``max.poll.interval.ms`` is long enough.
-
-    It must exceed the timeout for processing one record. With the classic group protocol, it must
-    also be at least the session timeout.
-    """
+    """Check ``max.poll.interval.ms`` against the processing timeout and the session timeout."""
     interval_ms, processing_timeout_ms = (
         settings.max_poll_interval_ms,
         round(settings.record_bound_s * 1000),
@@ -370,8 +359,7 @@ def _format_partitions(numbers: tuple[int, ...]) -> str:
 def report_test_transaction(outcome: TransactionProbeResult, id_prefix: str) -> Iterator[Finding]:
     """Yield a finding that says whether the test transaction of ``onceflow check`` worked.
 
-    ``id_prefix`` is the prefix of the transactional ids. After a failure, the finding advises
-    granting ACLs on this prefix.
+    ``id_prefix`` is the prefix of the transactional ids, for the advice on ACLs.
     """
     report = CheckFindingFactory("transactions")
     if outcome.error is not None and outcome.failed_at is not None:
@@ -422,8 +410,7 @@ _TOPOLOGY_COMMAND = "onceflow topology MODULE:APP -o commands"
 _TOMBSTONE_RETENTION_MIN_MS = 3_600_000
 """``onceflow check`` warns if a changelog's ``delete.retention.ms`` is below this value.
 
-A restarted worker can reuse its state store only if it was down for less than half of
-``delete.retention.ms``. With a lower setting, nearly every restart would need a full restore.
+A worker that was down for over half of ``delete.retention.ms`` needs a full restore.
 """
 
 
@@ -721,11 +708,7 @@ def _check_acls(facts: AppKafkaState) -> Finding:
 
 
 def _format_missing_acls(facts: AppKafkaState, user: AclNeededBy) -> str:
-    """Return a text that lists the missing ACLs, or "" if no ACL is missing.
-
-    ``user`` selects which ACLs to check: those that workers need, or those that only CLI commands
-    need.
-    """
+    """List the ACLs that ``user`` (workers or CLI commands) lacks, or return "" if none."""
     granted: dict[tuple[AclResourceType, str], frozenset[str] | None] = {
         (AclResourceType.TOPIC, name): frozenset()
         if topic_facts.is_denied

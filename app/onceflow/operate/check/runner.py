@@ -104,17 +104,14 @@ def report_failing_agents(dead_letters: Iterable[DeadLetter]) -> Iterator[Findin
 def _read_newest_dead_letters(
     config: ClientConfig, starts: Mapping[Partition, int], ends: Mapping[Partition, int]
 ) -> list[DeadLetter]:
-    """Read the newest dead letters of each partition, between two offsets.
-
-    ``starts`` and ``ends`` give the offsets for each partition. Reading stops at ``ends``, because
-    later records belong to open transactions. This call does blocking I/O.
-    """
+    """Read each partition's newest dead letters between two offsets, with blocking I/O."""
     dead_letters: list[DeadLetter] = []
     for partition, start in starts.items():
         end = ends[partition]
         first = max(start, end - CHECKED_DEAD_LETTERS_MAX)
         for runs, progress in read_to_end(config, partition, first):
             dead_letters += [dead_letter for run in runs for dead_letter in parse_dead_letters(run)]
+            # Later records belong to open transactions.
             if progress.end - progress.left >= end:
                 break
     return dead_letters
@@ -258,8 +255,7 @@ async def run_preflight_checks(
 ) -> CheckReport:
     """Check everything that a worker depends on, and return all findings.
 
-    ``probes`` are the optional checks to include, which have side effects. ``timeout_s`` is the
-    timeout of each request.
+    ``probes`` are optional checks with side effects. ``timeout_s`` applies to each request.
     """
     topology = None if target.runtime is None else describe_topology(target.runtime)
     return await _PreflightCheckRunner(target, probes, timeout_s, topology).run()
@@ -413,13 +409,10 @@ class _PreflightCheckRunner:
     async def _create_probe_topic(
         self, admin: KafkaAdmin, cluster: ClusterInspectionResult, name: str
     ) -> tuple[str | None, bool]:
-        """Create the temporary topic for the test transaction.
+        """Create the temporary topic for the test transaction, or add a warning.
 
         Returns:
-            A pair. The first item is the topic's name, or None if the topic was not created. It is
-            not created if the request fails, or if the brokers do not allow deleting topics. The
-            second item says whether the topic uses ``LogAppendTime``, which some brokers do not
-            allow.
+            The topic's name (None if it was not created), and whether it uses ``LogAppendTime``.
         """
         may_delete = (cluster.settings or {}).get("delete.topic.enable") != "false"
         why = (
@@ -427,6 +420,7 @@ class _PreflightCheckRunner:
             if may_delete
             else "delete.topic.enable is false, so the topic could not be deleted again"
         )
+        # Some brokers do not allow LogAppendTime.
         for config in ({"message.timestamp.type": "LogAppendTime"}, {}) if why is None else ():
             topic_config = {**config, "retention.ms": "3600000"}
             try:

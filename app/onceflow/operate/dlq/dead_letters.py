@@ -146,14 +146,11 @@ def parse_dead_letters(run: RecordRun) -> Iterator[DeadLetter]:
 
 
 def split_dead_letter_headers(headers: Headers) -> tuple[dict[str, str], Headers]:
-    """Split a dead letter's headers into onceflow's headers and the record's original headers.
-
-    onceflow's headers are returned as a dict by name. A header name can occur twice, if a dead
-    letter was resent and then failed again. The last occurrence then goes into the dict, and the
-    earlier one counts as an original header.
-    """
+    """Split a dead letter's headers into onceflow's headers and the record's original headers."""
     own_headers: dict[str, str] = {}
     original: Headers = []
+    # A name occurs twice if a resent dead letter failed again. The last occurrence is onceflow's,
+    # and the earlier one counts as an original header.
     for name, value in reversed(headers):
         if name in named.HEADERS and name not in own_headers:
             own_headers[name] = (value or b"").decode(errors="replace")
@@ -202,11 +199,9 @@ class RedriveReceipt(NamedTuple):
 class RedriveVersionRouter:
     """Decides which version of a blue/green upgrade receives a replayed dead letter.
 
-    ``owner`` is the application version whose dead-letter queue holds the record. If the record
-    failed while ``owner`` was active, it goes to the currently active version. If it failed while
-    ``owner`` was a standby in shadow mode, it goes only to ``owner``.
-
-    `engine.clients.cross_version_dead_letters` defines the rules.
+    ``owner`` is the version in which the record failed. The record goes to the active version,
+    unless it failed in shadow mode: then it goes back to ``owner``. See
+    `engine.clients.cross_version_dead_letters`.
     """
 
     family: AppVersionFamily
@@ -223,19 +218,12 @@ class RedriveVersionRouter:
         return len({self.owner, *family.former, *family.list_standbys()}) > 1
 
     def failed_in_shadow_mode(self, dead_letter: DeadLetter) -> bool:
-        """Return whether a record failed while its application version was in shadow mode.
-
-        In a blue/green upgrade, a version in shadow mode processes input, but its output is
-        suppressed.
-        """
+        """Return whether a record failed in shadow mode, in which output is suppressed."""
         # Release c43723ae does not record the mode.
         return _is_marked_as_shadow_failure(dead_letter) or not self.family.was_active(self.owner)
 
     def is_stale_shadow_failure(self, dead_letter: DeadLetter) -> bool:
-        """Return whether a record failed in a standby version that has since become active.
-
-        At the time of the failure, that version ran in shadow mode, with its output suppressed.
-        """
+        """Return whether a record failed in shadow mode, in a version that is now active."""
         return _is_marked_as_shadow_failure(dead_letter) and self.owner == self.family.active
 
     def get_recipient_version(self, dead_letter: DeadLetter) -> str:
@@ -247,11 +235,7 @@ class RedriveVersionRouter:
         )
 
     def get_recipient_header_id(self, dead_letter: DeadLetter) -> str:
-        """Return the id that addresses a replayed dead letter to one application version.
-
-        The id is written into a header of the replayed record. It identifies the version that must
-        process the record.
-        """
+        """Return the header value that tells which version must process a replayed dead letter."""
         if _is_marked_as_shadow_failure(dead_letter):
             return get_shadow_replay_id(self.owner, self.family.notes[self.owner])
         return self.get_recipient_version(dead_letter)
@@ -267,17 +251,14 @@ class RedriveVersionRouter:
     def redirect_to_recipient(self, dead_letter: DeadLetter) -> DeadLetter:
         """Redirect a dead letter to the repartition topic of the version that will process it.
 
-        In a blue/green upgrade, each application version has separate repartition topics. A record
-        that failed in the old version's topic must be replayed into the new version's equivalent
-        topic. This method returns a copy of the dead letter with that topic as its ``origin``.
-
-        A dead letter that cannot be redirected is returned unchanged. One example is a record with
-        additional onceflow headers that are valid only in the original topic.
+        Each version has its own repartition topics. The result is a copy with a new ``origin``, or
+        the same dead letter if it cannot be redirected.
         """
         origin = dead_letter.origin
         topic = None if origin is None else self._repartition_topic_map.get(origin.topic)
         if origin is None or topic is None or self.get_recipient_version(dead_letter) == self.owner:
             return dead_letter
+        # Most of onceflow's headers are valid only in the original topic.
         own_headers = {name for name, _ in dead_letter.headers if name.startswith("onceflow-")}
         if (
             not dead_letter.is_whole
@@ -290,17 +271,14 @@ class RedriveVersionRouter:
 
     @cached_property
     def _repartition_topic_map(self) -> dict[str, str]:
-        """Maps an earlier app version's repartition topics to those of the active version.
+        """Maps the repartition topics of the version ``owner`` to those of the active version.
 
-        The earlier version is ``self.owner``, whose dead-letter queue is being replayed.
-
-        The map is empty if the active version rebuilt a table by reprocessing the input. The active
-        version has then already processed the failed records, so a replay would process them twice.
-        It could not skip them, because a dead letter from a repartition topic does not identify the
-        original input record.
+        The map is empty if the active version rebuilt a table by reprocessing the input.
         """
         active, metadata = self.family.active, self.family.notes
         plan = find_standby_plan(metadata[active])
+        # A version that rebuilt a table has already processed the failed records. It could not skip
+        # their replay, because these dead letters do not identify the original input record.
         if self.family.get_role(self.owner).other != active or plan is None or plan.computed:
             return {}
         old, new = (
@@ -367,11 +345,10 @@ class DeadLetterQueue:
     def read_dead_letters(
         self, start: DeadLetterId | None, on_progress: Callable[[int, int], None]
     ) -> Iterator[DeadLetter]:
-        """Yield the dead letters, ordered by partition and offset.
+        """Yield the dead letters, ordered by partition and offset, with blocking I/O.
 
-        If ``start`` is given, read only its partition, beginning at its offset. Yield nothing if
-        that offset is beyond the partition's end. ``on_progress`` receives the number of records
-        read and the number of offsets left. This call does blocking I/O.
+        ``start`` limits the read to one partition, from one offset on. ``on_progress`` receives the
+        number of records read and the number of offsets left.
         """
         read = 0
         for number in range(self.partition_count):
@@ -385,6 +362,7 @@ class DeadLetterQueue:
                     read += sum(map(len, runs))
                     on_progress(read, reading.left)
             except DataAtRisk:
+                # A start offset beyond the partition's end yields nothing.
                 if start is None:
                     raise
 
@@ -480,8 +458,7 @@ async def find_late_dead_letters(
 ) -> LateRedriveReport:
     """Determine the tables for which each dead letter would be late if it were replayed now.
 
-    For example, a record is late if its window has already closed. If ``time_ms`` is given, it
-    replaces the event time of every record.
+    ``time_ms``, if given, replaces the event time of every record.
     """
     runtime = get_runtime(app)
     sources = {
@@ -571,11 +548,7 @@ def _parse_committed_watermarks(
 
 @dataclass(frozen=True, slots=True)
 class _LateRedriveChecker:
-    """Finds the tables for which a replayed dead letter would be late.
-
-    It follows the topology to the tables that the record reaches. It then compares the record's
-    event time with the watermark of each table.
-    """
+    """Finds the tables for which a replayed dead letter would be late, by their watermarks."""
 
     ways: Sequence[TopologyEdge]
     sources: Mapping[str, Any]
@@ -615,20 +588,17 @@ class _LateRedriveChecker:
         return sorted(readers.intersection([f"agent:{name}" for name in named]) or readers)
 
     def _find_table_partition(self, table: str, agents: Collection[str], number: int) -> int | None:
-        """Return the table partition that a record from input partition ``number`` would reach.
-
-        Return None if the record may be repartitioned on the way, so that its partition is unknown.
-        """
+        """Return the table partition that input partition ``number`` feeds, or None if unknown."""
         edges = [each for each in self.ways if each.start in agents]
         users = {each.start for each in edges if each.end == table and each.kind is EdgeKind.USES}
+        # A record that is repartitioned on the way could reach any partition.
         is_repartitioned = any(e.kind is EdgeKind.REPARTITIONS and e.start in users for e in edges)
         return number if users and not is_repartitioned else None
 
     def _find_late_threshold_ms(self, name: str, number: int | None) -> float:
-        """Return the event time below which records are late for the table ``name``.
+        """Return the event time below which records are late for partition ``number`` of a table.
 
-        ``number`` is the table's partition. If it is None, the partition with the highest watermark
-        is used.
+        None selects the partition with the highest watermark.
         """
         source = self.sources[name]
         count = self.counts.get(source.changelog_topic_name, 0)
@@ -648,10 +618,9 @@ class _LateRedriveChecker:
 
 
 def compute_late_threshold_ms(source: Any, watermark_ms: int) -> float:
-    """Return the event time below which a record is late for the table ``source``.
+    """Return the event time below which a record is late for the table or timers ``source``.
 
-    For a windowed table, a record counts as late if at least one of its windows has closed.
-    ``source`` may also be a table with a TTL, or a set of timers.
+    For a windowed table, one closed window is enough to make a record late.
     """
     if isinstance(source, Timers):
         return watermark_ms

@@ -80,8 +80,7 @@ class RedriveStatus(StrEnum):
     SHADOW_MODE = "shadow_mode"
     """The record needs no replay, because another application version has emitted its output.
 
-    The record failed in the standby version of a blue/green upgrade, while the standby's output was
-    suppressed (shadow mode). The standby has since become the active version.
+    The record failed in shadow mode, in a version that is now active.
     """
 
 
@@ -102,10 +101,8 @@ def plan_redrive(
 ) -> list[PlannedRedrive]:
     """Decide which of the selected dead letters can be replayed.
 
-    ``is_retained`` returns whether the failed record is still in its original topic. It is called
-    only for records that were too large to copy to the DLQ. ``orphaned_topics`` are the topics that
-    the application no longer reads. If ``dlq`` is given, application resets and blue/green upgrades
-    are also taken into account.
+    ``is_retained`` returns whether a record is still in its original topic. ``orphaned_topics`` are
+    the topics that the application no longer reads. With ``dlq``, resets and upgrades count too.
     """
 
     def determine_redrive_status(dead_letter: DeadLetter) -> RedriveStatus:
@@ -184,10 +181,9 @@ async def fetch_max_record_ages_ms(
 
 
 def recover_original_record(config: ClientConfig, dead_letter: DeadLetter) -> OutgoingRecord | None:
-    """Return the original record of a dead letter.
+    """Return the original record of a dead letter, or None if it cannot be found.
 
-    Return None if the record's origin is unknown, or if the record no longer exists. A record that
-    was too large to copy to the DLQ is read from its original topic, with blocking I/O.
+    A record that was too large for the DLQ is read from its original topic, with blocking I/O.
     """
     origin = dead_letter.origin
     if origin is None:
@@ -301,17 +297,14 @@ def _commit_redrive_unless_cutting_over(
     copies: Mapping[DeadLetterId, OutgoingRecord],
     receipt: RedriveReceipt,
 ) -> None:
-    """Commit replayed dead letters, or abort and raise if a blue/green cutover has begun.
+    """Commit the replayed ``copies`` of dead letters and their receipts in one transaction.
 
-    ``copies`` has the record to send for each dead letter. The same transaction writes ``receipt``
-    for each dead letter, to mark it as replayed.
-
-    The order matters: this function first produces the records, and then checks for a cutover. So a
-    cutover that begins after the check sees the records, and cannot leave them unprocessed in a
-    repartition topic.
+    Abort and raise if a blue/green cutover has begun.
     """
 
     def deliver_and_yield_receipts() -> Iterator[OutgoingRecord]:
+        # Produce before checking. A cutover that begins after the check then sees the records, and
+        # cannot leave them unprocessed in a repartition topic.
         offsets = writer.produce_and_get_offsets(copies.values())
         if (
             find_role(read_offset_backup_topic(dlq.config, family.active)).stage
@@ -355,11 +348,8 @@ def take_next_transaction_batch(dead_letters: Sequence[DeadLetter]) -> Sequence[
 
 
 def _estimate_record_bytes(dead_letter: DeadLetter) -> int:
-    """Estimate the size of the record that a replay of this dead letter sends.
-
-    The size is unknown if the record was too large to copy to the DLQ. The estimate is then the
-    size limit of a whole replay transaction.
-    """
+    """Estimate the size of the record that a replay of this dead letter sends."""
+    # The size of a record that was too large for the DLQ is unknown, so assume a full transaction.
     return dead_letter.size_bytes if dead_letter.is_whole else REPLAY_BYTES_MAX
 
 

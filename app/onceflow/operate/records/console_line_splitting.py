@@ -18,10 +18,9 @@ _NULLS: Final = ("null", "NULL")
 """The strings that the console consumer and ``kcat -Z`` print for a null key or value."""
 
 _KEY_CHARACTERS_MAX: Final = 1024
-"""The maximum number of characters to search for a second separator in an input line.
+"""How far past a line's first separator to search for another that could end the key.
 
-The search starts after the first separator, which normally ends the record's key. A second
-separator can make it unclear where the key ends. The limit keeps the search cheap.
+The limit keeps the search cheap.
 """
 
 _NO_HEADERS: Final = "NO_HEADERS"
@@ -136,14 +135,11 @@ class ConsoleLineSplitter:
     def _check_key_is_unambiguous(
         self, line: InputLine, key: str, value: str, *, has_position: bool
     ) -> None:
-        """Reject a line in which it is unclear where the key ends and the value begins.
-
-        This can happen if the separator occurs several times. The text in ``key`` may then really
-        be the record's headers, or only the first part of its key.
-        """
+        """Reject a line in which repeated separators make it unclear where the key ends."""
         if self._separator not in value or is_json_text(value):
             return
         later = re.finditer(re.escape(self._separator), value[:_KEY_CHARACTERS_MAX])
+        # If the value starts later, `key` is really the headers, or only the first part of the key.
         has_later_value = any(self._looks_like_whole_value(value[at.end() :]) for at in later)
         if self._has_headers is None and _HEADER.match(key) and (has_later_value or has_position):
             raise build_line_error(

@@ -66,11 +66,7 @@ class DecodedDeadLetter(NamedTuple):
 def decode_produced_record(
     topic: str, record: PendingRecord | Record, dead_letters: str
 ) -> DecodedOutputRecord | DecodedDeadLetter:
-    """Decode a record that the application produced, for display.
-
-    ``dead_letters`` is the name of the dead-letter topic. A record of that topic becomes a
-    `DecodedDeadLetter`, and any other record becomes a `DecodedOutputRecord`.
-    """
+    """Decode a produced record for display. ``dead_letters`` names the dead-letter topic."""
     value = decode_for_display(record.value, is_json=True)
     if topic == dead_letters:
         headers, _ = split_dead_letter_headers(record.headers or [])

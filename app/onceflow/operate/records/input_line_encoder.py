@@ -35,11 +35,7 @@ _KEY_BEFORE_JSON: Final = re.compile(r"""[^{\["]*?([\t:;|,]) *[{\[]""")
 
 
 class LineFormat(NamedTuple):
-    """The options for turning a line of input into a record.
-
-    The attribute ``fields`` is the extractor for the key and timestamp of a JSON line. The other
-    attributes have the same meaning as in `InputColumnOptions`.
-    """
+    """The options for turning a line of input into a record. See also `InputColumnOptions`."""
 
     fields: KeyTimeExtractor
     separator: str | None = None
@@ -121,9 +117,7 @@ class LineToRecordEncoder:
     ) -> bytes | None:
         """Serialize a record key that was read from the output of a tool such as kcat.
 
-        ``key`` is the key as raw bytes, and ``json`` is the key as JSON, if available. If the topic
-        has a key schema, ``json`` is encoded with that schema. Otherwise ``key`` is returned
-        unchanged.
+        ``json`` is the same key as JSON, if available. It is used if the topic has a key schema.
         """
         if json is None or self._key_schema is None:
             return key

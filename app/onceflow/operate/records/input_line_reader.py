@@ -55,10 +55,10 @@ class InputLine(NamedTuple):
 
 
 def read_line_batches(source: RawIOBase, name: str) -> Iterator[list[InputLine]]:
-    """Read lines from ``source``, and yield the lines that arrived together as one list.
+    """Yield each group of lines that arrived together from ``source``, with blocking I/O.
 
-    ``source`` must be unbuffered, so that a read returns as soon as bytes have arrived. ``name``
-    identifies the source in error messages. This call does blocking I/O.
+    ``source`` must be unbuffered, so that a read returns as soon as bytes arrive. ``name``
+    identifies it in error messages.
     """
     chunk, encoding = _detect_encoding(source)
     decoder = codecs.getincrementaldecoder(encoding)(_ERROR_HANDLER_NAME)

@@ -87,8 +87,8 @@ def _format_key_or_value(
 ) -> tuple[Any, dict[str, str]]:
     """Convert a record's key or value to JSON, and return ``(json, extra_fields)``.
 
-    ``name`` is ``"key"`` or ``"value"``. ``extra_fields`` is empty if the original bytes can be
-    derived from the JSON. Otherwise it has one field with the exact bytes, such as ``value_hex``.
+    ``name`` is ``"key"`` or ``"value"``. If the JSON loses information, an extra field such as
+    ``value_hex`` has the exact bytes.
     """
     if raw is None:
         return None, {}

@@ -37,9 +37,8 @@ async def resolve_start_offsets(
 ) -> dict[Partition, int]:
     """Return the offset at which reading begins in each partition of a topic.
 
-    ``number`` selects one partition; None selects all partitions. ``offset`` is the start offset,
-    and may be ``LOG_START`` or ``LOG_END``. If ``time_ms`` is given, ``offset`` is ignored, and
-    reading begins at the first record at or after that time.
+    ``number`` selects one partition; None selects all. ``offset`` may be ``LOG_START`` or
+    ``LOG_END``. ``time_ms``, if given, overrides ``offset``.
     """
     with closing(KafkaAdmin(target.config)) as admin:
         partitions = sorted(each for each in await admin.list_partitions() if each.topic == topic)
@@ -104,13 +103,10 @@ async def send_lines_as_records(
     count_sent: Callable[[int], None],
     warn: Callable[[str], None],
 ) -> None:
-    """Send each input line to a topic as a record.
+    """Send each input line to a topic as a record, using the application's serializers, if any.
 
-    After each batch, ``count_sent`` receives the number of records sent so far.
-
-    If ``target`` includes an application, its serializers encode the keys. They also encode the
-    values if the topic has a value schema. A missing topic is created if the application declares
-    it. Without an application, keys are sent as text.
+    A missing topic is created if the application declares it. After each batch, ``count_sent``
+    receives the number of records sent so far.
     """
     await _ensure_topic(target, topic)
     encoder = LineToRecordEncoder(target.app, topic, line_format)

@@ -47,11 +47,7 @@ class AuditResult:
     def exclude_nondeterministic(
         self, second_differences: Iterable[Mapping[str, Any]]
     ) -> AuditResult:
-        """Return a copy of this result without the differences in nondeterministic tables.
-
-        ``second_differences`` are the differences that a second run of the same audit found. A
-        table is nondeterministic if the two runs recomputed different values for it.
-        """
+        """Return a copy without the tables for which a second audit recomputed other values."""
         second_run = {_build_entry_identity(each): each["replayed"] for each in second_differences}
         first_run = {
             _build_entry_identity(each.to_document()): each.replayed for each in self.differences
@@ -88,10 +84,9 @@ async def run_state_audit(
     request: ReplayRequest,
     drive_replay: ReplayDriver,
 ) -> AuditResult:
-    """Recompute the tables for a past period, and compare them with the stored state.
+    """Recompute the entries that changed in a past period, and compare them with the stored state.
 
-    Only the entries that changed in that period are compared. ``drive_replay`` is a function that
-    runs the replay and reports its progress.
+    ``drive_replay`` runs the replay and reports its progress.
     """
     end = find_replay_start(history.notes, request.until_ms)
     async with ReplayRunner(app, folder, history, request) as replay:

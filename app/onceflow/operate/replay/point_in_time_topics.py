@@ -233,11 +233,7 @@ class ReplayLog(MemoryLog):
     def read(
         self, partition: Partition, offset: int, records_max: int, fetch: int
     ) -> RecordRun | None:
-        """Return up to ``records_max`` consecutive records of a partition, from ``offset`` on.
-
-        Return None if there are no such records. The number ``fetch`` is only copied into the
-        result.
-        """
+        """Return up to ``records_max`` consecutive records from ``offset`` on, or None if none."""
         if partition not in self._ends:
             return super().read(partition, offset, records_max, fetch)
         for run in self._recorded.get(partition, ()):
@@ -251,10 +247,9 @@ class ReplayLog(MemoryLog):
     def add(
         self, entries: Iterable[PendingRecord], offsets: Mapping[Partition, OffsetAndMetadata]
     ) -> list[tuple[int, int]]:
-        """Append the records and offsets that the replayed application writes.
+        """Append what the replayed application writes, and return each (partition, offset).
 
         Changelog records are collected in ``self.changed``, and output records in ``self.sent``.
-        Return a (partition number, offset) pair for each record in ``entries``.
         """
         listed, positions = list(entries), list[tuple[int, int]]()
         changes: dict[Partition, tuple[list[bytes | None], list[bytes | None]]] = {}

@@ -131,13 +131,11 @@ class _ReplayTopologyDriver(TopologyDriver):
     async def watch_for_stall(self, timeout_s: float) -> None:
         """Fail the replay if the agents make no progress for ``timeout_s`` seconds.
 
-        This applies only if the application has background tasks. A replay does not run these
-        tasks, so an agent could wait for them forever.
-
-        This method measures time by counting its periodic checks, not by reading a clock. So a
-        pause in a debugger does not cause a timeout.
+        This applies only to an application with background tasks. A replay does not run them, so an
+        agent could wait for them forever.
         """
         runtime, checks, before = self._runtime, 0, None
+        # Count checks instead of reading a clock, so that a pause in a debugger is no timeout.
         while checks * _STALL_CHECK_INTERVAL_S < timeout_s or not runtime.background.skipped:
             await asyncio.sleep(_STALL_CHECK_INTERVAL_S)
             progress = self._get_agent_read_positions(), runtime.inbox.machine.commit_epoch
@@ -304,8 +302,7 @@ class ReplayRunner:
     async def _create_in_memory_topics(self, recomputed_topics: frozenset[str]) -> None:
         """Create the application's topics in memory, with their real partitions and settings.
 
-        ``recomputed_topics`` are the topics that the replay fills with its own output, instead of
-        reading their original records from Kafka.
+        The replay fills ``recomputed_topics`` with its own output, not with records from Kafka.
         """
         wanted = {name for checkpoint in self._history.notes for name in checkpoint.topics} | {
             *self._sources
@@ -363,11 +360,10 @@ class ReplayRunner:
     def _get_recorded_watermark_ms(self, task: TaskId, feeds: frozenset[str]) -> int | None:
         """Return the watermark that a table had when the current input was originally processed.
 
-        ``feeds`` is the set of the table's input topics, and ``task`` identifies the table's
-        partition. The table may have had different input topics originally. In that case, return
-        the lowest watermark that was recorded for ``task``.
+        ``feeds`` are the table's input topics, and ``task`` identifies its partition.
         """
         known = self._watermarks.get(task, {})
+        # If the table originally had other input topics, use the task's lowest watermark.
         return known.get(feeds) if feeds in self._feeds else min(known.values(), default=None)
 
     def find_compacted_inputs(self) -> set[str]:
@@ -440,11 +436,10 @@ class ReplayRunner:
     def _iter_commit_input_split_by_key(
         self, step: ReplayStep
     ) -> Iterator[tuple[list[RecordRun], ReplayedInputRecord | None]]:
-        """Yield the input records of one replayed commit, topic by topic.
+        """Yield the input batches of one replayed commit, topic by topic.
 
-        The user may have selected a key to replay. Each record with that key is then yielded alone,
-        so that the caller can tell which output it produces. Such a record is paired with its
-        decoded form. All other batches are paired with None.
+        A record with the key that the user selected is yielded alone, paired with its decoded form.
+        Other batches are paired with None.
         """
         partitions = sorted(step.offsets.keys() & self._recorded.partitions)
         by_topic = groupby(partitions, key=attrgetter("topic"))
@@ -456,6 +451,8 @@ class ReplayRunner:
             if not self._key_encodings:
                 yield runs, None
                 continue
+            # Isolate each record with the key, so that the caller can tell which output it
+            # produces.
             for run in runs:
                 first = 0
                 for index in [i for i, key in enumerate(run.keys) if key in self._key_encodings]:
@@ -472,11 +469,9 @@ class ReplayRunner:
     def _take_new_results(
         self, *, is_of_key: bool = False
     ) -> list[DecodedOutputRecord | DecodedDeadLetter]:
-        """Return the output records that were sent since the last call.
+        """Return the output records sent since the last call, filtered by the user's key, if any.
 
-        If the user selected a key to replay, only the output with that key is returned. Pass
-        ``is_of_key=True`` if the output came from an input record with the selected key. The output
-        is then not filtered by key.
+        ``is_of_key`` disables the filter, for the output of an input record that has this key.
         """
         dead_letters = get_runtime(self._app).context.dead_letter_topic
         sent, self.log.sent = self.log.sent, []
@@ -504,11 +499,7 @@ def _describe_processed_record(run: RecordRun, index: int) -> ReplayedInputRecor
 
 
 def _matches_requested_key(key: bytes | None, encodings: frozenset[bytes] | set[bytes]) -> bool:
-    """Return whether a serialized key is the key that the user selected for the replay.
-
-    ``encodings`` contains the possible serializations of the selected key. The key of a windowed
-    result combines a record key with a window. Such a key matches if its record key matches.
-    """
+    """Return whether ``key`` is one of ``encodings``, alone or combined with a window."""
     return key is not None and (
         key in encodings or any(key.startswith(b"[" + f + b",") for f in encodings)
     )

@@ -113,16 +113,12 @@ def compare_replayed_tables(
 ) -> TableComparisonResult:
     """Return the table entries whose replayed value differs from the stored value.
 
-    Entries of windows and timers that are due are not compared. Entries whose TTL has passed are
-    not compared either. A replay handles all such entries immediately, but a real worker may
-    postpone that work to later commits.
-
-    This call does blocking I/O.
+    Entries that are due to close, fire or expire are skipped. This call does blocking I/O.
 
     Args:
         app: the application. It must still be running in ``replay``.
         replay: a replay that has processed all records.
-        ends: the changelog offsets that correspond to the end of the replay.
+        ends: the changelog offsets at the end of the replay.
         until_ms: the time at which the replay ends.
     """
     runtime, result = get_runtime(app), TableComparisonResult([], set())
@@ -145,6 +141,7 @@ def compare_replayed_tables(
             result.unfinished.update(each.name for each in (table, *written))
         stored, recomputed = (extract_comparable_entries(decoder, each.items()) for each in rows)
         keys = [*stored, *(key for key in recomputed if key not in stored)]
+        # A replay handles due entries immediately, but a worker may postpone them to later commits.
         due = {key for key in keys if is_entry_window_expired(decoder, key, closed_ms)}
         is_overdue = bool(expired or due - (stored.keys() & recomputed.keys()))
         if is_overdue and isinstance(table, StoredTable):
@@ -169,11 +166,7 @@ def compare_replayed_tables(
 
 
 def _find_expired(versions: Iterable[RowsByKey], cutoff_ms: int | None) -> set[bytes]:
-    """Return the keys of the table entries whose TTL has passed.
-
-    ``versions`` holds several versions of the same entries, such as the stored and the replayed
-    version. A key is returned if its entry has expired in any version.
-    """
+    """Return the keys whose TTL has passed in any of the given versions of a table."""
     return {
         key
         for rows in versions
@@ -189,10 +182,9 @@ def _find_unequal_rows(
     span: tuple[int, int],
     replayed: RowsByKey,
 ) -> tuple[RowsByKey, RowsByKey]:
-    """Find the table entries whose stored bytes differ from their replayed bytes.
+    """Return the stored and the replayed values of the entries whose bytes differ.
 
-    Return two mappings with the same keys: the stored values, and the replayed values. ``span`` is
-    the range of changelog offsets that the replay covers.
+    ``span`` is the range of changelog offsets that the replay covers.
     """
     stored = _read_changelog_range(config, partition, layout, span)
     unequal = {
@@ -209,10 +201,9 @@ def _find_unequal_rows(
 def _compute_entry_expiry_cutoff_ms(
     runtime: EngineRuntime, table: Any, number: int, until_ms: int
 ) -> int | None:
-    """Return the time up to which a table's windows have closed or its timers have fired.
+    """Return the time up to which a table partition's windows have closed or timers have fired.
 
-    ``number`` is the table's partition, and ``until_ms`` is the time at which the replay ends. Pass
-    the result to `is_entry_window_expired` as ``closed_ms``.
+    ``until_ms`` is the time at which the replay ends.
     """
     task = runtime.tasks.open.get(TaskId(table.partition_count, number))
     time_source = table.kind.time_source if isinstance(table, StoredTable) else None
@@ -232,13 +223,10 @@ def _compute_entry_expiry_cutoff_ms(
 
 
 def _is_same_value(decoder: RowDecoder, stored: Any, replayed: Any) -> bool:
-    """Return whether a stored table value equals the replayed value.
-
-    Serialized values can contain hints about their Python types. Old onceflow releases did not
-    store these hints. So the values count as equal if the stored value only lacks hints.
-    """
+    """Return whether a stored value equals the replayed value, ignoring missing type hints."""
     if stored == replayed or not (isinstance(stored, bytes) and isinstance(replayed, bytes)):
         return stored == replayed
+    # Old onceflow releases stored no hints about a value's Python types.
     lacks_hints = count_state_hints(stored) < count_state_hints(replayed)
     return lacks_hints and decode_entry_value(decoder, stored) == decode_entry_value(
         decoder, replayed
@@ -246,14 +234,10 @@ def _is_same_value(decoder: RowDecoder, stored: Any, replayed: Any) -> bool:
 
 
 def find_duplicates_in_wrong_partition(app: Any, replay: ReplayRunner) -> Iterator[EntryDifference]:
-    """Yield the table entries that have a second copy in the wrong partition.
+    """Yield the entries that have a second copy in a partition that their key does not hash to.
 
-    A partition is wrong if the entry's key does not hash to it. Comparing replayed and stored
-    values cannot reveal such a copy, because the replay reproduces both copies: each partition
-    updates its own.
-
-    This function checks only the tables in which every entry that the replay changed is in the
-    correct partition. It does blocking I/O.
+    Comparing values cannot reveal such a copy, because the replay reproduces both. This call does
+    blocking I/O.
     """
     runtime = get_runtime(app)
     for table in runtime.state_registry.list_state_sources():
@@ -272,6 +256,7 @@ def find_duplicates_in_wrong_partition(app: Any, replay: ReplayRunner) -> Iterat
             ]
             keys = [decoder.record_key(decoder.split_key(key).inner) for key in rows]
             placement.check_key_partitions(table.name, number, keys, partitions_for(keys, count))
+        # Check only tables in which every changed entry is in the partition that its key hashes to.
         if not (placement.forms and placement.has_checked_enough_keys):
             continue
         stores = {

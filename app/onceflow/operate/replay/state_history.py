@@ -53,11 +53,7 @@ _ENABLE_HISTORY_ADVICE: Final = (
 )
 
 _REPEAT_MARGIN_MS: Final = 60_000
-"""A safety margin that is added to the earliest possible start time of a replay.
-
-The oldest state history expires continuously. With this margin, the same replay can still be
-repeated for a minute.
-"""
+"""Added to a replay's earliest start, so that it stays repeatable while history expires."""
 
 _CONCURRENT_SCANS: Final = 4
 """Number of changelog partitions that are scanned concurrently."""
@@ -99,11 +95,7 @@ class StateHistory(NamedTuple):
 
     @property
     def earliest_replay_start(self) -> HistoryStartLimit:
-        """The earliest time at which a replay should start.
-
-        Old history expires continuously. This time includes a margin, so that the same replay can
-        still be repeated a minute later.
-        """
+        """The earliest start from which a replay can still be repeated a minute later."""
         return max(
             HistoryStartLimit(each.from_ms + each.margin_ms, each.reason) for each in self.limits
         )
@@ -152,13 +144,10 @@ def read_state_history(app: Any, until_offset: int | None = None) -> StateHistor
 def find_changelog_end_offsets_at_time(
     app: Any, source: TableChangelogSource, selection: RowFilter, timestamp_ms: int
 ) -> dict[Partition, int]:
-    """Return the end offsets that a table's changelog had at a past time.
+    """Return the end offsets that a table's changelog had at a past time, with blocking I/O.
 
-    A partition is omitted if it has no records after that time. The offsets are found by record
-    timestamp. Brokers set that timestamp when they append a record, so it can be up to one
-    transaction earlier than the commit.
-
-    This call does blocking I/O.
+    A partition without later records is omitted. A record counts from its append time, which can be
+    up to one transaction before its commit.
 
     Raises:
         ConfigError: Kafka may no longer have the values that the selected entries had at that time.
@@ -184,11 +173,7 @@ def find_changelog_end_offsets_at_time(
 def rewind_ttl_cutoffs(
     app: Any, source: TableChangelogSource, timestamp_ms: int
 ) -> TableChangelogSource:
-    """Return a copy of ``source`` that applies the table's TTL as of a past time.
-
-    A read from the copy hides only the entries that had already expired at ``timestamp_ms``. This
-    call does blocking I/O.
-    """
+    """Return ``source`` with the table's TTL applied as of a past time, using blocking I/O."""
     runtime = get_runtime(app)
     table = next(
         each for each in runtime.state_registry.list_state_sources() if each.name == source.table
@@ -203,7 +188,7 @@ def rewind_ttl_cutoffs(
 def _load_history(app: Any, until_offset: int | None) -> StateHistory:
     """Read the replay checkpoints, and determine how far back the history is usable.
 
-    Only the checkpoints and the topic settings are considered. The changelogs are not scanned.
+    The changelogs are not scanned for compaction.
     """
     runtime = get_runtime(app)
     topic, config = replay_checkpoint_topic(app.conf.id), runtime.clients.config

@@ -129,12 +129,10 @@ ImportFunction = Callable[[str], Any]
 
 
 async def is_rescale_unfinished(app: Any) -> bool:
-    """Return whether a rescale has begun to move table entries and has not finished.
+    """Return whether a running or killed rescale has begun to move entries and not finished.
 
-    The ``onceflow rescale`` command may still be running, or may have been killed.
-
-    A result of True also implies that no sink transaction is in doubt (prepared but unresolved).
-    None was in doubt when the rescale began, and no worker has started since then.
+    True implies that no sink transaction is in doubt: none was when the rescale began, and no
+    worker has started since.
     """
     config = get_runtime(app).clients.config
     async with open_admin_clients(config) as (admin, offsets):
@@ -262,10 +260,9 @@ def _find_unread_misrouted_record(
     rescale: RescaleState | None,
     request: RescaleRequest,
 ) -> str:
-    """Look for an unread record whose key will belong to another partition after the rescale.
+    """Describe an unread record that the rescale would separate from its key's state.
 
-    Such a record would be processed without its key's state. Return a description of the record, or
-    "" if none is found. This call does blocking I/O.
+    Return "" if none is found. This call does blocking I/O.
     """
     if rescale is not None and rescale.stage is not RescaleStage.SETTLING:
         return ""
@@ -300,8 +297,7 @@ def _compute_producer_refresh_deadline_ms(
 ) -> float:
     """Return the time by which all input producers should know the new partition count.
 
-    A record that is produced to the wrong partition after this time does not block the rescale.
-    Workers forward such a record to the correct partition.
+    Workers forward later misrouted records, so these records do not block the rescale.
     """
     if rescale is None or request.producers is InputProducerRunState.STOPPED:
         return inf
@@ -311,11 +307,7 @@ def _compute_producer_refresh_deadline_ms(
 def _determine_rescale_stage(
     last: RescaleState, state: StoppedAppState, direction: RescaleDirection
 ) -> RescaleStage:
-    """Return the stage that a rescale has actually reached.
-
-    ``last`` is the rescale's state as stored in Kafka. After a crash, the actual stage may differ
-    from the stored stage.
-    """
+    """Return a rescale's actual stage, which can differ from the stored one after a crash."""
     if last.stage is RescaleStage.DONE and (
         is_rescale_in_progress(state.committed) or direction is RescaleDirection.BACK
     ):
@@ -349,11 +341,9 @@ def _collect_table_facts(
     report: PrintLine,
     is_moving: bool,  # noqa: FBT001 - a fact
 ) -> RescaleTableFacts:
-    """Collect what the rescale plan needs to know about one table.
+    """Find out whether a table can be moved and how its keys are partitioned, with blocking I/O.
 
-    This includes whether the table can be moved, and how its keys are distributed over the
-    partitions. The entries are not read if their move has already begun. This call does blocking
-    I/O.
+    ``is_moving`` means that the move has already begun. The entries are then not read.
     """
     runtime, name, topic = get_runtime(app), str(source.name), str(source.changelog_topic_name)
     stop_reason = explain_why_producers_must_stop(runtime, source, request.settle_s)
@@ -473,16 +463,13 @@ class _RescaleExecutor:
             await admin.add_partitions(counts)
 
     def add_input_partitions(self) -> None:
-        """Add partitions to all topics that the application reads.
-
-        Workers ignore the new partitions for now. Internal topics grow too, because all topics need
-        equal partition counts. Otherwise the consumer group would not assign partition N of every
-        topic to the same worker.
-        """
+        """Add partitions to all topics that the application reads. Workers ignore them for now."""
         asyncio.run(self._add_partitions({self.backup_topic: RESCALE_PARTITION + 1}))
         with self._create_transactional_writer() as writer:
             writer.take_over()
             writer.write([self._update_progress_record(self.rescale)])
+        # Internal topics grow too. With unequal counts, the consumer group would not assign
+        # partition N of every topic to the same worker.
         read = self.facts.inputs | self.facts.between
         self.report(f"adding partitions to {', '.join(sorted(read))}")
         self._increase_partition_counts(read)
@@ -495,12 +482,12 @@ class _RescaleExecutor:
     def migrate_state(self) -> int:
         """Move the table entries between partitions, and return how many were moved.
 
-        Workers are locked out during the move. Afterwards, the local state stores are removed, and
-        the offsets at which workers resume are committed.
+        Workers are locked out during the move. The local state stores are removed.
         """
         guard = WorkerLockoutGuard(
             self.config, self._build_reset_plan(), f"{RESCALE_GUARD} ({uuid4()})"
         )
+        # Installing the guard commits the planned offsets, which would overwrite newer offsets.
         self._check_offsets_unchanged()
         guard.install()
         with self._create_transactional_writer() as writer:
@@ -596,11 +583,7 @@ class _RescaleExecutor:
         return replace(self.rescale, stage=RescaleStage.SETTLING, forms={}, copied={}, owners=())
 
     def _check_offsets_unchanged(self) -> None:
-        """Raise if a worker has committed offsets since the rescale was planned.
-
-        To lock out workers, the rescale next commits the planned offsets with metadata that no
-        worker accepts. That commit would overwrite any newer offsets.
-        """
+        """Raise if a worker has committed offsets since the rescale was planned."""
         known = self.facts.state.committed
         with closing(CommittedOffsetReader(self.config)) as offsets:
             found = offsets.read_blocking(
@@ -613,10 +596,9 @@ class _RescaleExecutor:
             )
 
     def _build_reset_plan(self) -> ResetPlan:
-        """Return a `ResetPlan` with the offsets at which workers resume after the rescale.
+        """Return the offsets at which workers resume, as a `ResetPlan` that empties no tables.
 
-        The rescale needs such a plan because it reuses the implementation of ``onceflow reset`` to
-        commit its offsets. The plan empties no tables.
+        The rescale commits its offsets with the code of ``onceflow reset``.
         """
         moves: list[CommittedOffsetChange] = []
         preserved: dict[Partition, PreservedOffsetMetadata] = {}
@@ -662,13 +644,9 @@ class _RescaleExecutor:
             return await admin.fetch_start_offsets(partitions)
 
     def _get_resume_offset(self, partition: Partition, committed: int) -> int:
-        """Return the offset at which workers resume reading a partition after the rescale.
-
-        This is normally the offset ``committed``. But the rescale may have resent the partition's
-        unread records to their new partitions. The result is then the offset after these records,
-        so that workers skip the originals.
-        """
+        """Return the offset at which workers resume reading a partition after the rescale."""
         copied = self.rescale.copied.get(partition)
+        # Skip the unread records that the rescale has resent to their new partitions.
         return committed if copied is None else copied.end
 
     def _create_row_mover(self, source: Any) -> RowPartitionMover:
@@ -786,13 +764,10 @@ class _RescaleExecutor:
 
 
 def _get_offset_without_guard(state: StoppedAppState, partition: Partition) -> OffsetBackupRecord:
-    """Return a partition's committed offset and metadata, without the lockout prefix.
-
-    A rescale adds a prefix to the offset metadata to keep workers from starting. An interrupted
-    rescale may have left that prefix behind.
-    """
+    """Return a partition's offset and metadata, without the prefix that locks out workers."""
     at, backup = state.committed[partition], state.kept.get(partition)
     tables = None if backup is None else backup.tables
+    # An interrupted rescale may have left its prefix in the metadata.
     return OffsetBackupRecord(
         "", at.offset or 0, strip_offset_guard(at.metadata), is_last=True, tables=tables
     )

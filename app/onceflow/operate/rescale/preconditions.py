@@ -41,10 +41,9 @@ def is_outer_join_timer_table(runtime: EngineRuntime, source: Any) -> bool:
 
 
 def explain_why_producers_must_stop(runtime: EngineRuntime, source: Any, settle_s: float) -> str:
-    """Return why the table ``source`` can be rescaled only while input producers are stopped.
+    """Return why producers must be stopped to rescale the table ``source``, or "" if they need not.
 
-    Return "" if the producers may keep running. ``settle_s`` is how long producers may keep using
-    the old partition count after partitions are added.
+    ``settle_s`` is how long producers may keep using the old partition count.
     """
     if is_outer_join_timer_table(runtime, source):
         return "would still hold unmatched records of an outer join when the state is moved"
@@ -118,18 +117,16 @@ def find_misplaced_record(
     starts: Mapping[Partition, int],
     present: Mapping[str, int],
 ) -> str:
-    """Find a record that is in the wrong partition for its key, and return its description.
+    """Describe a record that is in the wrong partition for its key, or return "" if none is.
 
-    A partition is wrong if the key hashes to it with neither the current nor an earlier partition
-    count. Return "" if there is no such record. This call does blocking I/O.
-
-    ``starts`` has the offsets from which to read. ``present`` has the actual partition count of
-    each topic, because another tool may have added partitions.
+    ``present`` has each topic's actual partition count, which another tool may have raised. This
+    call does blocking I/O.
     """
     for partition, start in starts.items():
         at = topics[partition.topic]
         for run in _read_partition_records(config, partition, start):
             for index, chosen in iter_misplaced_records(run, at.before):
+                # A record is not misplaced if an earlier or the actual partition count explains it.
                 if chosen % at.first != run.number % at.first and (
                     partition_for(run.keys[index], present[run.topic]) != run.number
                 ):
@@ -140,13 +137,9 @@ def find_misplaced_record(
 def find_unread_record_with_moving_key(
     config: ClientConfig, starts: Mapping[Partition, int], count: int, before_ms: float = inf
 ) -> str:
-    """Find an unread record whose key hashes to another partition after the rescale.
+    """Describe an unread record whose key moves to another of ``count`` partitions, or return "".
 
-    Return a description of the record, or "" if there is no such record. This call does blocking
-    I/O.
-
-    ``count`` is the new partition count. ``starts`` has the first unread offset of each partition.
-    Records with a timestamp of ``before_ms`` or later are ignored.
+    Only records from ``starts`` on and older than ``before_ms`` count. This call does blocking I/O.
     """
     for partition, start in starts.items():
         for run in _read_partition_records(config, partition, start):

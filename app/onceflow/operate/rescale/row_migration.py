@@ -60,11 +60,7 @@ def _unquote_text_keys(inner: Keys) -> Keys:
 
 
 def _unquote_text_or_bytes_keys(inner: Keys) -> Keys:
-    """Convert table keys to record keys, for a table with string or bytes keys.
-
-    A JSON string is unquoted. A bytes key that is stored as its ``repr`` is decoded to the original
-    bytes.
-    """
+    """Convert table keys to record keys: unquote JSON strings, and decode the ``repr`` of bytes."""
     joined = b"".join(inner)
     if not any(begin in joined for begin in BYTES_REPR_PREFIXES):
         return _unquote_text_keys(inner)
@@ -93,8 +89,7 @@ _WINDOWED_KEY_FORMS: Final[Mapping[str, KeyForm]] = {
 _TEXT_ONLY_KEY_FORMS: Final[Mapping[str, KeyForm]] = {"only text": _unquote_text_keys}
 """A conversion from table keys to Kafka record keys that treats every key as text.
 
-It is used for tables whose values are sets (set tables). Such a table cannot distinguish the string
-key ``"b'3'"`` from the bytes key ``b'3'``. This conversion assumes the string.
+A set table needs it, because it stores the string ``"b'3'"`` and the bytes ``b'3'`` alike.
 """
 
 
@@ -180,10 +175,9 @@ class RowCopyBatch(NamedTuple):
 
 
 class MovedKeyCache:
-    """Caches the keys of rows that a rescale has copied to new partitions.
+    """Caches the keys that a rescale has copied and must still delete from their old partition.
 
-    These rows must later be deleted from their old partition. Once the cache reaches its memory
-    limit, further keys must be read from the changelog again.
+    Keys beyond its memory limit must be read from the changelog again.
     """
 
     def __init__(self, at: PartitionCopyProgress | None) -> None:
@@ -218,9 +212,9 @@ class RowPartitionMover:
     ) -> Iterator[RowCopyBatch]:
         """Yield the batches that copy rows from old partition ``number`` to the new partitions.
 
-        ``at`` is the progress of an interrupted copy, or None. After an interruption, the first
-        batches empty the new partitions, and the copy starts over.
+        ``at`` is the progress of an interrupted copy, or None.
         """
+        # After an interruption, empty the new partitions and start over.
         if at is not None:
             begun = at._replace(position=LOG_START)
             for other in list_new_partitions_for_split(number, self.before, self.count):
@@ -244,11 +238,11 @@ class RowPartitionMover:
     ) -> Iterator[OutgoingPartitionBatch]:
         """Yield tombstones that delete the copied rows from the old partition ``number``.
 
-        ``end`` is the changelog offset up to which the partition was copied. ``known`` is a cache
-        of the copied keys. Keys that did not fit into the cache are read from the changelog again.
+        ``end`` is the changelog offset up to which the partition was copied.
         """
         for moved_keys in filter(None, known.rows):
             yield self.rows.build_records(number, moved_keys, [None] * len(moved_keys))
+        # Read the keys that did not fit into the cache from the changelog again.
         if known.position < end:
             yield from self._scan_for_tombstones(number, known.position, end)
 

@@ -163,24 +163,21 @@ async def _fetch_offset_bounds(
 
 
 def find_store_directories(app: Any) -> list[Path]:
-    """Return the state store directories of all of the application's workers on this machine.
-
-    A supervisor gives each of its workers the folder ``worker-<number>`` in the data directory.
-    """
+    """Return the state store directories of all of the application's workers on this machine."""
     own = Path(app.conf.appdir)
     datadir = Path(app.conf.datadir)
     candidates = [own / "onceflow"]
     if own.is_relative_to(datadir):
         inner = own.relative_to(datadir)
+        # A supervisor gives each of its workers the folder worker-<number>.
         candidates += [each / inner / "onceflow" for each in sorted(datadir.glob("worker-*"))]
     return [each for each in candidates if each.is_dir()]
 
 
 RESET_WRITER_NAME = "reset"
-"""The name that is used to build the transactional id of resets and rescales.
+"""The name in the transactional id that all resets and rescales of an application share.
 
-All ``onceflow reset`` and ``onceflow rescale`` commands of an application share this id. So a later
-command fences an earlier command.
+A later command therefore fences an earlier command.
 """
 
 
@@ -231,8 +228,7 @@ def execute_reset(app: Any, plan: ResetPlan, report: PrintLine) -> dict[str, int
 class WorkerLockoutGuard:
     """Keeps workers from starting while a reset or rescale is in progress.
 
-    The guard commits offset metadata that no worker accepts. The attribute ``text`` is the prefix
-    of that metadata, and is the same for all partitions.
+    It commits offset metadata that no worker accepts. ``text`` is the prefix of that metadata.
     """
 
     config: ClientConfig
@@ -317,18 +313,14 @@ def build_offset_backup_records(
 ) -> Iterator[OutgoingRecord]:
     """Yield the records that a reset writes to onceflow's bookkeeping topics.
 
-    These are:
-
-    - A replay checkpoint that marks the end of the state history, if the application has one.
-    - Tombstones that delete the saved metadata about topics from the offset backup topic. The next
-      worker then accepts the topics as they are.
-    - A backup of each new offset, if the application has an offset backup topic. ``metadata_of``
-      returns the offset metadata to store for a partition.
+    ``metadata_of`` returns the offset metadata to back up for a partition.
     """
+    # This checkpoint marks the end of the state history.
     if plan.has_past:
         yield OutgoingRecord(
             replay_checkpoint_topic(plan.app_id), 0, None, encode_reset_checkpoint(wall_ms())
         )
+    # Delete the saved metadata about topics, so that the next worker accepts them as they are.
     for name in sorted(plan.known_topics):
         yield OutgoingRecord(
             offset_backup_topic_name(plan.app_id), 0, *encode_topic_tombstone(name)
@@ -347,8 +339,7 @@ def take_over_reset_transactional_id(
 ) -> None:
     """Acquire the transactional id that resets and rescales share, fencing earlier commands.
 
-    Raise `DataAtRisk` if a newer reset or rescale has overwritten ``guard``. The guard is the
-    offset metadata that this command committed to lock out workers.
+    Raise `DataAtRisk` if a newer command has replaced ``guard`` with its own.
     """
     # If another reset has set its guard, end here without fencing that reset.
     guard.check_still_held()

@@ -315,8 +315,7 @@ def _find_duplicated_outputs(
 ) -> DuplicatedOutputs:
     """Return the topics and sinks that would receive results twice after the reset.
 
-    ``moves`` are the planned changes of offsets. ``known`` has each partition's offset before the
-    reset.
+    ``known`` has each partition's offset before the reset.
     """
     topology = state.topology
     if topology is None:
@@ -341,8 +340,7 @@ def _choose_start_offset(
 ) -> int | None:
     """Return the offset at which the application will read a partition after the reset.
 
-    ``known`` is the partition's committed or backed-up offset. The result is None if the user asked
-    to keep the current offset, but no offset is known.
+    ``known`` is the committed or backed-up offset. None means that there is no offset to keep.
     """
     bounds, topic = state.bounds[partition], partition.topic
     is_internal = topic in state.between or topic.endswith(REPARTITION_SUFFIX)
@@ -415,24 +413,14 @@ def _parse_marker_or_none(metadata: str) -> CommitMarker | None:
 def _get_preserved_metadata(
     partition: Partition, state: StoppedAppState
 ) -> PreservedOffsetMetadata:
-    """Return the metadata to keep for a partition when a reset does not empty the tables.
-
-    The result has the metadata of the committed offset (commit marker), and the table names from
-    the offset backup topic.
-
-    The offset metadata is kept for two reasons:
-
-    - It has the watermark. Without the watermark, closed windows would reopen.
-    - It identifies the worker that last owned the partition. A table-table join uses this to detect
-      that the application has run without the join.
-
-    The list of two-phase-commit sinks is removed from the metadata, because the reset may rewind
-    the offset.
-    """
+    """Return a partition's commit marker and table names, for a reset that keeps the tables."""
     committed, backup = state.committed[partition], state.kept.get(partition)
     last = committed if committed.offset is not None or backup is None else backup
+    # Keep the marker: without its watermark, closed windows would reopen. A table-table join also
+    # needs its last owner, to detect that the application has run without the join.
     marker = _parse_marker_or_none(last.metadata)
     if marker is not None:
+        # Drop the two-phase-commit sinks, because the reset may rewind the offset.
         marker = replace(
             marker,
             released=PartitionReleaseState.RELEASED,
@@ -486,13 +474,9 @@ def _find_unfinished_run_blockers(request: ResetRequest, state: StoppedAppState)
 def block_reset_if_redrives_duplicate(
     plan: ResetPlan, redriven: Iterable[tuple[Partition, int]]
 ) -> ResetPlan:
-    """Block a reset that would process records twice because they were replayed from the DLQ.
+    """Add a refusal to ``plan`` if it would read both a failed record and its replayed copy.
 
-    A DLQ replay (redrive) appends a copy of a failed record at a later offset. A reset that rewinds
-    to the original would read both the original and the copy. In that case, return the plan with an
-    added refusal.
-
-    ``redriven`` has the partition and offset of each original.
+    ``redriven`` has the partition and offset of each record that a DLQ replay has copied.
     """
     starts = {partition: after for partition, _, after in plan.moves}
     duplicates = [at for partition, at in redriven if at >= starts.get(partition, at + 1)]

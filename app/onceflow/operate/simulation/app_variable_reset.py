@@ -157,10 +157,9 @@ def get_agent_frames(agent: Any, code: UserCodeDetector) -> list[FrameType]:
 
 
 def _find_variable_bindings(definition: Any, code: UserCodeDetector) -> list[_VariableBinding]:
-    """Return the variables that belong to one of the application's classes or functions.
+    """Return the attributes, defaults and closure variables of an app's class or function.
 
-    These are attributes, default arguments and closure variables. For a bound method, the only
-    variable is ``self``.
+    For a bound method, the only variable is ``self``.
     """
     kind = _get_real_type(definition)
     if issubclass(kind, type) and _is_user_class(definition, code):

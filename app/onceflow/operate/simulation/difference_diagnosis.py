@@ -22,11 +22,9 @@ from onceflow.operate.simulation.sandbox_messages import (
 )
 
 SUSPECTS_MAX: Final = 12
-"""The maximum number of possible causes of nondeterminism that are tested one by one.
+"""Maximum possible causes of nondeterminism that are tested one by one.
 
-A possible cause (suspect) is a variable, a call that reads the clock, or a call that draws a random
-number. Each test checks whether the application's results depend on it. The limit applies
-separately to each of the three kinds.
+The limit applies separately to variables, clock reads and random draws.
 """
 
 _STAGGERED_SEEDS: Final = (1, 2, 3)
@@ -67,10 +65,9 @@ _FINDING_TEMPLATES: Final = {
 
 
 class ResultDifference(NamedTuple):
-    """An example of a result that differs between the fault-free run and another run.
+    """A result that differs between the fault-free run (``expected``) and another run.
 
-    ``expected`` is from the fault-free run, and ``actual`` is from the other run. A field is None
-    if its run has no such result.
+    A field is None if its run has no such result.
     """
 
     expected: ObservedResult | None
@@ -152,14 +149,11 @@ class NondeterminismCauseFinder:
         )
 
     def find_explanations(self) -> Iterator[FindingWithAffectedOutputs]:
-        """Yield a finding for each variable, clock read or random draw that affects a result.
-
-        The candidates come from the fault-free reference run. First, all candidates of one kind are
-        changed together, as in a restart. For example, a cache and its "loaded" flag must be reset
-        together. If the joint change affects a result, each candidate is then changed individually.
-        """
+        """Yield a finding for each variable, clock read or random draw that affects a result."""
         for cause, suspects in self._reference.suspects.items():
             names = [*suspects]
+            # First change all candidates of a kind together, as a restart does. For example, a
+            # cache and its "loaded" flag must be reset together.
             outcome, joint = self._run_experiment(cause, names) if names else (self._reference, {})
             culprits: list[FindingWithAffectedOutputs] = []
             for name in names[:SUSPECTS_MAX] if joint and len(names) > 1 else ():
@@ -179,8 +173,7 @@ class NondeterminismCauseFinder:
     ) -> tuple[SandboxTaskOutcome, dict[str, ResultDifference]]:
         """Repeat the fault-free run while changing the variables or calls in ``names``.
 
-        Variables are reset, and clock reads and random draws return other values. Return the run's
-        outcome, and the differences in results that the change causes.
+        Return the run's outcome, and the differences in results that the change causes.
         """
         outcome = self._perform(Run(self._workload, cause=cause, suspects=names))
         differences = self._compare_with_reference(outcome)
@@ -223,12 +216,7 @@ class NondeterminismCauseFinder:
 def _find_likely_origin(
     difference: ResultDifference, reads: Sequence[OperationOrigin]
 ) -> OperationOrigin:
-    """Return the clock read or random draw that most likely caused a result to differ.
-
-    ``reads`` are the candidates. The first preference is a candidate from the same group of input
-    records (step) as the result. The second preference is a candidate with the same key as the
-    result.
-    """
+    """Return the clock read or random draw that most likely caused a result to differ."""
     result = difference.expected or difference.actual
     if result is None:
         return reads[0]

@@ -81,10 +81,9 @@ class HttpCallRecorder:
     def _get_first_and_latest_attempts(
         self, event: RecordEvent, origin: OperationOrigin
     ) -> tuple[_AttemptHttpRequests, _AttemptHttpRequests]:
-        """Return the HTTP requests of the first and the current attempt to process a record.
+        """Return one code line's HTTP requests in the first and the current attempt at a record.
 
-        ``event`` identifies the record. Only the requests from the line of code in ``origin`` are
-        included. If the current attempt is new, this method starts to track it.
+        A new attempt is tracked from this call on.
         """
         if isinstance(event, AheadEvent):
             records: object = tuple(event.offsets)
@@ -153,11 +152,7 @@ class HttpCallRecorder:
 def _find_repeated_request(
     request: HttpRequest, first: _AttemptHttpRequests, current: _AttemptHttpRequests
 ) -> HttpRequest | None:
-    """Return the earlier HTTP request that ``request`` repeats, or None.
-
-    A record may be processed several times. ``first`` has the requests from the first attempt, and
-    the result is one of them. ``current`` has the requests from the current attempt.
-    """
+    """Return the request from the first attempt at a record that ``request`` repeats, or None."""
     key = _get_idempotency_key(request)
     for earlier in first.requests:  # concurrent requests may be made in another order
         if (_get_idempotency_key(earlier) == key) if key else (earlier.url == request.url):

@@ -45,10 +45,9 @@ These packages use the clock and random numbers only internally.
 """
 
 _SHIFT_S: Final = 400 * 86_400 + 11_843.567
-"""How far the clock is set back to test whether results depend on it, in seconds.
+"""How far the clock is set back to test whether results depend on it.
 
-The value is chosen so that every field of the date and time changes. The clock cannot be set
-forward, because brokers reject future timestamps.
+This value changes every field of the date and time. Brokers would reject future timestamps.
 """
 
 _DRIFT_S: Final = 0.0013
@@ -83,8 +82,7 @@ class NondeterminismCallPatcher:
     ) -> tuple[bool, bool]:
         """Record a call that reads the clock or draws a random number.
 
-        Return two flags. The first is true if the application made the call. The second is true if
-        the current experiment must alter the call's result.
+        Return whether the application made the call, and whether this run must alter its result.
         """
         frame = self._origins.code.find_calling_frame(_IGNORED_PACKAGES)
         if frame is None:
@@ -135,18 +133,14 @@ class NondeterminismCallPatcher:
         _set_class_method(dt.date, today)
 
     def _get_random_generator(self, function: str) -> random.Random | None:
-        """Return the generator to use when the application calls the random function ``function``.
-
-        Return None if the caller is not the application. In a simulated run without faults, the
-        generator's seed is derived from the record being processed. So the application draws the
-        same values regardless of when its input arrives.
-        """
+        """Return the generator for a call of ``function``, or None if the app is not the caller."""
         is_user, is_varied = self._record_clock_or_random_call(NondeterminismCause.RANDOM, function)
         if not is_user:
             return None
         event = current_event()
         if event is not None and self._seeded is not None and self._seeded[0] is event:
             return self._seeded[1]
+        # Seed from the record, so that a fault-free run draws the same values regardless of timing.
         draw = (function, event and get_event_identity(event)[:-1])
         self._draws[draw] += 1
         salt = self._run.seed if self._run.schedule is RunSchedule.FAULTS else is_varied
@@ -216,12 +210,9 @@ def _patch_module_functions(
 
 
 def _set_class_method(cls: type, function: Callable[..., object]) -> None:
-    """Replace a class method of a built-in type, such as ``datetime.now``, with ``function``.
-
-    The method to replace has the same name as ``function``. `setattr` cannot modify a built-in
-    type. Substituting a subclass for `datetime` is not an option either, because some serializers
-    compare types by identity.
-    """
+    """Install ``function`` as a class method of a built-in type, such as ``datetime.now``."""
+    # setattr cannot modify a built-in type. A subclass would not do either, because some
+    # serializers compare types by identity.
     (attributes,) = gc.get_referents(vars(cls))
     attributes[function.__name__] = classmethod(function)
     ctypes.pythonapi.PyType_Modified(ctypes.py_object(cls))

@@ -65,10 +65,7 @@ class RunResultCollector:
     def collect(
         self, runtime: EngineRuntime, databases: Iterable[SimulatedDatabase], step: int
     ) -> None:
-        """Collect the records and sink rows that have been committed since the last call.
-
-        ``step`` is the number of the current group of input records. It is stored with each result.
-        """
+        """Collect the records and sink rows committed since the last call, tagged with ``step``."""
         self._internal |= runtime.context.own_topics
         for topic in self._kafka.topics():
             records = self._kafka.records(topic)
@@ -122,11 +119,7 @@ def list_input_topics(topology: Topology) -> list[str]:
 
 
 def is_order_independent(runtime: EngineRuntime) -> bool:
-    """Return whether the results depend only on the record order within each partition.
-
-    That is certain only for a single agent that processes one topic record by record, without event
-    time, background tasks or global tables.
-    """
+    """Return whether the results certainly depend only on the record order within partitions."""
     app: Any = runtime.app
     topology = describe_topology(runtime)
     if len(app.agents) != 1 or len(topology.read_topics) != 1 or not list_input_topics(topology):

@@ -116,11 +116,7 @@ def build_blocked_operation_finding(operation: str, origin: OperationOrigin) -> 
 
 
 def build_input_error(error: ConfigError, file: str) -> ConfigError:
-    """Return an error about an invalid input line, worded for ``onceflow simulate``.
-
-    ``error`` comes from the line parser and is worded for ``onceflow try``. The file name is added
-    to the message.
-    """
+    """Reword the line parser's error for ``onceflow simulate``, and add the file name."""
     text = str(error).replace("The preceding lines were processed", "Nothing was simulated")
     return ConfigError(text if file in text else f"{file}: {text}")
 

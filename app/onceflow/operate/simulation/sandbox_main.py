@@ -109,11 +109,9 @@ class _SandboxMonitor:
         raise PermissionError(finding.summary)
 
     def _block_kafka_clients(self) -> None:
-        """Make the application's own Kafka clients fail as soon as they are created.
-
-        The kernel would block their connections anyway. But librdkafka connects on background
-        threads, so the finding could not name the responsible line of the application.
-        """
+        """Make the application's own Kafka clients fail as soon as they are created."""
+        # The kernel would block the connections anyway. But librdkafka connects on background
+        # threads, so the finding could not name the application's line.
         code, refuse = self.origins.code, self._block_operation
 
         def reject_client_creation(*_args: object, **_options: object) -> None:
@@ -142,10 +140,9 @@ async def _getaddrinfo(self: object, host: Any, port: Any, **options: Any) -> li
 
 
 def perform(message: Any) -> Any:
-    """Run one simulation task inside the sandbox, and return its outcome.
+    """Run a `SandboxTaskRequest` in the sandbox, and return a `SandboxTaskOutcome`.
 
-    ``message`` is a `SandboxTaskRequest`, and the result is a `SandboxTaskOutcome`. They are passed
-    as plain JSON values.
+    Both are passed as plain JSON values.
     """
     request, outcome = msgspec.convert(message, SandboxTaskRequest), SandboxTaskOutcome()
     monitor = _SandboxMonitor(request, outcome)

@@ -75,11 +75,7 @@ class RunSchedule(StrEnum):
 
 
 class Inspect(Struct, tag=True):
-    """A request to the sandboxed process to inspect the application before it is simulated.
-
-    The process imports the application, lists its input topics, and encodes the input lines as
-    records.
-    """
+    """A request to the sandbox to list the app's input topics and encode the input lines."""
 
     responses: list[StubResponse]
     files: list[InputFile] = field(default_factory=list[InputFile])
@@ -97,9 +93,8 @@ class SimulationWorkload(Struct):
 class Run(Struct, tag=True):
     """A request to the sandboxed process to simulate the application once.
 
-    If ``cause`` is set, the run tests whether the results depend on one kind of nondeterminism:
-    variables, the clock or random numbers. The list ``suspects`` then has the names of the
-    variables or calls whose values the run alters.
+    ``cause``, if set, is the kind of nondeterminism to test. ``suspects`` then names the variables
+    or calls whose values the run alters.
     """
 
     workload: SimulationWorkload
@@ -123,8 +118,7 @@ class SandboxTaskRequest(Struct):
 class OperationOrigin(Struct, frozen=True):
     """Where a simulated application performed an operation, such as reading the clock.
 
-    It has the line of code, the agent, the record being processed, and the number of the current
-    group of input records (``step``).
+    ``step`` is the number of the current group of input records.
     """
 
     code: str | None

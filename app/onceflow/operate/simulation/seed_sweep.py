@@ -49,8 +49,8 @@ _YEAR_S: Final = 365 * 86_400
 _DEFAULT_RECORD_AGE_S: Final = 86_400
 """The age that the simulation gives to input records that have no timestamp.
 
-The engine treats records of this age as historical data, and so does not advance the watermark with
-the wall clock. This keeps windows from closing during a simulated outage.
+For records this old, the watermark does not follow the wall clock. So a simulated outage closes no
+windows.
 """
 
 
@@ -153,11 +153,7 @@ def parse_stub_responses(raw: object) -> list[StubResponse]:
 def run_simulation(
     launcher: SandboxLauncher, files: Sequence[InputFile], options: SimulationOptions
 ) -> SimulationReport:
-    """Simulate the application with and without faults, and return a report of its mistakes.
-
-    One run has no faults, and one run per seed has faults. Further runs test whether the results
-    depend on variables, the clock or random numbers.
-    """
+    """Simulate the application with and without faults, and return a report of its mistakes."""
     count = sum(len(file.lines) for file in files)
     if not 0 < count <= RECORDS_MAX:
         raise ConfigError(

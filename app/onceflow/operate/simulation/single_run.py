@@ -192,13 +192,12 @@ class SimulationScenario:
         self._simulation.scheduler.abort(error)
 
     def _watch_variables(self) -> VariableChangeTracer:
-        """Snapshot the application's variables, and return a tracer that detects their changes.
+        """Snapshot the started application's variables, and return a tracer of their changes.
 
-        This happens after the application has started. The snapshot is taken only in a run with one
-        worker and no faults (a reference run). The tracer is started only if the run tests whether
-        the results depend on variables.
+        The tracer is active only in a run that tests whether the results depend on variables.
         """
         run, worker, code = self._run, self._simulation.workers[0], self._origins.code
+        # Only a reference run (one worker, no faults) takes a snapshot.
         if run.schedule is not RunSchedule.REFERENCE:
             return VariableChangeTracer([], self._origins)
 

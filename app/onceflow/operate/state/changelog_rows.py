@@ -31,10 +31,9 @@ from onceflow.state.timer_codec import extract_table_key_json
 from onceflow.state.window_key_codec import from_changelog_key, to_changelog_key
 
 ChangedRows = Mapping[bytes, bytes | None]
-"""Maps the key of each changed table row to its new value, or to None if it was deleted.
+"""Maps the changelog key of each changed row to its new value, or to None if deleted.
 
-The key is normally that of the changelog record. A table of sets has one row per set member, and
-such a row is identified by its state store key instead.
+A set table has one row per member, identified by its state store key instead.
 """
 
 
@@ -66,11 +65,7 @@ class ChangelogRowAccessor:
         return self.shape.layout
 
     def collect_latest_values(self, runs: Sequence[RecordRun]) -> tuple[ChangedRows, ChangedRows]:
-        """Return the latest value of each row that these changelog records write.
-
-        The result is two mappings. The first has the partition's metadata rows, and the second has
-        the table's entries.
-        """
+        """Return the latest values in these changelog records, as (metadata rows, entries)."""
         rows: dict[bytes, bytes | None] = {}
         for run in runs:
             if self.layout in SET_LAYOUTS or None in run.keys:
@@ -112,10 +107,9 @@ class ChangelogRowAccessor:
     def build_records(
         self, number: int, rows: Keys, values: Sequence[bytes | None]
     ) -> OutgoingPartitionBatch:
-        """Return the records that write table rows to the changelog partition ``number``.
+        """Return the records that write the keys ``rows`` to changelog partition ``number``.
 
-        ``rows`` has the keys of the rows, and ``values`` has their values. A value of None deletes
-        its row.
+        A value of None deletes its row.
         """
         if self.layout not in SET_LAYOUTS:
             return OutgoingPartitionBatch(self.topic, number, rows, values)
@@ -172,10 +166,9 @@ class LogChunk(NamedTuple):
 def read_log_chunks(
     config: ClientConfig, partition: Partition, start: int = LOG_START, end: int | None = None
 ) -> Iterator[LogChunk]:
-    """Read a partition's records, and yield them in chunks of limited size.
+    """Yield a partition's records in chunks of limited size, with blocking I/O.
 
-    Reading stops at the offset ``end``, or by default at the partition's current end. This call
-    does blocking I/O.
+    ``end`` defaults to the partition's current end.
     """
     runs: list[RecordRun] = []
     records = size_bytes = 0

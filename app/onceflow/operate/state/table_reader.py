@@ -156,13 +156,10 @@ def read_state_from_changelog(
     on_progress: Callable[[int, int], None],
     historical_ends: Mapping[Partition, int] | None = None,
 ) -> StateQueryResult:
-    """Read up to ``limit`` table entries from the changelog, partition by partition.
+    """Read up to ``limit`` table entries from the changelog, with blocking I/O.
 
-    This call does blocking I/O.
-
-    ``on_progress`` is called with the number of records read and the number of offsets left. To
-    read the table as of an earlier time, pass the changelog's end offsets at that time in
-    ``historical_ends``.
+    ``on_progress`` receives the number of records read and the number of offsets left.
+    ``historical_ends`` has earlier end offsets, to read the table as it was then.
 
     Raises:
         OnceflowError: The matching entries of a partition do not fit into memory.
@@ -245,9 +242,7 @@ def materialize_entries_from_changelog(
     limit: int,
     selection: RowFilter | None = None,
 ) -> list[StateRow]:
-    """Rebuild one partition of a table from changelog records, and return its entries.
-
-    Only the first ``limit`` entries that match ``selection`` are returned.
+    """Rebuild a table partition from its changelog, and return up to ``limit`` matching entries.
 
     Raises:
         DeserializationError, TaskCorrupted: The changelog records do not belong to this table.

@@ -28,13 +28,10 @@ from onceflow.operate.lag import (
 async def fetch_ttl_cutoffs_ms(
     runtime: EngineRuntime, table: object, partition_count: int
 ) -> dict[int, int]:
-    """Return, by partition, the time up to which a table's entries have expired by TTL.
+    """Return the latest write time that a table's TTL has expired, for each partition with one.
 
-    An entry has expired if it was last written at or before this time. A partition is omitted if it
-    has no such time.
-
-    Call this before reading the changelog. Otherwise, an entry that was renewed after the read
-    could wrongly appear expired.
+    Call this before reading the changelog. Otherwise an entry that was renewed after the read could
+    appear expired.
     """
     if not isinstance(table, StoredTable) or (ttl_ms := table.kind.ttl_ms) is None:
         return {}
@@ -82,8 +79,7 @@ def find_past_ttl_cutoffs_ms(
 ) -> dict[int, int]:
     """Return, by partition, the TTL cutoff that applied to a table at ``timestamp_ms``.
 
-    An entry had expired if it was last written at or before the cutoff. For an event-time TTL, the
-    cutoff is derived from the last checkpoint before ``timestamp_ms``.
+    An entry had expired if it was last written at or before the cutoff.
     """
     if not isinstance(table, StoredTable) or (ttl_ms := table.kind.ttl_ms) is None:
         return {}

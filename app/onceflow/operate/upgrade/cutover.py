@@ -76,28 +76,22 @@ _POLL_S: Final = 0.2
 
 _CAUGHT_UP_S: Final = 2.0
 _CAUGHT_UP_COMMITS: Final = 3
-"""The number of commits within which a backlog must clear before a cutover can start.
+"""A version is ready for a cutover if it clears its backlog within this many commits.
 
-A blue/green cutover pauses the output only once the old and the new version have caught up. They
-count as caught up if they process their backlog within this many commits, or within `_CAUGHT_UP_S`
-seconds. One commit is not enough, because a record needs one commit for each topic that it passes
-through.
+Clearing it within `_CAUGHT_UP_S` also suffices. One commit is too few, because a record needs a
+commit for each topic that it passes through.
 """
 
 _ROUND_S_MAX: Final = 10.0
-"""The longest that a cutover waits for the versions' current backlog in one attempt.
-
-The old and the new application version must both process their backlog before the cutover.
-"""
+"""How long one attempt of a cutover waits for both versions to clear their current backlog."""
 
 _REPORT_INTERVAL_S: Final = 5.0
 """Interval at which a waiting cutover reports why it is waiting."""
 
 _WATERMARK_STALL_S: Final = 12.0
-"""How long the watermark may stall before a waiting cutover fails.
+"""How long the watermark may stall while a cutover waits for a common window boundary.
 
-This applies while the cutover waits for the window boundaries of the old and the new version to
-coincide.
+The cutover then fails.
 """
 
 _TRANSIENT_ERRORS: Final = (Unreachable, OffsetsPending, OutcomeUnknown, TransactionAborted)
@@ -313,13 +307,13 @@ class CutoverExecutor:
         return await self._verify_roles_unchanged(*await self._versions.read_both_versions())
 
     async def _read_progress_while_paused(self, stability: OffsetReadConsistency) -> Progress:
-        """Read the state of the active and standby versions, and return the upgrade's progress.
+        """Read the state of both versions, and return the upgrade's progress.
 
-        The cutover has paused the output, so the two versions are read concurrently to save time.
-        ``stability`` is the consistency level for reading the active version's committed offsets.
-        The standby will take over at these offsets.
+        ``stability`` applies to the active version's committed offsets, at which the standby takes
+        over.
         """
         versions = self._versions
+        # The output is paused, so read both versions concurrently to save time.
         active = asyncio.ensure_future(
             versions.read_version(versions.active, stability, timeout_s=0)
         )
@@ -354,13 +348,12 @@ class CutoverExecutor:
     ) -> None:
         """Write the next upgrade stage of the active version and of the standby to Kafka.
 
-        Each such change gets a new sequence number (the role number). Workers acknowledge the
-        change by including this number in their status reports. ``metadata`` has additional records
-        to write with the change, by application id.
+        ``metadata`` has additional records to write with the change, by application id.
         """
         if self._writer is None or not self._writer.holds_transactional_id:
             raise Unreachable("the connection for changing the roles was lost")
         stages = {self._versions.active: active, self._versions.standby: standby}
+        # Each change gets a new role number, which workers acknowledge in their status reports.
         roles = {self._versions.active: UpgradeRole(number=self._role_number)}
         await asyncio.to_thread(write_roles, self._writer, roles, stages, metadata)
         self._role_number += 1
@@ -386,8 +379,7 @@ class CutoverExecutor:
     async def _wait_for_catch_up(self, *, is_final: bool) -> Progress:
         """Wait until the standby has caught up with the active version.
 
-        If ``is_final`` is True, also wait until the windows of the two versions end at the same
-        time. The option ``--now`` skips this second wait.
+        With ``is_final``, also wait for a common window boundary, unless ``--now`` was given.
         """
         stall_detector = _WatermarkStallDetector()
         while True:
@@ -455,8 +447,8 @@ class CutoverExecutor:
     async def _pause_output_and_switch_roles(self) -> bool:
         """Pause the active version's output, and make the standby active.
 
-        Return False if the switch was abandoned because the two versions' windows would overlap.
-        The output is then resumed, and the caller must try again.
+        If the versions' windows would overlap, resume the output and return False. The caller must
+        then try again.
         """
         self._paused_at_s = env.monotonic()
         await self._assign_roles(UpgradeStage.DRAINING, UpgradeStage.SHADOW)
@@ -506,11 +498,7 @@ class CutoverExecutor:
             await asyncio.sleep(env.limit("cutover_poll_ms", _PAUSED_POLL_MS) / 1000)
 
     async def _build_handover_records(self, progress: Progress) -> dict[str, list[MetadataRecord]]:
-        """Return the metadata records to write when the standby becomes active, by version.
-
-        The records include the current end offsets of the changelogs of the tables that the standby
-        has copied. A later rollback copies these tables back, starting at these offsets.
-        """
+        """Return the metadata records to write when the standby becomes active, by version."""
         admin, period = self._versions.runtime.clients.admin, self._role_number + 1
         plan = progress.standby.plan or StandbyPlan()
         topics = await admin.describe_topics(
@@ -521,6 +509,7 @@ class CutoverExecutor:
         ]
         ends = await admin.fetch_end_offsets(changelogs) if changelogs else {}
         now_ms = int(env.time() * 1000)
+        # A later rollback copies the carried tables back, starting at these changelog offsets.
         positions = [
             build_copy_position_record(
                 each, ChangelogCopyPosition(period, topics[each.topic].topic_id, end, now_ms)
@@ -551,11 +540,7 @@ def _describe_unacked_workers(version: VersionSnapshot) -> Iterator[str]:
 def _clip_ranges_to_end_offsets(
     targets: Mapping[tuple[str, Partition], int], ranges: list[BacklogRange]
 ) -> list[BacklogRange]:
-    """Shorten backlog ranges, so that they exclude the records that arrived later.
-
-    ``targets`` has the end offsets that the ranges had earlier, keyed by each range's ``subject``
-    and ``partition``. No returned range ends after its target.
-    """
+    """Cut backlog ranges off at their earlier end offsets, ``targets``."""
     return [
         each._replace(end=min(each.end, targets.get((each.subject, each.partition), 0)))
         for each in ranges
@@ -575,11 +560,7 @@ def _describe_unfinished_workers(progress: Progress) -> list[str]:
 
 
 def _describe_changing_versions(before: Progress, after: Progress) -> list[str]:
-    """Describe each application version that is still changing, although it should be stopped.
-
-    For example, a version may still be committing offsets. ``before`` and ``after`` are two
-    consecutive snapshots of the upgrade during a cutover.
-    """
+    """Describe each version that changed between two snapshots although it should be stopped."""
     pairs = [(before.active, after.active)]
     if after.standby.role.stage is UpgradeStage.READY:
         pairs.append((before.standby, after.standby))

@@ -84,10 +84,10 @@ class BacklogKind(Enum):
     This applies to tables that are carried over instead of being rebuilt.
     """
     UNASSIGNED_COPY = auto()
-    """The standby must copy a table from the active version, but no worker can do so.
+    """No worker of the standby can copy a table from the active version.
 
-    The reason is that none of the standby's input topics has the same partition count as the table.
-    The cutover can proceed only if the table is empty or unchanged.
+    None of the standby's input topics has the table's partition count. The cutover can proceed only
+    if the table is empty or unchanged.
     """
 
 

@@ -58,10 +58,7 @@ _REPAIR_POLL_S: Final = 0.1
 async def read_agent_failures(
     runtime: EngineRuntime, family: AppVersionFamily, version: str
 ) -> list[DeadLetterLocation]:
-    """Return the dead-letter records that the agents of one application version wrote.
-
-    The records are in DLQ order. Each one is marked with whether it was replayed from the DLQ.
-    """
+    """Return the dead-letter records that one app version's agents wrote, in DLQ order."""
     failures = await DeadLetterReader(runtime.clients, version).read_new_dead_letters()
     receipts = await _read_redrive_receipts(runtime, family, version) if failures else {}
     return [structs.replace(each, was_replayed=each.place in receipts) for each in failures]
@@ -78,11 +75,7 @@ async def _read_redrive_receipts(
 async def count_shadow_failures(runtime: EngineRuntime, standby: str) -> int:
     """Count the records that failed in an upgrade's standby, and are missing from its state.
 
-    ``standby`` is the id of the standby version, which processes input with its output suppressed
-    (shadow mode).
-
-    A record that was replayed from the DLQ counts as missing until the standby has processed the
-    replayed copy. The standby would drop that copy if it became active first.
+    A record that was replayed from the DLQ counts until the standby has processed the copy.
     """
     failures = await DeadLetterReader(runtime.clients, standby).read_new_dead_letters()
     if not failures:
@@ -100,6 +93,7 @@ async def count_shadow_failures(runtime: EngineRuntime, standby: str) -> int:
         and each.source.topic not in skipped
     ]
     receipts = await _read_redrive_receipts(runtime, family, standby) if lacking else {}
+    # The standby would drop a replayed copy if it became active before processing the copy.
     copies = [
         (each.source, offset)
         for each in lacking
@@ -137,9 +131,8 @@ async def add_version_effects_to_reset_plan(
     """Add a reset's effects on dead-letter records and other app versions to its plan.
 
     Returns:
-        The extended plan, and the (partition, offset) of failed records that were replayed from the
-        DLQ. The caller needs this list because a reset could process such a record twice: as the
-        original and as the replayed copy.
+        The extended plan, and the (partition, offset) of each failed record that was replayed from
+        the DLQ. A reset could process these records twice.
     """
     own, family = plan.app_id, await read_version_family(runtime)
     metadata, is_standby = family.notes[own], family.get_role(own).stage in SHADOW_STAGES
@@ -175,9 +168,6 @@ def _build_lineage_reset_records(
 ) -> Iterator[tuple[bytes, bytes | None]]:
     """Yield tombstones for the blue/green upgrade metadata that a reset makes obsolete.
 
-    This metadata says where the application's state came from. It has the first input offsets that
-    the application read, the manual table edits, and a standby version's progress.
-
     If the reset empties the tables of a standby version, also yield a record that says so.
     """
     outdated = [*iter_first_offset_keys(metadata)]
@@ -193,13 +183,10 @@ def _build_lineage_reset_records(
 def _find_reprocessed_failures(
     failures: Iterable[DeadLetterLocation], plan: ResetPlan, state: StoppedAppState
 ) -> list[DeadLetterLocation]:
-    """Return the dead-letter records whose original records a reset would process again.
-
-    An original in a repartition topic counts if the reset rewinds any input. Such an original is
-    produced again from an upstream input record, but the dead-letter record does not say from
-    which.
-    """
+    """Return the dead-letter records whose original records a reset would process again."""
     starts = {p: after for p, _, after in plan.moves if p not in state.made_again}
+    # A dead-letter record does not say which input produced an original in a repartition topic. Any
+    # rewind may therefore produce that original again.
     is_rewound = any(before is None or after < before for _, before, after in plan.moves)
     return [
         each

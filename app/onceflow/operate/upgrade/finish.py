@@ -313,8 +313,7 @@ def _list_topics_in_use(
 def _find_topics_with_id_prefix(version: str, topics: Collection[str]) -> set[str]:
     """Return the topics whose names begin with a version's application id.
 
-    The topics of an application with a longer id are excluded. For example, the result for ``shop``
-    omits the topics of ``shop-v2``.
+    The result for ``shop`` omits the topics of the application ``shop-v2``.
     """
     ids = [
         each.removesuffix(POSITIONS_SUFFIX) for each in topics if each.endswith(POSITIONS_SUFFIX)
@@ -443,10 +442,9 @@ async def execute_upgrade_finish(
 async def _retire_versions(
     runtime: EngineRuntime, plan: UpgradeFinishPlan, report: Callable[[str], None]
 ) -> Sequence[VersionRemovalPlan]:
-    """Mark the plan's application versions as retired, so that they can never run again.
+    """Fence the planned versions' workers, and mark these versions as never to run again.
 
-    First lock out cutovers, fence the versions' workers, and check the plan again. Return the
-    updated removal plans.
+    Return the updated removal plans.
     """
     config, versions = runtime.clients.config, [each.version for each in plan.removals]
     seen = await read_version_family(runtime, *versions)
@@ -457,6 +455,7 @@ async def _retire_versions(
     taking = partial(
         acquire_role_writer, config, plan.active, other_version or versions[0], manifest
     )
+    # Holding the role writer locks out cutovers while the plan is checked again.
     with await asyncio.to_thread(taking) as writer:
         for version in versions:
             await _fence_workers(runtime, version, seen.notes[version], report)
@@ -501,9 +500,7 @@ async def _build_retirement_records(
 ) -> list[OutgoingRecord]:
     """Return the metadata records that mark ``versions`` as retired, so they never run again.
 
-    Later versions still need some metadata of the retired versions. The result therefore also
-    copies that metadata to the active version. The caller must write all records in one
-    transaction.
+    The caller must write all records in one transaction.
     """
     active, role = family.active, family.get_role(family.active)
     recorded = find_former_versions(family.notes[active]).keys() | {active}
@@ -515,6 +512,7 @@ async def _build_retirement_records(
             build_role_record(UpgradeRole(UpgradeStage.ACTIVE, "", role.number + 1))
         )
     metadata: dict[str, list[MetadataRecord]] = {active: active_records}
+    # Copy the metadata that later versions still need to the active version.
     for version in versions:
         active_records += [
             *select_records_kept_after_retirement(family.notes[version]).items(),

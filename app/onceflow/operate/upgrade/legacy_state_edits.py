@@ -49,12 +49,10 @@ class AppDowntime(NamedTuple):
 
 
 def find_downtimes(clients: KafkaClients, app_id: str) -> list[AppDowntime]:
-    """Return the periods in which all workers of an application were stopped.
+    """Return the periods in which all workers of an application were stopped. Blocks.
 
-    Only periods under earlier onceflow releases are returned, because those releases did not record
-    manual table edits. Periods with a reset or a rescale are left out.
-
-    This call does blocking I/O.
+    This covers only earlier onceflow releases, which did not record manual table edits. Periods
+    with a reset or a rescale are left out.
     """
     found, held, since_ms = list[AppDowntime](), set[bytes](), None
     for key, metadata, at_ms in _read_backed_up_markers(clients, app_id):
@@ -75,17 +73,13 @@ def find_downtimes(clients: KafkaClients, app_id: str) -> list[AppDowntime]:
 
 
 def _read_backed_up_markers(clients: KafkaClients, app_id: str) -> Iterator[tuple[bytes, str, int]]:
-    """Yield the offset backups that earlier onceflow releases wrote.
-
-    Each item is a tuple of the backup record's key, the offset metadata (commit marker) and the
-    timestamp. Reading stops at the first manifest, a kind of record that earlier releases never
-    wrote.
-    """
+    """Yield (key, commit marker, timestamp) of each offset backup from an earlier release."""
     manifest_key = encode_backup_record(*build_manifest_record(Manifest())).key
     start = {Partition(offset_backup_topic_name(app_id), 0): LOG_START}
     with closing(clients.open_reader(start)) as reader:
         for run in chain.from_iterable(poll_until_end(reader)):
             for key, value, at_ms in zip(run.keys, run.values, run.kafka_timestamps, strict=True):
+                # Earlier releases never wrote a manifest.
                 if key == manifest_key:
                     return
                 if key is not None and value is not None and b" " not in key:
@@ -95,10 +89,9 @@ def _read_backed_up_markers(clients: KafkaClients, app_id: str) -> Iterator[tupl
 def find_corrections_during(
     downtimes: Sequence[AppDowntime], run: RecordRun
 ) -> Iterator[StateCorrection]:
-    """Yield the manual table edits in a batch of changelog records.
+    """Yield the changelog records written while all workers were stopped, as manual edits.
 
-    A record counts as a manual edit if it was written while all workers were stopped. The changelog
-    must belong to a plain (non-windowed) table.
+    The changelog must belong to a non-windowed table.
     """
     times_ms = run.kafka_timestamps
     for from_ms, until_ms in downtimes:

@@ -37,10 +37,7 @@ _UNBOUNDED: Final = frozenset({"table", "set", "timers", "wall-clock timers", "v
 
 
 def has_windows(table: StandbyTablePlan) -> bool:
-    """Return whether a table is windowed, so that old input cannot affect its newer entries.
-
-    Here, a table counts as windowed if each entry depends only on a limited period of event time.
-    """
+    """Return whether each entry of a table depends only on a limited period of event time."""
     return table.definition.traits["kind"] not in _UNBOUNDED
 
 
@@ -73,11 +70,9 @@ class RebuildInputChecker:
         *,
         is_paused: bool,
     ) -> None:
-        """Fetch the log start offsets and the configurations of the input topics.
+        """Fetch the input topics' log start offsets, and find out which topics are compacted.
 
-        For a compacted topic, this method normally also reads records, to look for gaps in the
-        offsets. It skips that step if ``is_paused`` is True, which means that a cutover has paused
-        the output.
+        No records are read while a cutover has paused the output (``is_paused``).
         """
         self._active, self._standby, admin = active, standby, self._clients.admin
         partitions = sorted(each for each in active.committed if each.topic in topics)
@@ -88,6 +83,7 @@ class RebuildInputChecker:
             for topic in unknown:
                 own = [each for each in partitions if each.topic == topic]
                 is_compacted = "compact" in configs.get(topic, {}).get("cleanup.policy", "")
+                # Gaps in the offsets show whether compaction may have removed records.
                 if is_compacted and not is_paused:
                     is_compacted = await asyncio.to_thread(any, map(self._has_offset_gaps, own))
                 self._is_compacted[topic] = is_compacted
@@ -189,10 +185,9 @@ class RebuildInputChecker:
         closed: WindowClosingProgress | None,
         comparison: RebuiltTableComparator | None,
     ) -> bool:
-        """Return whether all open windows of a table begin after the missing input records.
+        """Return whether all open windows of a table begin after the missing input. Blocks.
 
-        If so, the missing records do not affect the table. ``ranges`` has their offsets. ``closed``
-        has the watermarks that the standby has reported for the table. This call does blocking I/O.
+        ``ranges`` has the offsets of the missing input. ``closed`` has the standby's watermarks.
         """
         if not self._first_times_ms.keys() >= ranges.keys():
             return False

@@ -67,11 +67,7 @@ if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
 
 _CATCH_UP_S: Final = 10.0
-"""How long a table comparison waits for an upgrade's two versions to catch up.
-
-The active version and the standby must each reach the input offsets that the other one had when the
-wait began.
-"""
+"""How long a table comparison waits for an upgrade's two versions to reach each other's offsets."""
 
 _POLL_S: Final = 0.1
 
@@ -130,10 +126,9 @@ class _RebuiltTableCheckState:
     unrecorded: list[StateCorrection] = field(default_factory=list[StateCorrection])
 
     def apply_run(self, run: RecordRun, downtimes: Sequence[AppDowntime]) -> None:
-        """Pass a batch of changelog records to this table's comparison, and note manual edits.
+        """Pass changelog records to this table's comparison, and note manual edits.
 
-        The records may come from the active version or the standby. Records of other tables are
-        ignored.
+        Records of other tables are ignored.
         """
         if self.comparison is not None and run.topic in self.comparison.changelogs:
             self.comparison.apply_run(run)
@@ -147,11 +142,7 @@ class _RebuiltTableCheckState:
 
     @property
     def may_close_more_entries(self) -> bool:
-        """Whether the standby has yet to close windows that the active version has closed.
-
-        The value is always True for the table that holds an outer join's timers. That table is not
-        compared between the versions, so the answer is unknown.
-        """
+        """Whether the standby may have yet to close windows that the active version has closed."""
         definition = self.plan.definition
         # An outer join emits its unmatched records through timers, which are not compared.
         is_outer_join = bool(definition.owner) and definition.traits["kind"] == "timers"
@@ -283,8 +274,7 @@ class RebuiltTableChecker:
     async def _compare_while_running(self) -> None:
         """Compare the rebuilt tables with the active version's tables, without pausing output.
 
-        First wait until each version has processed the input that the other version had processed.
-        Rows that change during this wait are not compared.
+        Entries that change while the two versions catch up with each other are skipped.
         """
         for table in self._tables:
             table.outcome, table.examples = None, []
@@ -435,11 +425,7 @@ class RebuiltTableChecker:
         return has_cause and not self._was_standby_active_before
 
     def _depends_on_input_order(self, table: _RebuiltTableCheckState) -> bool:
-        """Return whether a rebuilt table may differ because inputs were interleaved differently.
-
-        This is possible if the table has several input topics, and has the same definition in the
-        standby and the active version.
-        """
+        """Return whether a rebuilt table may differ because inputs were interleaved differently."""
         plan, closed = table.plan, self._get_reported_watermarks(table)
         # An earlier release publishes no definitions, but its reports show the window step.
         steps_ms = {each.windows.step_ms for each in closed if each is not None}
@@ -595,11 +581,10 @@ def _compute_ttl_cutoffs_ms(
     now_ms: int,
     number: int,
 ) -> tuple[int | None, int | None]:
-    """Return the TTL cutoffs of partition ``number`` in the active version and the standby.
+    """Return the TTL cutoffs of partition ``number`` as (active version, standby).
 
-    An entry has expired if it was last written at or before the cutoff. ``ttls`` has the table's
-    TTL in the two versions. ``get_watermarks_ms`` takes a partition number, and returns the two
-    versions' watermarks.
+    An entry has expired if it was last written at or before the cutoff. ``ttls`` and the watermarks
+    are pairs in the same order.
     """
 
     def compute_cutoff_ms(ttl: TtlDefinition | None, watermark_ms: int | None) -> int | None:
@@ -619,13 +604,13 @@ def _compute_due_times_ms(
 ) -> tuple[int | None, int | None]:
     """Return the times up to which windows or timers count as closed in partition ``number``.
 
-    The first time is for the upgrade's active version, and the second is for the standby. Both are
-    derived from the active version's watermark, because the standby will eventually close the same
-    entries. If that watermark is unknown or below ``least_ms``, then ``least_ms`` is used instead.
+    The result is (active version, standby). ``least_ms`` is a lower limit for the watermark.
     """
     active, standby = active or standby, standby or active
     if active is None or standby is None:
         return None, None
+    # Both times use the active version's watermark, because the standby will eventually close the
+    # same entries.
     reported_ms = active.clocks_ms.get(number)
     if active.partitions != standby.partitions:
         reported_ms = min(active.clocks_ms.values(), default=None)

@@ -124,11 +124,9 @@ def _has_unread_records(runtime: EngineRuntime, starts: Mapping[Partition, int])
 async def delete_bookkeeping(
     runtime: EngineRuntime, version: str, report: Callable[[str], None]
 ) -> None:
-    """Delete the bookkeeping that onceflow stores in the sinks for one application version.
+    """Delete one application version's marker rows and outbox progress from the sinks.
 
-    The bookkeeping consists of rows that record committed transactions (marker rows), and the
-    delivery progress of outboxes. A failure to delete it is only reported, because leftover
-    bookkeeping is harmless.
+    A failure is only reported, because leftover bookkeeping is harmless.
     """
     scope = Scope.of(await runtime.clients.admin.fetch_cluster_id(), version)
     for name, sink in get_app_sinks(runtime).items():

@@ -111,11 +111,7 @@ def compute_upgrade_progress(
 
 
 def describe_window_overlap(progress: Progress) -> str:
-    """Return a message that explains why a cutover waits for a common window boundary.
-
-    Until then, the standby's windows would overlap a period that the active version has already
-    emitted.
-    """
+    """Return a message that explains why a cutover waits for a common window boundary."""
     return (
         f"windows of {', '.join(progress.overlap_ms)} would overlap a period that "
         f"{progress.active.name} has already emitted, until the window boundaries of both versions "
@@ -138,11 +134,7 @@ class CutoverRisks(NamedTuple):
 
 
 def find_static_cutover_blockers(progress: Progress) -> Iterator[str]:
-    """Yield the reasons that block a cutover and can be found without reading any table.
-
-    These reasons follow from the metadata that the active version and the standby have published.
-    An example is a table that seems to have been renamed.
-    """
+    """Yield the reasons that block a cutover and can be found without reading any table."""
     active, standby = progress.active.name, progress.standby.name
     if not progress.is_rollback:  # The old version has always lacked the new version's tables.
         yield from _describe_possible_renames(progress)

@@ -74,8 +74,7 @@ _DECLARED_DECODERS: Final[dict[str, type[RowDecoder]]] = {
 }
 """Maps each kind of aggregate table to the class that decodes its rows.
 
-The row format of these tables depends on the application's code, so the decoder must come from the
-imported application.
+The decoder must come from the application, because its code determines the row format.
 """
 
 _DECODE_ERRORS: Final = (DeserializationError, TaskCorrupted, ValueError, TypeError)
@@ -114,22 +113,13 @@ def is_user_timer_table(table: StandbyTablePlan) -> bool:
 
 
 def get_window_lookback_ms(table: StandbyTablePlan) -> int:
-    """Return how far into the past a read of a windowed table needs entries, or 0.
-
-    For example, a sliding window looks back by its size; see `WindowType.lookback_ms`. The value is
-    read from the table definition that is published in Kafka, so the application's code is not
-    needed.
-    """
+    """Return `WindowType.lookback_ms` from a table's published definition, or 0."""
     window_type = WINDOW_TYPES.get(table.definition.traits["kind"])
     return 0 if window_type is None else get_table_duration_ms(table, window_type.lookback_trait)
 
 
 def get_table_duration_ms(table: StandbyTablePlan, trait: str) -> int:
-    """Return a duration, such as the window size, from a table's published definition.
-
-    ``trait`` is the name of the duration in the definition. Return 0 if the table has no such
-    duration.
-    """
+    """Return the duration named ``trait`` in a table's published definition, or 0."""
     return int(table.definition.traits.get(trait, "0").removesuffix(" ms"))
 
 
@@ -268,19 +258,15 @@ class RebuiltTableComparator:
     def compare(
         self, closed_ms: Callable[[int], tuple[int | None, int | None]], *, is_paused: bool
     ) -> RebuildComparisonResult | None:
-        """Compare the standby's rebuilt table with the active version's table.
-
-        Expired entries are ignored. Each version has a cutoff time per partition, which determines
-        the entries that have expired. In a table with a TTL, these are the entries last written at
-        or before the cutoff. For windowed tables, see `is_entry_window_expired`.
+        """Compare the unexpired entries of the standby's and the active version's table.
 
         Return None if the rows cannot be decoded. This call blocks.
 
         Args:
-            closed_ms: A function that takes a partition number, and returns the pair (active
-                version's cutoff, standby's cutoff). If a cutoff is None, nothing has expired.
-            is_paused: Whether the cutover has stopped both versions at exactly the same input. If
-                so, recently written rows are compared too, instead of being skipped.
+            closed_ms: Returns a partition's expiry cutoffs as (active version, standby). A cutoff
+                of None means that nothing has expired.
+            is_paused: Whether the cutover has stopped both versions at the same input. If not,
+                recently written rows are skipped.
         """
         changing = set[RowLocation]().union(*(() if is_paused else self._changing.values()))
         self._changing = {}
@@ -328,11 +314,7 @@ class RebuiltTableComparator:
     def _get_open_entries(
         self, rows: dict[bytes, bytes], store_keys: Collection[bytes], closed_ms: int | None
     ) -> tuple[dict[EntryKey, Any], int]:
-        """Decode the ``rows`` with these store keys, and return the entries that are unexpired.
-
-        Also return the number of expired entries. ``closed_ms`` is the cutoff time for the expiry
-        of windows and TTLs.
-        """
+        """Return the entries still unexpired at ``closed_ms``, and how many have expired."""
         stored = {key: rows[key] for key in store_keys if key in rows}
         if self._has_simple_rows and self._decoder.layout is StoreKeyLayout.PLAIN:
             live = [each for each in stored.items() if not is_row_expired(each[1], 0, closed_ms)]

@@ -91,19 +91,13 @@ class VersionSnapshot(NamedTuple):
 
     @property
     def topics(self) -> set[str]:
-        """The topics that this application version reads.
-
-        They are taken from the workers' assignments if possible, because the consumer group may
-        still have offsets for former inputs.
-        """
+        """The topics that this application version reads."""
+        # Prefer the assignments, because the group may still have offsets for former inputs.
         return {partition.topic for partition in self.assigned or self.committed}
 
     @property
     def internal_topics(self) -> set[str]:
-        """The topics that are private to this application version, such as repartition topics.
-
-        This version writes and reads these topics. The upgrade's other version does not read them.
-        """
+        """The topics that only this version writes and reads, such as repartition topics."""
         if not self.reports and (manifest := self.manifest) is not None:
             return {*manifest.repartition_topics}  # Workers report only once they have a role.
         return {topic for report in self.reports.values() for topic in report.between}
@@ -186,9 +180,7 @@ class _VersionStateReader:
     async def read_snapshot(self, stability: OffsetReadConsistency) -> VersionSnapshot:
         """Read the current state of this application version from Kafka.
 
-        ``stability`` is the consistency level for reading the committed offsets. The workers'
-        status reports are read before the offsets, so the offsets are at least as recent as the
-        reports.
+        The committed offsets in the result are at least as recent as the workers' reports.
         """
         admin = self._clients.admin
         group = await self._clients.factories.describe_group(admin, self._name)
@@ -277,11 +269,8 @@ class VersionPairReader:
                     raise
 
     async def read_both_versions(self) -> tuple[VersionSnapshot, VersionSnapshot]:
-        """Return snapshots of the active version and of the standby.
-
-        The standby is read first. Otherwise it could appear to be ahead of the active version,
-        whose offsets keep advancing.
-        """
+        """Return snapshots of the active version and of the standby."""
+        # Read the standby first, or it could appear to be ahead of the advancing active version.
         standby = await self.read_version(self.standby)
         return await self.read_version(self.active), standby
 
@@ -315,11 +304,7 @@ class VersionPairReader:
         )
 
     async def _find_active_version(self, version: VersionSnapshot) -> str:
-        """Return the id of the active application version, starting from an inactive ``version``.
-
-        The upgrade metadata of each inactive version points to another version. This method follows
-        these links until it reaches the active version.
-        """
+        """Follow the upgrade metadata from ``version`` to the active version, and return its id."""
         name, role, seen = version.name, version.role, set[str]()
         while role.stage in SHADOW_STAGES and name not in seen:
             seen.add(name)
@@ -349,8 +334,7 @@ async def open_version_pair(
 ) -> VersionPairReader:
     """Return a reader for the two versions of this application's blue/green upgrade.
 
-    If this application is the new version and has never run, first wait up to ``wait_s`` for its
-    workers to own their partitions.
+    A new version that has never run gets up to ``wait_s`` to start its workers.
 
     Raises:
         ConfigError: The application has no other version.

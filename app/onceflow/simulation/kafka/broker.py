@@ -135,11 +135,10 @@ class Broker:
     def list_offset(
         self, partition: Partition, timestamp_ms: int, *, is_read_committed: bool
     ) -> tuple[int, int]:
-        """Return the offset and timestamp of the first record at or after ``timestamp_ms``.
+        """Handle ListOffsets: find the first record at or after ``timestamp_ms``.
 
-        Return (-1, -1) if there is no such record. ``timestamp_ms`` may also be
-        ``OFFSET_BEGINNING`` or ``OFFSET_END``. The result is then the partition's start or end
-        offset, with a timestamp of -1. This is Kafka's ListOffsets request.
+        Return (offset, timestamp), or (-1, -1) if there is no such record. ``OFFSET_BEGINNING`` and
+        ``OFFSET_END`` are accepted too.
         """
         log = self.get_log(partition)
         end = log.last_stable_offset if is_read_committed else log.high_watermark
@@ -155,10 +154,7 @@ class Broker:
     def get_or_create_group(self, group_id: str, protocol: type[G]) -> G:
         """Return a consumer group, and create it if it does not exist.
 
-        A group without members may switch to another group protocol.
-
-        ``protocol`` is the class that implements the wanted group protocol. Raise ``BrokerError``
-        if the group has members and uses another protocol.
+        Raise ``BrokerError`` if the group has members that use another protocol.
         """
         group = self.groups.get(group_id)
         if isinstance(group, protocol):

@@ -188,11 +188,9 @@ class ClassicConsumerGroup(ConsumerGroup[_BrokerSideClassicMember]):
     def _add_static_member(
         self, member_id: str, subscription: MemberSubscription
     ) -> tuple[_BrokerSideClassicMember, bool]:
-        """Add a static member to the group, and return ``(member, skip the rebalance)``.
+        """Add a static member, and return it and whether the rebalance can be skipped.
 
-        The new member replaces any earlier member with the same instance id, and inherits that
-        member's partitions even if the subscriptions differ. The rebalance can be skipped if a
-        member was replaced and the group is stable.
+        The new member replaces any member with the same instance id.
         """
         member = _BrokerSideClassicMember(member_id, subscription)
         former = self._find_static_member(subscription.instance_id)
@@ -200,6 +198,7 @@ class ClassicConsumerGroup(ConsumerGroup[_BrokerSideClassicMember]):
             self._scheduler.count_path("kafka.static_member_replaced")
             former.fail_requests(KafkaError.FENCED_INSTANCE_ID)
             del self.members[former.member_id]
+            # The partitions are inherited even if the subscriptions differ.
             member.partitions = former.partitions
         self._add_member(member)
         return member, former is not None and self._state is ConsumerGroupState.STABLE

@@ -151,11 +151,9 @@ class SimulatedClientCore:
         handle: Callable[[ReplyHandle[T]], None],
         timeout_s: float | None,
     ) -> T:
-        """Send a request to the simulated broker, wait for the response, and return it.
+        """Send a request that ``handle`` processes on the broker, and wait for the response.
 
-        ``name`` is the request's API name, such as ``Metadata``. ``handle`` is the function that
-        processes the request on the broker. Raise ``KafkaException`` if the request fails or times
-        out.
+        Raise ``KafkaException`` if the request fails or times out.
         """
         outcome = PendingResponse[T](self)
         request = connection.send(Request(name, handle, outcome.succeed, outcome.fail))

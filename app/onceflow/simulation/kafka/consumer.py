@@ -256,10 +256,7 @@ class Consumer(AssignableConsumer):
     def _run_rebalance_callback(
         self, change: RebalanceCallbackKind, partitions: list[Partition]
     ) -> None:
-        """Run the application's rebalance callback, and make sure the assignment is updated.
-
-        If the callback does not assign or unassign the partitions itself, this method does so.
-        """
+        """Run the application's rebalance callback, and update the assignment if it did not."""
         rows = [TopicPartition(*each) for each in partitions]
         callback = self._callbacks[change]
         self._was_assignment_called = False

@@ -202,9 +202,7 @@ class ClientSideMembership(ABC):
     ) -> None:
         """Send a request to the group coordinator, cancelling any request still pending.
 
-        ``name`` is the request's API name. ``handle`` processes the request on the broker.
-        ``on_response`` receives the response, and ``on_error`` receives the code of a non-fatal
-        error.
+        ``handle`` runs on the broker. ``on_error`` receives only non-fatal error codes.
         """
 
         def handle_response(response: object) -> None:
@@ -226,11 +224,8 @@ class ClientSideMembership(ABC):
         )
 
     def _send_leave_request(self, leave: Callable[[], None]) -> None:
-        """Send a request to leave the group, without waiting for the response.
-
-        ``leave`` is the function that processes the request on the broker. As in librdkafka,
-        nothing is sent if the client is disconnected.
-        """
+        """Send a LeaveGroup request that runs ``leave`` on the broker, without waiting."""
+        # As in librdkafka, a disconnected client sends nothing.
         if self._client.coordinator.is_up:
 
             def on_leave_response(_: object) -> None:

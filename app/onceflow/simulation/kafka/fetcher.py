@@ -270,11 +270,7 @@ class Fetcher:
         self._cancel_and_reschedule_fetch()
 
     def take_messages(self, count: int) -> list[Message]:
-        """Remove and return up to ``count`` of the oldest prefetched messages.
-
-        All returned messages come from one partition and one fetch response. The partition's
-        position advances past them.
-        """
+        """Take up to ``count`` prefetched messages of one partition, and advance its position."""
         chunk = self.chunks.popleft()
         if len(chunk.messages) > count:
             rest = chunk.messages[count:]
@@ -312,11 +308,8 @@ class Fetcher:
         return {"brokers": {BROKER_NAME: broker}, "topics": topics}
 
     def _update_last_response_time(self) -> None:
-        """Update the time of the last fetch response, which the client's statistics report.
-
-        A real broker sends regular empty responses to an idle consumer. The simulated broker keeps
-        the request waiting instead. So a request that is still waiting counts as answered just now.
-        """
+        """Update the time of the last fetch response, which the client's statistics report."""
+        # A real broker sends regular empty responses, so a waiting request counts as just answered.
         if self._poll is not None and self._poll.is_waiting:
             self._last_response_s = self._client.scheduler.now
         elif self._poll is not None and self._poll.unchanged_until_s is not None:

@@ -22,9 +22,7 @@ Offsets = dict[Partition, OffsetAndMetadata]
 class _OffsetCommitRecord(NamedTuple):
     """A record in the ``__consumer_offsets`` topic, which commits one partition's offset.
 
-    ``position`` is the record's position in ``__consumer_offsets``. If several records commit an
-    offset for the same partition, the record that was written last wins. The order in which their
-    transactions commit does not matter.
+    The record with the highest ``position`` in that topic wins, whichever transaction commits last.
     """
 
     position: int
@@ -48,11 +46,7 @@ class GroupOffsets:
         self._stable_reads: list[tuple[Sequence[Partition], ReplyHandle[Offsets]]] = []
 
     def get_decided_offsets(self) -> Offsets:
-        """Return the group's committed offsets, even if clients cannot see them yet.
-
-        A transaction's offsets are included as soon as the transaction coordinator has accepted the
-        commit. Clients see them only after the commit marker is written.
-        """
+        """Return the group's committed offsets, including those that clients cannot see yet."""
         return {partition: write.committed for partition, write in self._decided.items()}
 
     def commit_offsets(self, offsets: Mapping[Partition, OffsetAndMetadata]) -> None:
@@ -75,11 +69,7 @@ class GroupOffsets:
         return {partition: write.committed for partition, write in writes.items()}
 
     def apply_control_record(self, producer_id: int, *, is_commit: bool) -> None:
-        """Apply a transaction's commit or abort marker to the producer's pending offsets.
-
-        A commit makes the offsets visible to clients, and an abort discards them. OffsetFetch
-        requests that were waiting only for this transaction are then answered.
-        """
+        """Apply a transaction marker to the producer's pending offsets; answer waiting reads."""
         writes = self._pending.pop(producer_id, {})
         if is_commit:
             _merge_offset_commit_records(self._visible, writes)
@@ -98,14 +88,11 @@ class GroupOffsets:
     def read_offsets_when_stable(
         self, partitions: Sequence[Partition], reply: ReplyHandle[Offsets]
     ) -> None:
-        """Respond with the committed offsets, after waiting for open transactions.
-
-        The response is delayed while an open transaction has offsets for these partitions. Real
-        Kafka responds with ``UNSTABLE_OFFSET_COMMIT`` instead, and librdkafka silently retries
-        every few milliseconds. Delaying the response has the same effect with fewer events.
-        """
+        """Respond with the committed offsets once no open transaction affects them."""
         if any(p in writes for writes in self._pending.values() for p in partitions):
             self._scheduler.count_path("kafka.pending_offsets_read")
+            # Kafka responds with UNSTABLE_OFFSET_COMMIT, and librdkafka silently retries. Delaying
+            # the response has the same effect with fewer events.
             self._stable_reads.append((partitions, reply))
         else:
             reply.send(self.read_visible_offsets(partitions))

@@ -90,11 +90,7 @@ class IncrementalConsumerGroup(ConsumerGroup[_BrokerSideIncrementalMember]):
         subscription: MemberSubscription,
         owned: frozenset[Partition],
     ) -> MemberAssignment:
-        """Handle a ConsumerGroupHeartbeat request, and return the member's assignment.
-
-        A consumer joins the group by sending ``member_epoch`` 0. ``owned`` has the partitions that
-        the consumer reports as its own.
-        """
+        """Handle a ConsumerGroupHeartbeat request. A ``member_epoch`` of 0 joins the group."""
         if member_epoch == 0:
             member = self._join_member(member_id, subscription)
         else:

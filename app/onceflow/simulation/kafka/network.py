@@ -261,19 +261,11 @@ class Connection:
             self.process.call_later(self._network.draw_latency_s(), self._handle_disconnect)
 
     def is_awaiting_reply(self, reply: ReplyHandle[Any]) -> bool:
-        """Return whether the client is still waiting for this reply.
-
-        A reply is obsolete if its request was cancelled or answered, or if the connection has
-        broken since the request was sent.
-        """
+        """Return whether the reply's request is still pending on the same, unbroken connection."""
         return reply.socket == self._socket and reply.request in self._pending_requests
 
     def respond(self, reply: ReplyHandle[Any], callback: Callable[[T], object], value: T) -> None:
-        """Send the broker's response ``value`` to the client, where ``callback`` receives it.
-
-        ``reply`` identifies the request. Nothing is sent if the client no longer waits for the
-        response.
-        """
+        """Send the response ``value`` to the client's ``callback``, if the client still waits."""
         if not self.is_awaiting_reply(reply):
             return
         if reply.fate is Fate.RESPONSE_LOST:

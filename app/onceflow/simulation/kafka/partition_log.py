@@ -205,21 +205,13 @@ class PartitionLog:
 
     @property
     def last_stable_offset(self) -> int:
-        """The offset up to which ``read_committed`` consumers may read.
-
-        This is the first offset of the oldest open transaction. If no transaction is open, it is
-        the high watermark.
-        """
+        """The offset up to which ``read_committed`` consumers may read."""
         for span in self._open_transactions.values():
             return max(span.first_offset, self.start_offset)
         return self.high_watermark
 
     def deduplicate_batch(self, batch: ProducerBatch) -> int | None:
-        """Check a batch's sequence number, as Kafka does for idempotent producers.
-
-        For a duplicate batch, return the offset of the original. For a new batch, record its
-        sequence number and return None.
-        """
+        """Return a duplicate batch's original offset, or record a new batch and return None."""
         state = self._producers.get(batch.producer.producer_id)
         if state is not None and batch.producer.number < state.epoch_number:
             raise BrokerError(KafkaError.INVALID_PRODUCER_EPOCH)
@@ -277,11 +269,7 @@ class PartitionLog:
     def read(
         self, offset: int, size_bytes_max: int, *, is_read_committed: bool
     ) -> tuple[list[StoredRecord], int]:
-        """Read records from ``offset`` on; return them and the next offset to read.
-
-        With ``is_read_committed``, aborted records are skipped, and reading stops at the last
-        stable offset.
-        """
+        """Read records from ``offset`` on; return them and the next offset to read."""
         end = self.last_stable_offset if is_read_committed else self.high_watermark
         entries = self._entries
         records: list[StoredRecord] = []
@@ -308,10 +296,9 @@ class PartitionLog:
         return count
 
     def apply_retention(self, now_ms: int) -> int:
-        """Delete the oldest records according to ``retention.ms`` and ``retention.bytes``.
+        """Apply ``retention.ms`` and ``retention.bytes``; return the number of deleted records.
 
-        Unlike real Kafka, this deletes individual records rather than whole segments. Return the
-        number of deleted records.
+        Unlike Kafka, this deletes individual records rather than whole segments.
         """
         retention_ms = int(self.topic.config["retention.ms"])
         retention_bytes = int(self.topic.config["retention.bytes"])

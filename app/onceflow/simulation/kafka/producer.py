@@ -470,11 +470,9 @@ class Producer:
     def _wait_for_transaction_state(
         self, during: _TransactionState, after: _TransactionState, deadline_s: float
     ) -> None:
-        """Wait until a commit, an abort or an initialization has finished in the background.
+        """Wait for a background operation to move the producer from ``during`` to ``after``.
 
-        ``during`` is the producer's state while the operation runs, and ``after`` is its state on
-        success. Raise an error if the operation fails, or is still running at ``deadline_s``. On
-        success, the producer becomes ready for the next transaction.
+        The producer is then ready for the next transaction. Raise on failure and at ``deadline_s``.
         """
         manager = self._transaction_manager
         if not self._client.wait(lambda: manager.state is not during, deadline_s):

@@ -134,12 +134,7 @@ class TransactionCoordinator:
         producer: ProducerEpoch,
         participants: Iterable[PartitionLog | GroupOffsets],
     ) -> None:
-        """Add partitions or a consumer group to a producer's transaction.
-
-        If the producer has no ongoing transaction, a new transaction begins.
-
-        This is AddPartitionsToTxn and AddOffsetsToTxn.
-        """
+        """Handle AddPartitionsToTxn and AddOffsetsToTxn, and begin a transaction if necessary."""
         transaction = self._require_current_epoch(transactional_id, producer)
         if transaction.state is _BrokerTransactionState.ENDING:
             self._scheduler.count_path("kafka.concurrent_transactions")
@@ -175,11 +170,7 @@ class TransactionCoordinator:
     def end_transaction(
         self, transactional_id: str, producer: ProducerEpoch, *, is_commit: bool
     ) -> None:
-        """Handle EndTxn: commit or abort the producer's open transaction.
-
-        If the transaction has already ended with the requested outcome, the request is treated as a
-        retry and succeeds.
-        """
+        """Handle EndTxn: commit or abort the open transaction. Retries are idempotent."""
         transaction = self._require_current_epoch(transactional_id, producer)
         if transaction.state is _BrokerTransactionState.ONGOING:
             self._commit_or_abort(transaction, is_commit=is_commit)

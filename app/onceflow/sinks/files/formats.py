@@ -71,10 +71,9 @@ class BufferFileFooter(msgspec.Struct, frozen=True):
 
 
 class BufferFileSectionLocation(NamedTuple):
-    """A section of a buffer file, together with the byte offset at which it starts.
+    """One output directory's section of a buffer file, and the byte offset at which it starts.
 
-    A section holds the rows for one output directory. This class is a tuple for speed, because
-    writing output files creates many instances.
+    This is a tuple for speed.
     """
 
     section: BufferFileSection
@@ -90,12 +89,9 @@ class SerializedDirectoryRows:
 
 
 def encode_buffer_file(kind: str, parts: Mapping[str, SerializedDirectoryRows]) -> Sequence[bytes]:
-    """Encode the rows of one sink transaction as the contents of a buffer file.
+    """Encode the rows of one sink transaction as the byte chunks of a buffer file.
 
-    A buffer file (segment) holds the rows until they are written to output files. ``kind``
-    identifies the row format, such as ``json``. ``parts`` maps each output directory to its rows.
-
-    The result is a list of byte chunks. The list is empty if there are no rows.
+    ``parts`` maps each output directory to its rows. Without rows, the result is empty.
     """
     if not parts:
         return []
@@ -142,11 +138,7 @@ def locate_buffer_file_sections(footer: BufferFileFooter) -> Iterator[BufferFile
 
 
 def read_section(path: Path, location: BufferFileSectionLocation) -> bytes:
-    """Read the serialized rows of one output directory from a buffer file.
-
-    ``path`` is the buffer file, which holds the rows of one sink transaction. ``location`` says
-    where in that file the directory's rows are.
-    """
+    """Read the serialized rows of one output directory from a buffer file."""
     section = location.section
     with path.open("rb") as file:
         file.seek(location.start_bytes)
@@ -286,11 +278,7 @@ def _estimate_row_bytes(values: RowValues) -> int:
 
 
 def extract_rows(value: object) -> Sequence[Row]:
-    """Convert a value that an agent yielded to a list of rows for the file sink.
-
-    The value may be a mapping, a record or a list. A `Delete` is rejected, because files do not
-    support deletions.
-    """
+    """Convert a value that an agent yielded to rows for the file sink. Reject a `Delete`."""
     items = to_rows_or_deletions(value)
     rows = [item for item in items if not isinstance(item, Delete)]
     if len(rows) < len(items):

@@ -79,10 +79,7 @@ class _NewOutputFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _OutputFileManifest(msgspec.Struct, frozen=True):
-    """Lists a set of new output files, and the buffer files that they were written from.
-
-    A buffer file holds the committed rows of one transaction until they are in an output file.
-    """
+    """Lists a set of new output files, and the buffer files that they were written from."""
 
     segments: list[str]
     files: list[_NewOutputFile]
@@ -141,8 +138,7 @@ class FileRoller:
     def adopt_rows_of_worker_instance(self, incarnation: Incarnation) -> None:
         """Take responsibility for writing a worker instance's buffered rows to output files.
 
-        A worker instance is one start of a worker process. This call is not needed for a fenced
-        instance, whose rows are taken over automatically.
+        The rows of a fenced instance are taken over without this call.
         """
         # Without the lock: a roll may take seconds, and a prepare must not wait for it.
         self._own_incarnations |= {incarnation}
@@ -181,16 +177,13 @@ class FileRoller:
             )
 
     def write_rows_on_shutdown(self, now_s: float) -> None:
-        """Write this worker's buffered rows, and other workers' overdue rows, to output files.
-
-        This is called before the worker exits. Other workers' rows are included, because this may
-        be the last running worker. Normally, a dead worker's rows are taken over when it is fenced.
-        But a worker that dies after releasing its partitions is never fenced.
-        """
+        """Write this worker's buffered rows, and other workers' overdue rows, to output files."""
         with self._lock:
             self._resume_interrupted_output_files()
             segments = _list_buffer_files(self._waiting)
             self._update_buffer_and_work_dir_ages(set(), segments, now_s)
+            # This may be the last running worker. A worker that died after releasing its partitions
+            # is never fenced, so its rows would be left behind.
             due_s = now_s - self._limits.interval_s
             self._write_buffer_files_to_output(
                 self._select_own_buffer_files(segments)
@@ -215,11 +208,9 @@ class FileRoller:
             self._finish_output_files(self._rolling / name)
 
     def _select_own_buffer_files(self, segments: set[str]) -> set[str]:
-        """Return the buffer files whose rows this worker must write to output files.
+        """Return the buffer files in ``segments`` that this worker created or has taken over.
 
-        ``segments`` has the names of the buffer files to choose from. Each file holds the rows of
-        one transaction. The result has the files that this worker created or has taken over. This
-        call also takes over the files of fenced worker instances.
+        This call also takes over the files of fenced worker instances.
         """
         ended = {
             _parse_buffer_file_name_or_raise(name).incarnation for name in segments
@@ -239,11 +230,8 @@ class FileRoller:
         Names that no longer exist on disk are removed from both sets.
 
         Args:
-            rolls: The names of the work directories. Each holds output files that a worker is still
-                writing. A directory counts as idle since this worker last saw its modification time
-                change.
-            segments: The names of the buffer files. Each holds the rows of one transaction. A
-                file's age counts from when it was written.
+            rolls: The names of the work directories, which hold unfinished output files.
+            segments: The names of the buffer files.
             now_s: The current time.
         """
         touched_ns = self._read_work_directory_mtimes(rolls)
@@ -266,11 +254,7 @@ class FileRoller:
         self._footers = {name: foot for name, foot in self._footers.items() if name in segments}
 
     def _read_work_directory_mtimes(self, rolls: set[str]) -> dict[str, int]:
-        """Return the modification time of each work directory that is named in ``rolls``.
-
-        A work directory holds the output files that a worker is still writing. The times are used
-        only to detect whether a directory has changed.
-        """
+        """Return the modification time of each work directory in ``rolls`` that still exists."""
         touched_ns: dict[str, int] = {}
         for name in rolls:
             try:
@@ -307,11 +291,7 @@ class FileRoller:
         return roll_dir
 
     def _write_buffer_files_to_output(self, names: Iterable[str]) -> None:
-        """Write the rows of these buffer files to output files.
-
-        The buffer files are first moved to a new work directory of this worker. If another worker
-        has already taken a file, that file is skipped.
-        """
+        """Write these buffer files to output files, skipping any that another worker has taken."""
         ordered = sorted(names, key=_parse_buffer_file_name_or_raise)
         if not ordered:
             return
@@ -336,10 +316,9 @@ class FileRoller:
         self._finish_output_files(roll_dir)
 
     def _finish_output_files(self, roll_dir: Path) -> None:
-        """Finish writing the output files in ``roll_dir``, publish them, and clean up.
+        """Finish and publish the output files in the work directory ``roll_dir``, and clean up.
 
-        ``roll_dir`` is the hidden directory in which the files are written. Stop without an error
-        if another worker has taken over that directory.
+        Stop without an error if another worker has taken over that directory.
         """
         try:
             self._write_publish_and_clean_up(roll_dir)
@@ -377,11 +356,9 @@ class FileRoller:
         sync_directory(self._rolling)
 
     def _write_files_and_manifest(self, roll_dir: Path, names: list[str]) -> None:
-        """Write the output files in ``roll_dir``, and then a manifest file that lists them.
+        """Write the buffer files ``names`` to output files, then a manifest that lists the output.
 
-        The manifest marks the output files as complete. If it already exists, nothing is written.
-
-        ``names`` lists the buffer files in ``roll_dir`` that hold the rows to write.
+        The manifest marks the output as complete. If it already exists, nothing is written.
         """
         # The roll's last worker may have been about to rename its temporary manifest. With that
         # file removed it cannot, and without a manifest its output files are not needed.
@@ -396,11 +373,7 @@ class FileRoller:
         replace_durably(roll_dir / _MANIFEST, msgspec.json.encode(manifest))
 
     def _write_output_files(self, roll_dir: Path, names: list[str]) -> list[_NewOutputFile]:
-        """Write buffered rows to new output files in ``roll_dir``, and describe these files.
-
-        ``names`` lists the buffer files in ``roll_dir`` that hold the rows. On return, the output
-        files are complete and synced to disk.
-        """
+        """Write the buffer files ``names`` durably to new output files in ``roll_dir``."""
         # Each footer is read once: with many directories, footers are most of the data.
         files: dict[tuple[str, str], list[tuple[str, BufferFileSectionLocation]]] = {}
         for name in names:
@@ -431,11 +404,9 @@ class FileRoller:
             yield read_section(roll_dir / name, location)
 
     def _renew_work_directory_lease(self, roll_dir: Path) -> None:
-        """Touch the directory ``roll_dir``, so that other workers do not take it over.
+        """Touch the work directory if that is due, so that other workers do not take it over.
 
-        The directory holds the output files that this worker is still writing. It is touched at
-        most once per ``FILES_ROLL_CHECK_S``. The touch raises if another worker has already taken
-        over the directory.
+        The touch raises if another worker already has.
         """
         at_s = env.monotonic()
         if at_s - self._last_touch_s >= FILES_ROLL_CHECK_S:

@@ -264,8 +264,7 @@ class Files(Participant):
     def _translate_os_errors(self, action: str) -> Generator[None]:
         """Convert an OSError in the ``with`` block to `ParticipantUnavailable`.
 
-        ``action`` is a past participle, such as ``"fenced"`` or ``"cleaned up"``. The error message
-        uses it to say which operation failed.
+        ``action`` is a past participle for the error message, such as ``"fenced"``.
         """
         try:
             yield
@@ -309,13 +308,11 @@ class _OpenFileSink:
                 self._roll_error = None
 
     def raise_if_last_file_write_failed(self) -> None:
-        """Raise an error if the last attempt to write output files failed.
-
-        The error stops the sink from accepting rows until it can write files again. An unexpected
-        exception is raised unchanged, and stops the worker.
+        """Raise if the last write of output files failed, so that the sink accepts no more rows.
 
         Raises:
-            DataAtRisk: A file of buffered rows is damaged. This error stops the worker.
+            ParticipantUnavailable: The file system reported an error.
+            DataAtRisk: A buffer file is damaged. Like any unexpected error, this stops the worker.
         """
         roll_error = self._roll_error
         if isinstance(roll_error, OSError):

@@ -151,9 +151,8 @@ def read_host_identity() -> str:
 def verify_sink_directory(directory: Path, location: Location, host: str) -> SinkDirectoryInfo:
     """Check that this host may use a sink's directory, and return the directory's info.
 
-    ``location`` declares the directory as shared by all hosts, or as local to one host. On first
-    use, ``location`` and ``host`` are stored in the directory. A local directory may later be
-    declared shared, but a shared directory cannot be declared local.
+    The first call stores ``location`` and ``host`` in the directory. A local directory may later be
+    declared shared, but not the reverse.
     """
     hidden = directory / ".onceflow"
     try:
@@ -218,11 +217,7 @@ def _probe_file_system(hidden: Path) -> None:
 
 
 def _load_or_create_directory_info(path: Path, ours: SinkDirectoryInfo) -> SinkDirectoryInfo:
-    """Return the id, host and sharing mode that are stored for a sink's directory.
-
-    They are read from the file ``path``. If that file is missing, it is first created with the
-    values in ``ours``.
-    """
+    """Return the directory info in the file ``path``, first storing ``ours`` if it is missing."""
     temporary = path.with_name(f".{path.name}.{ours.identity}")
     replace_durably(temporary, msgspec.json.encode(ours))
     try:
@@ -252,10 +247,9 @@ def parse_buffer_file_name(name: str) -> BranchId | None:
 
 
 class PreparedTransactionFiles:
-    """Stores the prepared transactions of one file sink as files.
+    """Stores one file sink's prepared transactions, and each worker instance's last commit.
 
-    This class also records the last commit of each worker instance. Applications that share an
-    output directory keep these files in separate subdirectories.
+    Applications that share an output directory use separate subdirectories.
     """
 
     def __init__(self, root: Path) -> None:
@@ -272,11 +266,11 @@ class PreparedTransactionFiles:
             create_directory_durably(path)
 
     def prepare(self, branch: BranchId, segment: Sequence[bytes]) -> None:
-        """Store the rows of a sink transaction durably, but keep them invisible to readers.
+        """Store the encoded rows ``segment`` durably, but keep them invisible to readers.
 
-        ``branch`` identifies the transaction. ``segment`` has the encoded rows, as the byte chunks
-        of one file. Raise `Superseded` if the worker instance is fenced, or has already committed
-        this epoch or a later epoch.
+        Raises:
+            Superseded: The worker instance is fenced, or has already committed this or a later
+                epoch.
         """
         directory = self._prepared / branch.incarnation
         marker = self._read_marker_epoch(branch.incarnation)
@@ -309,11 +303,7 @@ class PreparedTransactionFiles:
             ) from error
 
     def commit_branch(self, branch: BranchId) -> FinishOutcome:
-        """Commit a prepared sink transaction.
-
-        The commit is first recorded in a marker file. The rows are then moved durably to the
-        directory of rows that wait to be written to output files.
-        """
+        """Commit a prepared transaction durably, so that its rows will go to output files."""
         committed = self.waiting / f"{branch.incarnation}.{branch.commit_epoch}"
         for path in self._iter_prepared_file_paths(branch):
             if (self._read_marker_epoch(branch.incarnation) or 0) < branch.commit_epoch:
@@ -411,10 +401,9 @@ class PreparedTransactionFiles:
                 continue  # branches are left in it
 
     def _iter_prepared_file_paths(self, branch: BranchId) -> Iterator[Path]:
-        """Yield the current path of a prepared sink transaction's file.
+        """Yield the current path of a prepared transaction's file, until the file is gone.
 
-        Another process may move the file at any time. So the path is looked up again after each
-        yield, until the file no longer exists.
+        Another process may move the file at any time.
         """
         name = str(branch.commit_epoch)
         for _ in range(FILES_MOVES_MAX):
@@ -431,11 +420,7 @@ class PreparedTransactionFiles:
         )
 
     def _record_committed_epoch(self, branch: BranchId) -> None:
-        """Create the marker file that records a worker instance's commit of an epoch.
-
-        The instance's marker files for earlier epochs are deleted. Marker files for later epochs
-        are kept.
-        """
+        """Create the marker file for a worker instance's commit, and delete its earlier ones."""
         directory = self._markers / branch.incarnation
         if branch.incarnation not in self._marked:
             directory.mkdir(exist_ok=True)

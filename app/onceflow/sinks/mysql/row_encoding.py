@@ -74,8 +74,7 @@ class MySQLColumn:
     padded_to: int = 0
     """The fixed length of a BINARY column in bytes, or 0 for other column types.
 
-    The server pads shorter values when it stores them, but not when it compares keys. So the sink
-    pads values to this length itself.
+    The sink pads values itself, because the server does not pad them when it compares keys.
     """
 
 
@@ -258,10 +257,9 @@ class StatementColumns:
 
 
 DELETION = StatementColumns(())
-"""The value that marks an encoded row as a deletion.
+"""Replaces the column names of an encoded row to mark the row as a deletion.
 
-An encoded row is a pair of its column names and its SQL text. A deletion has this value in place of
-the column names. Its text is the WHERE condition that finds the row to delete.
+The row's SQL text is then a WHERE condition.
 """
 
 EncodedRow: TypeAlias = tuple[StatementColumns, str]

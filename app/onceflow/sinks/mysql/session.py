@@ -200,10 +200,9 @@ def _parse_ssl_verify_identity(options: dict[str, str]) -> dict[str, bool]:
 
 
 class _SharedTlsConnection(pymysql.Connection):
-    """A MySQL connection that reuses a cached TLS context.
+    """A MySQL connection that reuses its TLS context until a certificate or key file changes.
 
-    Without the cache, PyMySQL loads the system's certificates for each connection. That takes up to
-    half a second of CPU time. A new context is created if a certificate or key file has changed.
+    PyMySQL would load the system's certificates for each connection, at up to 0.5 s of CPU time.
     """
 
     _contexts: ClassVar[dict[tuple[object, ...], ssl.SSLContext]] = {}

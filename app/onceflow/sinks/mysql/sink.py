@@ -272,8 +272,7 @@ class MySQL(Participant):
     def _build_marker_update(self, branch: BranchId) -> str:
         """Return the SQL statement that stores this epoch as the worker's last commit.
 
-        The statement changes nothing if the worker is fenced, or if the stored epoch is not lower
-        than this epoch.
+        The statement never lowers the stored epoch, and has no effect for a fenced worker.
         """
         scope, _, markers = self._require_open()
         passes = "standing = 'active' AND commit_epoch < VALUES(commit_epoch)"
@@ -313,10 +312,10 @@ class MySQL(Participant):
         return None
 
     def _finish_xa_transaction(self, verb: str, branch: BranchId) -> MySQLError | None:
-        """Commit or roll back the prepared XA transaction ``branch``.
+        """Run ``XA COMMIT`` or ``XA ROLLBACK`` (``verb``) for a prepared transaction.
 
-        ``verb`` is ``COMMIT`` or ``ROLLBACK``. Return None on success. If the server does not know
-        the transaction, return the server's error (XAER_NOTA). All other errors are raised.
+        Return None on success, and the error XAER_NOTA for an unknown transaction. Raise other
+        errors.
         """
         statement = f"XA {verb} {self._format_xid(branch)}"
         try:
@@ -357,9 +356,7 @@ class MySQL(Participant):
     ) -> _T:
         """Call ``attempt``, and retry it after a lost connection until the timeout expires.
 
-        ``incarnation`` is the id of a worker instance whose connection may block the call. If it is
-        given, a lock timeout or an unknown-transaction error (XAER_NOTA) is retried too. The
-        instance's connection is killed before such a retry.
+        If the connection of the worker instance ``incarnation`` blocks the call, kill it and retry.
         """
 
         def should_retry(error: MySQLError) -> bool:

@@ -178,8 +178,7 @@ class MySQLTableValidator:
     def check_and_get_columns(self, wanted: Mapping[str, str] | None) -> list[MySQLColumn]:
         """Check the sink's table, and return the columns that the sink may write.
 
-        The checks cover the storage engine, the user's privileges and the upsert key. If ``wanted``
-        maps column names to SQL types, the table must have those columns and types.
+        ``wanted`` maps the columns that the table must have to their SQL types.
         """
         self._check_table_is_innodb()
         found = self._session.execute(
@@ -256,11 +255,7 @@ class MySQLTableValidator:
     def _check_upsert_key(self, names: set[str], auto_increment: set[str]) -> set[str]:
         """Check that the table's unique indexes allow upserts on the sink's key.
 
-        The key must have a unique index, and rows must not be able to violate any other unique
-        index. Return the names of the auto-increment columns that rows must omit.
-
-        ``names`` has the names of the table's columns. ``auto_increment`` has the names of its
-        auto-increment columns.
+        ``names`` has all column names. Return the auto-increment columns that rows must omit.
         """
         if not self._key:
             return set()

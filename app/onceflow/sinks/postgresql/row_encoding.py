@@ -64,8 +64,7 @@ class RowEncodingPlan:
     nulls: int
     """The number of None values in each row that this plan formats.
 
-    COPY's text format writes None as a backslash and an ``N``. If a formatted line has more
-    backslashes than this number, one of its values contains a backslash and needs escaping.
+    COPY writes one backslash per None, so any further backslash in a line needs escaping.
     """
     conversions: tuple[tuple[int, Callable[[Any], str]], ...]
     """The (index, converter) pairs for the values in a row that ``str()`` cannot format."""
@@ -77,11 +76,7 @@ class RowEncodingPlan:
         return 8 * len(values) + sum([len(values[index]) for index in self.string_indexes])
 
     def convert_values(self, values: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Return a copy of a row in which every value can be formatted with ``str()``.
-
-        Values that need a special format, such as bytes or JSON, are converted to strings. All
-        values in the result are immutable.
-        """
+        """Return a copy of a row with only immutable values that ``str()`` can format."""
         changed = list(values)
         for index, convert in self.conversions:
             changed[index] = convert(changed[index])
@@ -265,11 +260,7 @@ class PostgreSQLRowEncoder:
 def build_text_row(
     columns: tuple[str, ...], texts: tuple[str | None, ...], *, is_delete: bool
 ) -> ShapedRow:
-    """Return ``(encoding plan, texts)`` for a row whose values are already strings.
-
-    The plan describes how rows with these columns are formatted for PostgreSQL. None in ``texts``
-    means NULL.
-    """
+    """Return ``(encoding plan, texts)`` for a row of strings. None in ``texts`` means NULL."""
     return _get_text_row_plan(columns, tuple([text is None for text in texts]), is_delete), texts
 
 
@@ -292,12 +283,9 @@ def arrow_to_text_rows(columns: tuple[str, ...], table: ArrowTable) -> list[Shap
 
 
 def format_copy_text(rows: Sequence[ShapedRow]) -> str:
-    """Format rows with the same columns in COPY's text format.
-
-    Every line ends with a newline. Without the final newline, the last row would be lost if its
-    only value were an empty string.
-    """
+    """Format rows with the same columns in COPY's text format."""
     lines = [shape.template % row for shape, row in rows]
+    # Without the final newline, a last row with only an empty string would be lost.
     text = "\n".join([*lines, ""])
     tabs = (len(rows[0][0].columns) - 1) * len(rows)
     nulls = sum([shape.nulls for shape, _ in rows])

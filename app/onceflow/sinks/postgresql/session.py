@@ -25,10 +25,7 @@ _T = TypeVar("_T")
 _ResultRows: TypeAlias = "list[tuple[Any, ...]]"
 
 _DATA_CLASSES: Final = ("20", "21", "22", "23", "38", "44", "45", "54", "P0")
-"""The SQLSTATE classes of errors that are caused by the rows being written.
-
-They cover cardinality violations, invalid data, constraint violations, WITH CHECK violations and
-size limits. They also cover errors that a trigger raises, and cases that a trigger does not handle.
+"""The SQLSTATE classes of errors that the written rows cause, including errors from triggers.
 
 Source: https://www.postgresql.org/docs/current/errcodes-appendix.html
 """
@@ -42,16 +39,11 @@ They report that a column is missing, has another type, or is now a generated co
 _PERMANENT_DATA_STATES: Final = ("22", "23502", "23514", "44", "54", "42601", *_COLUMN_ERRORS)
 """The SQLSTATE prefixes of errors that depend only on the rejected row itself.
 
-Violations of unique and foreign keys are not included, because they depend on other rows, which may
-change. Errors from triggers are not included, because a trigger may read anything.
+Errors from unique keys, foreign keys and triggers are excluded: they may depend on other rows.
 """
 
 _SYNTAX_ERROR: Final = "42601"
-"""The SQLSTATE for a syntax error.
-
-The sink's statements are valid, so this error means that a value is malformed. This happens with
-types that have their own syntax, such as tsquery.
-"""
+"""The SQLSTATE for a syntax error, which here means a malformed value, such as a bad tsquery."""
 
 _SEQUENCE_EXHAUSTED: Final = "2200H"
 """The SQLSTATE for an exhausted sequence, which is not the fault of any row."""
@@ -59,8 +51,7 @@ _SEQUENCE_EXHAUSTED: Final = "2200H"
 _SERVER_CLASSES: Final = ("53", "55", "57", "58", "72", "XX")
 """The non-standard SQLSTATE classes that PostgreSQL uses for its own errors.
 
-An error in any other non-standard class comes from a user's trigger or function (RAISE ... USING
-ERRCODE). The sink treats such an error as a rejection of the rows.
+Any other non-standard class comes from a user's trigger or function, and counts as rejected rows.
 """
 
 _IMPLEMENTATION_CLASSES: Final = re.compile("[5-9I-Z]")
@@ -78,11 +69,10 @@ _CONNECT_REJECTIONS: Final = (
     "permission denied",
     "pg_hba.conf",
 )
-"""Fragments of the messages with which a server permanently rejects a connection.
+"""Fragments of the English messages with which a server permanently rejects a connection.
 
-The text is matched because libpq reports no SQLSTATE for these errors. The fragments are in
-English. If a server rejects a connection in another language, the server is treated as unreachable.
-The only effect is that the worker exits with a different code.
+libpq reports no SQLSTATE for these errors. A rejection in another language counts as an unreachable
+server, which changes only the worker's exit code.
 """
 
 _PORTS: Final = re.compile(r"[\d,\s]*")
@@ -150,8 +140,7 @@ def parse_dsn(dsn: str) -> dict[str, Any]:
 def _get_default_sslmode(params: dict[str, Any]) -> dict[str, str]:
     """Return ``sslmode=verify-ca`` if a CA certificate is configured and no mode was chosen.
 
-    Otherwise return an empty dict. libpq's default mode is unsafe with a CA certificate: if the
-    server fails verification, libpq connects again without TLS.
+    In its default mode, libpq would reconnect without TLS if the server failed verification.
     """
     known = {each.keyword.decode(): each for each in pq.Conninfo.get_defaults()}
     ca_file = params.get("sslrootcert") or (known["sslrootcert"].val or b"").decode()

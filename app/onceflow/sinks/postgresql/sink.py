@@ -346,10 +346,9 @@ class PostgreSQL(Participant):
         return MarkerRow(CommitEpoch(found[0][0]), Standing(found[0][1])) if found else None
 
     def _should_retry_busy_transaction(self, gid: str, error: psycopg.Error) -> bool:
-        """Return whether a commit or rollback should be retried because the transaction is busy.
+        """Return whether ``error`` means that another session is using the prepared transaction.
 
-        A prepared transaction is busy while another session is using it. If half of the timeout has
-        passed, this method also terminates that session, because its client is probably gone.
+        After half of the timeout, also terminate that session, because its client is probably gone.
         """
         if not isinstance(error, pg_errors.ObjectNotInPrerequisiteState):
             return False
@@ -360,8 +359,7 @@ class PostgreSQL(Participant):
     def _terminate_sessions(self, condition: str, value: str) -> None:
         """Terminate the other sessions that match a condition, and wait until they are gone.
 
-        ``condition`` is an SQL condition on ``pg_stat_activity``, such as ``application_name =
-        %s``. ``value`` fills its placeholder.
+        ``condition`` is SQL on ``pg_stat_activity``. ``value`` fills its placeholder.
         """
         statement = (
             "SELECT pg_terminate_backend(pid), pg_sleep(0.02) FROM pg_stat_activity"

@@ -192,8 +192,7 @@ class _TableValidator:
     def check_and_get_columns(self, wanted: Mapping[str, str] | None) -> list[PostgreSQLColumn]:
         """Check the sink's table, and return the columns that the sink may write.
 
-        The checks cover the kind of table, the user's privileges and the upsert key. If ``wanted``
-        maps column names to SQL types, the table must have those columns and types.
+        ``wanted`` maps the columns that the table must have to their SQL types.
         """
         oid = self._fetch_oid()
         self._check_table_kind(oid)
@@ -204,6 +203,7 @@ class _TableValidator:
                 {name: type_name for name, type_name, *_ in found}, wanted
             )
         if self._key:
+            # Only COPY can set a GENERATED ALWAYS identity column, so upserts must omit it.
             found = self._exclude_identity_columns(found)
         columns = [
             PostgreSQLColumn(
@@ -299,8 +299,7 @@ class _TableValidator:
     def _exclude_identity_columns(self, found: Sequence[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
         """Return the columns in ``found``, except for GENERATED ALWAYS identity columns.
 
-        Only COPY can set an identity column of this kind, so upserts must omit it. Raise
-        `ConfigError` if such a column is part of the sink's key.
+        Raise `ConfigError` if such a column is part of the sink's key.
         """
         generated = {column[0] for column in found if column[10]}
         for name in self._key:

@@ -55,11 +55,7 @@ _MIDNIGHT: Final = re.compile(
 _DATED: Final = re.compile(r"\s*\d+[-/.]\d+[-/.]\d+[\sT]", re.ASCII | re.IGNORECASE)
 
 _SPECIAL_TIME_WORDS: Final = frozenset({"now", "allballs"})
-"""The words that PostgreSQL accepts as special time values, such as ``now``.
-
-The sink appends a time zone or a time of day to other strings that it cannot parse. It must send
-these words unchanged.
-"""
+"""PostgreSQL's special time values, which the sink must send without a suffix."""
 
 
 def format_local_timestamp(value: Any) -> str:
@@ -119,9 +115,8 @@ def format_naive_time(value: Any) -> str:
 def _append_suffix_to_prevent_truncation(text: str, suffix: str) -> str:
     """Append a time zone or a time of day, so that PostgreSQL rejects a lossy value.
 
-    For example, a ``timestamp`` column silently drops the zone of ``2024-05-01 10:00 CET``. With a
-    second zone appended, the server rejects the string instead. Special words such as ``now`` are
-    returned unchanged.
+    For example, a ``timestamp`` column silently drops the zone of ``2024-05-01 10:00 CET``, but
+    rejects a string with two zones.
     """
     return text if text.strip().lower() in _SPECIAL_TIME_WORDS else text + suffix
 
@@ -189,10 +184,9 @@ class PostgreSQLColumn:
     type_name: str
     """The column's type, with its length or precision: ``character varying(10)``."""
     value_type: str
-    """The SQL type to which the sink's statements cast values for this column.
+    """The SQL type to which values are cast, so that keys are compared in their stored form.
 
-    The cast rounds a value as the column does, so that keys are compared in their stored form. The
-    cast never truncates a value. For a domain, this is the domain's base type.
+    The cast rounds as the column does, but never truncates. For a domain, this is the base type.
     """
     kind: ColumnTypeCategory
     is_required: bool
@@ -292,8 +286,7 @@ def _format_int_if_exact(number: int, form: struct.Struct) -> str:
 def format_array(value: Any, element: ColumnTypeCategory = ColumnTypeCategory.OTHER) -> str:
     """Format a list as a PostgreSQL array literal.
 
-    ``element`` is the type category of the array's elements. Nested lists become a multidimensional
-    array, except in an array of JSON values.
+    Nested lists become a multidimensional array, except in an array of JSON values.
     """
     parts: list[str] = []
     for each in cast("list[Any]", value):

@@ -55,18 +55,16 @@ BEGIN: Final = (
     " SET LOCAL TimeZone = 'UTC'; SET LOCAL DateStyle = 'ISO, YMD';"
     " SET LOCAL IntervalStyle = 'postgres'; SET LOCAL array_nulls = on"
 )
-"""The SQL that begins a transaction for writing rows.
+"""The SQL that begins a transaction for writing rows, with a lock timeout.
 
-It sets a timeout for every lock wait. It also sets the time zone and the date formats, so that the
-server's settings do not affect how values are parsed.
+It fixes the time zone and date formats, so that server settings do not affect parsing.
 """
 
 _TEXT_ARRAY_KINDS: Final = frozenset({ColumnTypeCategory.ARRAY, ColumnTypeCategory.OTHER})
-"""The column kinds whose values are sent as ``text[]`` in an upsert or delete.
+"""The column kinds that an upsert or delete sends as ``text[]``, not as an array of their type.
 
-These statements send one array per column, and the server unnests it. These kinds cannot be sent as
-an array of the column's own type. ``unnest`` would also split their nested arrays and composite
-values, and some types separate array elements with a character other than a comma.
+``unnest`` would split their nested arrays and composite values. Some types also use an array
+delimiter other than a comma.
 """
 
 _COPY_LINE_NUMBER: Final = re.compile(r"^COPY \S.*?, \w+ (\d+)")
@@ -206,11 +204,10 @@ class TableWriter:
         )
 
     def _upsert(self, columns: Sequence[str], literals: list[str], delete_flags: list[str]) -> None:
-        """Upsert a batch of rows. If several rows have the same key, only the last one counts.
+        """Upsert the last row of each key, unless that row is a deletion.
 
-        ``literals`` has one PostgreSQL array literal for each of the ``columns``. ``delete_flags``
-        says for each row whether it is a deletion, and may be empty. Nothing is written for a key
-        whose last row is a deletion.
+        ``literals`` has one array literal per column. ``delete_flags`` is empty or has one flag per
+        row.
         """
         names = ", ".join(map(_quote_for_query, columns))
         key = ", ".join(map(_quote_for_query, self._key))
@@ -276,11 +273,7 @@ def find_rejected_rows(
 ) -> dict[int | None, psycopg.Error]:
     """Find the values that PostgreSQL rejects, with trial writes that are rolled back.
 
-    Each item of ``rows`` holds the rows of one value that an agent yielded. The result maps the
-    index of each rejected value to its error. The search stops at the session's deadline.
-
-    The first pass ignores deferred constraints, because later rows may satisfy them. If that pass
-    finds nothing, a second pass checks these constraints too.
+    The result maps indexes in ``rows`` to errors. The search stops at the session's deadline.
     """
 
     def try_write_rows(part: Sequence[EncodedRows]) -> psycopg.Error | None:
@@ -290,6 +283,7 @@ def find_rejected_rows(
             return row_error.error
         return None
 
+    # The first pass ignores deferred constraints, because later rows may satisfy them.
     found = session.find_rejected_rows(BEGIN, rows, try_write_rows)
     return found or session.find_rejected_rows(
         f"{BEGIN}; SET CONSTRAINTS ALL IMMEDIATE", rows, try_write_rows

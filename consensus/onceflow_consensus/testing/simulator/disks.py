@@ -39,10 +39,7 @@ It is smaller than most write batches, so that a crash can leave a batch partly 
 """
 
 _CUTS = (0, 1, 1, 1, 2, 3, 4, 5, 6, 7)
-"""The possible numbers of disk operations that succeed before a simulated power cut.
-
-One of these numbers is chosen at random. For comparison, most write requests need two operations.
-"""
+"""The possible numbers of disk operations before a power cut. Most writes need two operations."""
 
 
 class AtomicMemoryLog(InMemoryEntries):

@@ -76,13 +76,10 @@ def _build_raft_options(peer_id: PeerId, setup: SimulationSetup) -> RaftOptions:
 
 
 class EngineInvariantChecker:
-    """Starts simulated replicas, and checks their invariants after each event.
+    """Starts simulated replicas, and checks their log, term and quorum invariants.
 
-    The checks cover logs, terms (ballot numbers in Paxos) and quorums.
-
-    ``disks`` maps each replica's id to its disk. A destroyed disk stays in this mapping with its
-    last content, because the cluster counted that data as durable before the disk was destroyed. If
-    ``trace`` is given, the replicas write their state traces to it.
+    ``disks`` keeps a destroyed disk's last content, because the cluster had counted it as durable.
+    ``trace`` receives the replicas' state traces.
     """
 
     def __init__(
@@ -239,11 +236,7 @@ class EngineInvariantChecker:
     def _check_cannot_be_elected(
         self, peer_id: PeerId, configuration: MembershipConfiguration, index: LogIndex
     ) -> None:
-        """Check that ``peer_id``, which lacks the committed entry ``index``, cannot be elected.
-
-        Raise ``SafetyViolation`` if its log on disk is at least as up to date as the logs of a
-        quorum of ``configuration``.
-        """
+        """Raise ``SafetyViolation`` if ``peer_id`` could be elected without the entry ``index``."""
         ranks = {
             voter: _get_log_rank(self._disks[voter].log)
             for voter in configuration.voters.peer_ids

@@ -83,11 +83,7 @@ def _maybe_request_read(world: SimulatedCluster, replica: SimulatedReplica) -> N
 def _request_reads_around_network_fault(
     world: SimulatedCluster, replica: SimulatedReplica, delay_ms: int
 ) -> None:
-    """Schedule a read on a replica for the moment when a network fault ends.
-
-    At random, also request a read now, as the fault begins. Both reads test that a lagging replica
-    does not return stale data.
-    """
+    """Request reads around a network fault, to detect stale data from a lagging replica."""
     _maybe_request_read(world, replica)
     world.schedule(delay_ms, partial(requests.request_read_from_replica, world), replica)
 

@@ -110,11 +110,9 @@ class SimulatedProcess:
         """Process all work that is currently pending."""
 
     def tick(self, incarnation: int) -> SimulatedProcess | None:
-        """Tick the engine unless the process is paused, and schedule the next tick.
+        """Tick the engine unless paused, and schedule the next tick. Return self if it ticked.
 
-        ``incarnation`` is the process's crash count when this tick was scheduled. Do nothing if the
-        process has crashed since then. Return the process if the engine was ticked, and None
-        otherwise.
+        ``incarnation`` is the crash count at scheduling time. A later crash cancels the call.
         """
         if incarnation != self.incarnation:
             return None
@@ -154,11 +152,9 @@ class SimulatedProcess:
         self.environment.rules.check_replica(self.peer_id)
 
     def resume(self, incarnation: int) -> SimulatedProcess | None:
-        """Resume a paused process, and deliver the messages and events that it missed.
+        """Resume a paused process, and deliver the events that it missed. Return self if resumed.
 
-        ``incarnation`` is the process's crash count when this call was scheduled. Return None, and
-        do nothing, if the process has crashed since then or is not paused. Otherwise return the
-        process.
+        ``incarnation`` is the crash count at scheduling time. A later crash cancels the call.
         """
         if incarnation != self.incarnation or self.life is not ProcessState.PAUSED:
             return None
@@ -196,10 +192,9 @@ class SimulatedProcess:
             environment.counts["torn tails"] += 1
 
     def restart(self, incarnation: int) -> SimulatedProcess | None:
-        """Restart the crashed process from its disk, and return the process.
+        """Restart the process from its disk if it is down. Return self if restarted.
 
-        ``incarnation`` is the process's crash count when this call was scheduled. Return None, and
-        do nothing, if the process has crashed again since then or is not down.
+        ``incarnation`` is the crash count at scheduling time. A later crash cancels the call.
         """
         if incarnation != self.incarnation or self.life is not ProcessState.DOWN:
             return None

@@ -45,11 +45,7 @@ _NO_LIMIT = 2**62
 def send_overlapping_append(
     state: RaftState | PaxosState, message: PeerMessage, distance: int, count: int
 ) -> None:
-    """Make a leader send an append that repeats earlier entries.
-
-    The new append starts up to ``distance`` entries earlier than the append in ``message``. It has
-    at most ``count`` entries.
-    """
+    """Send an append of up to ``count`` entries, from up to ``distance`` before ``message``."""
     log, to = state.log, message.to
     index = max(log.first_index - 1, message.index - distance)
     previous = EntryId(log.term_at(index) or 0, index)
@@ -182,10 +178,9 @@ class SimulatedReplica(SimulatedProcess):
         return True
 
     def _check_snapshot_includes_receiver(self, message: PeerMessage) -> bool:
-        """Return whether a message may be sent, which is false only for an outdated snapshot.
+        """Return False if the message has a snapshot from before its receiver joined the cluster.
 
-        A snapshot is outdated if it was taken before its receiver joined the cluster. The transfer
-        is then reported as failed, and a new snapshot is taken.
+        The transfer is then reported as failed, and a new snapshot is taken.
         """
         received = message.raft_snapshot
         if received is None or message.to in received.configuration.peer_ids:

@@ -110,11 +110,7 @@ _OPERATIONS = (
 
 
 def replace_lost_replica(world: SimulatedCluster) -> None:
-    """Propose the next membership change for replacing a replica whose disk is lost.
-
-    The first change removes the lost replica and adds a spare replica as a learner. A later call
-    promotes a learner to a voter.
-    """
+    """Propose the next membership change for replacing a replica whose disk is lost."""
     lost = world.get_lost_members()
     members = world.members
     if lost:

@@ -43,11 +43,7 @@ _PROBE_RETRY_TICKS = 20
 
 
 def heal_and_check_liveness(world: SimulatedCluster) -> None:
-    """Remove all faults, and check that the cluster makes progress again.
-
-    A write and a read must succeed, and the replicas must agree. At random, the check is first done
-    with one member crashed, provided that a quorum remains.
-    """
+    """Remove all faults, and check that a write and a read succeed and the replicas agree."""
     _heal_all_faults(world)
     if world.choice.random() < _WITHOUT_ONE_SHARE:
         victim = _pick_dispensable_replica(world)
@@ -113,10 +109,9 @@ def _heal_all_faults(world: SimulatedCluster) -> None:
 def _stop_removed_voters(world: SimulatedCluster) -> None:
     """Stop the replicas that were removed from the cluster but still think they are voters.
 
-    This applies only if pre-vote and check-quorum are both disabled. Such a replica then starts
-    elections forever (Raft thesis, 4.2.3), so an operator would have to stop it too. By this time,
-    the other replicas need no more messages from it.
+    Call this only when the other replicas need no more messages from them.
     """
+    # With neither option, such a replica starts elections forever (Raft thesis, 4.2.3).
     if world.setup.pre_vote or world.setup.check_quorum:
         return
     for replica in world.running:
@@ -127,11 +122,7 @@ def _stop_removed_voters(world: SimulatedCluster) -> None:
 
 
 def _submit_probe_write_and_read(world: SimulatedCluster, marker: bytes, request: bytes) -> bool:
-    """Send a test write and a read to the leader, and return whether it accepted both.
-
-    ``marker`` is the data to write, and ``request`` is the id of the read. Return False if there is
-    no leader.
-    """
+    """Send the write ``marker`` and the read ``request``; return whether a leader took both."""
     replica = world.get_leader()
     if replica is None:
         return False
@@ -147,14 +138,9 @@ def _submit_probe_write_and_read(world: SimulatedCluster, marker: bytes, request
 
 
 def _has_converged(world: SimulatedCluster, marker: bytes, absent: PeerId) -> bool:
-    """Return whether the cluster has converged after the faults were removed.
+    """Return whether the write ``marker`` is committed, and the members have applied the log.
 
-    Three conditions must hold:
-
-    - The test write, whose data is ``marker``, is committed.
-    - Every member has applied all committed entries, except for the member ``absent`` and members
-      with lost disks.
-    - No membership change waits for the leader to complete it automatically.
+    The member ``absent`` and members with lost disks are exempt.
     """
     highest = world.ledger.highest_index
     if world.members.auto_leave:
@@ -183,10 +169,9 @@ def _check_acknowledged_writes_kept(world: SimulatedCluster) -> None:
 def _is_quorum_in_all_configurations(world: SimulatedCluster, alive: dict[PeerId, int]) -> bool:
     """Return whether the replicas in ``alive`` form a quorum in every known membership.
 
-    During a membership change, replicas may disagree on who the members are. The check covers the
-    membership that each running replica uses, and the newest membership that any replica has
-    applied. ``alive`` maps each replica's id to 1.
+    ``alive`` maps each replica's id to 1.
     """
+    # During a membership change, replicas may disagree on who the members are.
     configurations = {item.node.status.configuration for item in world.running}
     configurations.add(world.members)
     return all(each.voters.committed_index(alive) >= 1 for each in configurations if each.voters)
@@ -220,11 +205,10 @@ def run_plan(
     on_action: Callable[[int, SimulatedCluster], None] | None = None,
     write_trace: Callable[[str], object] | None = None,
 ) -> SimulationRunResult:
-    """Run one simulation from a plan, which lists the cluster's setup and the actions.
+    """Run one simulation from a plan. The same plan always has the same result.
 
-    The same plan always has the same result. ``on_action`` is called after each action, with the
-    action's number and the cluster. ``write_trace`` receives the lines of the replicas' state
-    traces.
+    ``on_action`` is called after each action, with the action's number. ``write_trace`` receives
+    the replicas' trace lines.
     """
     steps = 0
     world = SimulatedCluster(plan, write_trace)
@@ -352,8 +336,7 @@ def run_seeds_in_parallel(
 ) -> SeedSweepResult:
     """Run one simulation per seed on all processors, until ``MAX_FAILURES`` seeds have failed.
 
-    ``steps`` is the number of actions per simulation. ``mutation`` is the name of a known bug to
-    inject. ``on_progress`` receives the results so far after each group of seeds.
+    ``steps`` is the number of actions per simulation. ``mutation`` names a known bug to inject.
     """
     result = SeedSweepResult()
     pieces = [seeds[start : start + _SEEDS_AT_A_TIME] for start in range(0, len(seeds), 25)]
@@ -378,11 +361,7 @@ def _init_pool_process(mutation: str | None) -> None:
 def find_seed_that_detects_bug(
     mutation: str, engine: str, steps: int, seeds: range
 ) -> tuple[int, str] | None:
-    """Find the first seed with which the simulator detects a known bug.
-
-    Return the seed and the violation, or None if no seed detects the bug. The bug is injected into
-    a separate process.
-    """
+    """Return the first seed that detects the bug ``mutation`` and the violation, or None."""
     with _create_process_pool(1, mutation) as pool:
         return pool.submit(_find_first_failing_seed, engine, steps, seeds).result()
 
@@ -446,11 +425,7 @@ def parse_number_ranges(text: str) -> list[int]:
 
 
 def format_repro_command(plan: SimulationPlan, steps: int, mutation: str | None) -> str:
-    """Return the command line that repeats a simulation plan.
-
-    ``steps`` is the number of actions before the plan was shrunk. ``mutation`` is the name of the
-    injected bug, if any.
-    """
+    """Return the command line that repeats a plan, which had ``steps`` actions before shrinking."""
     parts = [PROGRAM, f"--engine {plan.engine} --seed {plan.seed} --steps {steps}"]
     if len(plan.actions) < steps:
         parts.append(f"--only {format_number_ranges(plan.numbers)}")

@@ -128,10 +128,9 @@ class SafetyPropertyChecker:
     def record_election(
         self, peer_id: PeerId, term: Term, holds: Callable[[LogIndex, Term], bool]
     ) -> None:
-        """Record a new leader, and check that its election is safe.
+        """Record a new leader, and check Raft's election safety and leader completeness.
 
-        The term must have no other leader, and the leader's log must contain all entries committed
-        in earlier terms. ``holds(index, term)`` returns whether the leader's log contains an entry.
+        ``holds(index, term)`` returns whether the leader's log contains an entry.
         """
         other = self._elected.setdefault(term, peer_id)
         if other != peer_id:
@@ -183,8 +182,7 @@ class SafetyPropertyChecker:
     ) -> None:
         """Record a replica's state at an index, and check that all replicas agree on it.
 
-        The state consists of the cluster membership and ``chain``, the checksum of all entries up
-        to ``index``.
+        ``chain`` is the checksum of all entries up to ``index``.
         """
         known = self._machines.setdefault(index, (chain, configuration))
         if index > self._applied_index:
@@ -253,17 +251,16 @@ def check_match_indices(
     disks: Mapping[PeerId, SimulatedDisk],
     counted: AbstractSet[PeerId],
 ) -> None:
-    """Check that followers have on disk the entries that the leader counts as replicated.
+    """Check that the followers in ``counted`` have on disk what the leader counts as replicated.
 
-    ``state`` and ``term`` belong to the leader. ``counted`` has the ids of the followers to check.
-    A follower that has since moved to a later term is skipped, because it may have truncated those
-    entries.
+    ``state`` and ``term`` belong to the leader.
     """
     for peer_id in counted:
         index = state.tracker.progress[peer_id].match_index
         held_term = state.log.term_at(index)
         log = disks[peer_id].log
         durable_term = log.hard_state.term
+        # A follower in a later term may have truncated those entries.
         if not index or held_term is None or durable_term > term:
             continue
         is_held = index < log.first_index or log.term_at(index) == held_term
