@@ -160,8 +160,8 @@ class Environment:
 def _create_oauth_client(kind: Any, settings: dict[str, Any]) -> Any:
     """Create an OAuth Kafka client of class ``kind``, avoiding a one-second startup delay.
 
-    The token callback must return a valid token. Otherwise the client's constructor destroys the
-    client ten seconds later.
+    The ``oauth_cb`` callback in ``settings`` must return a valid token. Otherwise the constructor,
+    which keeps running on a background thread, destroys the client ten seconds later.
     """
     client, callback = kind.__new__(kind), settings["oauth_cb"]
     has_token: Future[None] = Future()

@@ -150,8 +150,8 @@ class Unanswered(OnceflowError):
     """An interactive query, such as ``table.lookup()``, failed.
 
     Attributes:
-        status: the HTTP status code. After 503, retry shortly. After a code below 500, correct the
-            query or the configuration.
+        status: the HTTP status code. If it is 503, retry shortly. If it is below 500, fix the query
+            or the configuration.
     """
 
     def __init__(self, status: int, message: str) -> None:
@@ -199,8 +199,8 @@ class TransactionAborted(OnceflowError):
 class OutcomeUnknown(OnceflowError):
     """It is unknown whether a commit or an abort of a Kafka transaction succeeded.
 
-    To find out, the worker first fences its own producer. It then reads the metadata of the
-    committed offsets (the commit marker), which identifies the last committed transaction. If the
+    To find out, the worker first fences its own producer. It then reads the commit marker: metadata
+    stored with the committed offsets, which identifies the last committed transaction. If the
     worker has lost its partitions by then, their next owner takes these steps.
     """
 
@@ -208,9 +208,9 @@ class OutcomeUnknown(OnceflowError):
 
 
 class Superseded(OnceflowError):
-    """A two-phase-commit sink rejected this worker, because another instance has taken over.
+    """A two-phase-commit sink rejected a worker instance, because another one has taken over.
 
-    The worker keeps running under a new instance id.
+    The rejected worker does not exit. It continues under a new instance id.
     """
 
 

@@ -20,9 +20,9 @@ combinations share one series, labelled ``other``.
 """
 
 GATE_WINDOW_S = 10.0
-"""The period over which a worker measures how much of its time it is paused for commits.
+"""The time window of the metric "fraction of time paused for commits".
 
-The period covers 100 commits at the default commit interval.
+It covers 100 commits at the default commit interval.
 """
 
 HTTP_CONNECTIONS_MAX = 32
@@ -68,7 +68,7 @@ GIL_SWITCH_INTERVAL_S = 0.0005
 """The shorter GIL switch interval that is used while a query client awaits a response."""
 
 STATE_MARKERS_EVERY_S = 0.01
-"""Interval between reads of the committed offsets for strongly consistent queries.
+"""How often a worker reads committed offsets to answer strongly consistent queries.
 
 Each read costs as much as several queries.
 """
@@ -136,29 +136,30 @@ Frequent flushes make RocksDB merge more files: at 5 s, a change costs 9 us of C
 """
 
 STORE_CLOSE_S_MAX = 5.0
-"""Timeout for flushing a closing state store. Its 10 MB take a second on a slow disk.
+"""Timeout for flushing a state store when it is closed.
 
-After the timeout, rocksdict flushes the tables one by one. That is a problem only if the process is
-killed between two tables.
+Flushing 10 MB takes a second on a slow disk. After the timeout, rocksdict flushes the tables one by
+one. That is a problem only if the process is killed between two tables.
 """
 
 STORE_CLOCK_SKEW_MS = 300_000
-"""How far in the future a state store's last write may appear to be.
+"""The tolerated clock skew when a state store's last write time lies in the future.
 
-Beyond this, the store's age is unknown, so the store is rebuilt.
+If the time is further ahead, the store's age is unknown, so the store is rebuilt.
 """
 
 STORE_STALL_S_MAX = 1.0
-"""How long a state store write waits for the memtables to fit their memory budget.
+"""How long a state store write waits for the memtables to shrink to their memory budget.
 
-The write then proceeds anyway. So a disk that is too slow lets memory grow by one transaction's
-changes per second.
+The write then proceeds anyway. If the disk is too slow, memory therefore still grows, but only by
+one transaction's changes per second.
 """
 
 STORE_OPEN_FILES_MIN = 64
-"""How many SST files a state store may keep open, however low the descriptor limit is.
+"""Each state store may keep at least this many RocksDB (SST) files open.
 
-With too few, nearly every lookup has to open a file. A store of 0.9 GB had 84 files.
+This applies even if the process has a low file descriptor limit. With too few open files, nearly
+every lookup has to open one. A store of 0.9 GB had 84 files.
 """
 
 STORE_OPEN_FILES_MAX = 4_096
@@ -241,8 +242,9 @@ A command sent to the poll thread may be delayed by up to this long.
 """
 
 FLIGHT_RECORDS_MAX = 100_000
-"""Maximum records in flight (passed to the event loop but not yet processed): a quarter of a second
-of work at full speed.
+"""Maximum records that have been passed to the event loop but are not processed yet.
+
+At full speed, they are a quarter of a second of work.
 """
 
 FLIGHT_BYTES_MAX = 64 * 1024 * 1024
@@ -254,15 +256,16 @@ It limits memory use if records are large.
 HOLD_S = 5.0
 """How long the poll thread waits for slow agents to catch up before it pauses partitions.
 
-Pausing is expensive, because librdkafka discards its prefetched records, up to a full backlog. In
-this time, an agent at 40,000 records a second clears half of a full backlog.
+Pausing is expensive, because librdkafka discards its prefetched records, up to a full backlog. The
+wait lets an agent that processes 40,000 records a second clear half of a full backlog.
 """
 
 HOLD_OTHERS_S = 0.5
-"""Replaces ``HOLD_S`` if only some partitions are congested, so the others do not starve.
+"""How long the poll thread waits before pausing congested partitions, if others could be read.
 
-After the wait, the other partitions are polled until the backlog exceeds its limit by 50 %. With
-this value, an agent at 200,000 records a second loses no throughput.
+It replaces the longer ``HOLD_S``, so that the other partitions do not starve. They are then polled
+until the backlog exceeds its limit by 50 %. With this value, an agent at 200,000 records a second
+loses no throughput.
 """
 
 HOLD_POLL_INTERVAL_S = 0.1
@@ -320,13 +323,14 @@ It is slightly below Kafka's default limit for topics.
 """
 
 WATCHED_EPOCHS = 16
-"""For how many commits a worker tracks each send, to identify a record that Kafka rejected.
+"""After Kafka rejects a record, the worker tracks every send for this many commits.
 
-The aborted input is reprocessed, so the record is rejected again within a few commits.
+Tracking identifies the rejected record. The aborted input is reprocessed, so the same record is
+rejected again within a few commits.
 """
 
 ABORT_STEP_S = 1.0
-"""How long the flush before a transaction abort may make no progress before it ends."""
+"""Before an abort, the producer stops flushing if it makes no progress for this long."""
 
 FLUSH_STEP_S = 0.2
 """How often a flush checks whether the transaction has failed. After an error the producer stops
@@ -396,7 +400,7 @@ RESTART_BACKOFF_S_MAX = 16.0
 """Maximum restart delay, so that a worker returns soon after the cause is fixed."""
 
 RESTARTS_MAX = 6
-"""How often the supervisor may restart one worker within ``RESTART_WINDOW_S``.
+"""How many times the supervisor may restart one worker within ``RESTART_WINDOW_S``.
 
 A crash loop reaches this limit in half a minute. Occasional kills never do.
 """
@@ -422,8 +426,8 @@ about 32 bytes plus its key, or 150 bytes in small batches.
 FEW_RECORDS_MAX = 400
 """Up to this many records, a columnar aggregation uses plain Python instead of Arrow.
 
-Records are counted per partition and transaction, once for each window that they fall into. Arrow
-costs 0.4 ms per call, which is what Python needs for 400 records with distinct keys.
+The limit applies per partition and transaction. A record in several windows counts once per window.
+One Arrow call costs 0.4 ms; in that time, Python handles 400 records with distinct keys.
 """
 
 CACHED_WINDOW_ROWS_MAX = 250_000
@@ -475,17 +479,18 @@ No record is processed during these callbacks. Later transactions close the rema
 """
 
 CLOSING_SHARE = 0.2
-"""The fraction of ``CLOSING_S_MAX`` that a transaction spends closing windows if input waits.
+"""While input is waiting, closing windows gets only this fraction of its time budget.
 
-It may use the rest to close as many windows as it changed. Otherwise agents could open windows
-faster than they are closed.
+The budget is ``CLOSING_S_MAX`` per transaction. A transaction may still use all of it until it has
+closed as many windows as it changed. Otherwise agents could open windows faster than they are
+closed.
 """
 
 CLOSING_TIMES_BOUNDED = 16
-"""Multiplies ``CLOSING_S_MAX``, the time for closing windows, in a run with ``--until-end``.
+"""With ``--until-end``, a transaction may spend this many times longer on closing windows.
 
-Such a run has no new records to delay, and each extra transaction can take seconds on a busy
-machine.
+The normal budget is ``CLOSING_S_MAX``. Such a bounded run has no new records to delay, and each
+extra transaction can take seconds on a busy machine.
 """
 
 EXPIRED_ROWS_PER_EPOCH = 2_000
@@ -495,8 +500,9 @@ At the default commit interval, that is 20,000 a second: more than an applicatio
 """
 
 POLL_ALIVE_S = 5.0
-"""Time without an iteration after which the poll thread counts as stalled. It normally loops at
-least 10 times a second.
+"""The Kafka poll thread counts as stalled if its loop has not run for this long.
+
+The loop normally runs at least 10 times a second.
 """
 
 OFFSETS_S_MAX = 5.0
@@ -516,29 +522,31 @@ OFFSETS_RETRY_S = 0.02
 """Delay between attempts to read committed offsets."""
 
 READ_PROOF_POLL_S = 0.001
-"""How often a read of committed offsets checks whether its test commit has completed.
+"""How often a reader of committed offsets checks whether its test commit has completed.
 
-The reader commits a test offset to prove that the group coordinator is not stale. That commit takes
-about a millisecond.
+Before it trusts the offsets, the reader commits a test offset to prove that the broker is still the
+group coordinator. That commit takes about a millisecond.
 """
 
 READ_PROOF_RETRY_S = 0.5
-"""Time after which a read of committed offsets is retried with a new client.
+"""How long a reader of committed offsets waits for its test commit before it retries.
 
-The retry also commits a new test offset, to prove that the group coordinator is not stale.
+The test commit proves that the broker is still the group coordinator. A retry uses a new client and
+a new test commit.
 """
 
 READ_PROOF_EXPECTED_S = 1.0
 """How long the consumer keeps its poll timeout short after a strongly consistent query.
 
-Such a query needs the consumer to commit a test offset. Queries come in series, so further test
-commits are likely.
+For such a query, the consumer commits a test offset to detect a stale group coordinator. A long
+poll would delay that commit, and more queries are likely to follow.
 """
 
 READ_PROOF_IDLE_POLL_S = 0.002
 """The consumer's short poll timeout while strongly consistent queries are expected.
 
-Such a query needs the consumer to commit a test offset, which a long poll would delay.
+For such a query, the consumer commits a test offset to detect a stale group coordinator. A long
+poll would delay that commit.
 """
 
 PENDING_DIAGNOSIS_S = 2.0
@@ -630,9 +638,10 @@ RESTORE_PROGRESS_S = 1.0
 """How often the progress of a restore is reported."""
 
 WATCH_S = 2.0
-"""How late a record may start and still be blamed when agents do not finish for a commit.
+"""When a commit has waited this long for the agents, the worker notes their current records.
 
-The time counts from the moment at which the worker pauses its input for the commit.
+If the commit then times out, only a record that had started by this point can be blamed. The wait
+begins when the worker pauses its input for the commit.
 """
 
 PIECE_RECORDS_FIRST = 128
@@ -703,9 +712,9 @@ prepared, and a database needs a few seconds to write them.
 """
 
 FILES_MOVES_MAX = 100
-"""Maximum attempts of a files sink to access a transaction's files while they are moving.
+"""How many times a files sink tries to access a transaction's file that keeps being moved.
 
-The sink itself moves them only twice, so more failures mean that another program is interfering.
+The sink itself moves a file only twice, so more failures mean that another program is interfering.
 """
 
 FILES_DIRECTORY_BYTES_MAX = 200
@@ -720,14 +729,15 @@ A file is therefore rolled at most this late. Each check lists one directory.
 FILES_ADOPT_S = 10.0
 """How long a files sink waits before it takes over another worker's unfinished output.
 
-The output must be overdue and must not change during this time. Taking over from a running worker
-is safe; it only wastes that worker's effort on the file.
+The output must be overdue, and must stay unchanged during the wait. The takeover is safe even if
+the other worker is still running: only its work on that file is wasted.
 """
 
 RELEASE_S_MAX = 2.5
-"""Extra time to abort and release the partitions after a revocation or stop has timed out.
+"""Extra time for a worker to clean up after a revocation or shutdown has timed out.
 
-That takes milliseconds, or a second if the coordinator has changed.
+The worker aborts its transaction and releases its partitions. That takes milliseconds, or a second
+if the coordinator has changed.
 
 If the release fails, the next owner must fence this worker. A worker with two-phase sinks then also
 needs a new instance id.
@@ -794,7 +804,7 @@ least important changes are dropped.
 """
 
 COORDINATOR_REPORT_CHANGES_MAX = 64
-"""Maximum number of changes per report to the coordinator."""
+"""Maximum transaction status changes in one report from a worker to the coordinator cluster."""
 
 COORDINATOR_TRY_S = 5.0
 """Timeout of one attempt to report to the coordinator. A leader change takes half a second."""
@@ -874,9 +884,9 @@ The partition's next owner applies the remaining messages.
 """
 
 OUTBOX_UNTOLD_MAX = 100
-"""Maximum outbox messages that are dead-lettered at a time after a database rejects them.
+"""Maximum rejected outbox messages that are sent to the dead-letter queue in one batch.
 
-Each message has up to 256 KiB.
+These are Kafka records with rows that the sink's database rejected. Each has up to 256 KiB.
 """
 
 PAGE_PARTITIONS_MAX = 50
@@ -963,9 +973,10 @@ In Python, these records take about three times this much memory.
 """
 
 RESCALE_MEMORY_BYTES = 200_000_000
-"""Memory for the moved keys that a rescale must still delete from their old partition.
+"""Memory limit for remembering which keys a rescale has copied to a new partition.
 
-It holds about three million keys. Further keys are read from Kafka again.
+These keys must still be deleted from their old partition. About three million fit. Further keys are
+read from Kafka again.
 """
 
 LEFT_TASKS_S = 1.0
@@ -988,16 +999,17 @@ With Python's default of 700, garbage collection takes a tenth of the startup ti
 """
 
 AVRO_EMPTY_VALUES_MAX = 10_000
-"""Fixed allowance of zero-byte items (nulls and empty records) in one Avro value.
+"""The base limit on items that take no bytes (nulls and empty records) in one Avro value.
 
-A value may contain this many such items, plus `VALUES_PER_BYTE_MAX` per encoded byte. Without a
-limit, a few bytes could declare billions of items. Decoding takes a millisecond per thousand items.
+The limit grows by `VALUES_PER_BYTE_MAX` per encoded byte. Without a limit, a few bytes could
+declare billions of items. Decoding takes a millisecond per thousand items.
 """
 
 AVRO_DEFAULTS_MAX = 10_000
-"""Maximum number of values that the field defaults of one Avro record may expand to.
+"""Maximum values created when one Avro record's fields are filled with their defaults.
 
-The number can double with each nesting level of a schema. Encoding this many takes milliseconds.
+Defaults can be nested, so the number can double with each level of a schema. Encoding this many
+values takes milliseconds.
 """
 
 AVRO_DECIMAL_BYTES_MAX = 4_096

@@ -63,7 +63,8 @@ _UNITS_MS: Final = {"s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 def encode_utf8(text: str, part: slice = _WHOLE) -> bytes:
     """Encode text as UTF-8, with lone surrogates as backslash escapes.
 
-    ``part`` selects a slice of the bytes. A character that the slice splits is dropped.
+    Only the slice ``part`` of the bytes is returned. If the slice cuts through a multi-byte
+    character, that character is dropped.
     """
     whole = text.encode(errors="backslashreplace")
     return whole if part is _WHOLE else whole[part].decode(errors="ignore").encode()
@@ -82,8 +83,8 @@ def format_one_line(text: object) -> str:
 def format_timestamp(unix_s: float) -> str:
     """Format a Unix time as a UTC date and time.
 
-    Record timestamps can be any number, so a time outside the range of dates is formatted in
-    seconds.
+    A record's timestamp can be too large or too small for a date. Such a time is shown as a number
+    of seconds, such as ``1e+15 s``.
     """
     try:
         return datetime.fromtimestamp(unix_s, UTC).strftime("%Y-%m-%d %H:%M:%S")
@@ -149,7 +150,10 @@ def format_json(value: object) -> str:
 
 
 def _format_json_fallback(value: object) -> str:
-    """Encode values that orjson rejects: large numbers, deep nesting and lone surrogates."""
+    """Encode a value as JSON after the faster orjson library has rejected it.
+
+    orjson rejects large numbers, deep nesting and lone surrogates.
+    """
     try:
         plain = msgspec.to_builtins(value, str_keys=True, enc_hook=str)
         plain = json.loads(json.dumps(plain), parse_constant=lambda _: None)

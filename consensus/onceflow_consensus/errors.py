@@ -59,7 +59,7 @@ class ProposalDropped(ConsensusError):  # noqa: N818 - see above
 
 
 class ReadDropped(ConsensusError):  # noqa: N818 - see above
-    """The engine did not accept a linearizable read. Back off, then retry."""
+    """The consensus engine did not accept a linearizable read. Wait briefly, then retry."""
 
     def __init__(self, reason: RequestDropReason) -> None:
         super().__init__(f"read dropped: {reason.value}; nothing was read, so retry it")
@@ -75,7 +75,10 @@ class MessageRefusalReason(Enum):
 
 
 class MessageRefused(ConsensusError):  # noqa: N818 - see above
-    """The engine rejected a message. Reaction: drop it; the sender retries if necessary."""
+    """The consensus engine rejected a message from another node.
+
+    Drop the message. The sender retries if necessary.
+    """
 
     def __init__(self, reason: MessageRefusalReason, kind: str, sender: int) -> None:
         super().__init__(f"{kind} from {sender} refused: {reason.value}; nothing changed")
@@ -94,10 +97,11 @@ class ConfChangeRefusalReason(Enum):
 
 
 class ConfChangeRefused(ConsensusError):  # noqa: N818 - see above
-    """A membership change is invalid for the current configuration. Propose a valid change.
+    """A membership change does not fit the cluster's current members. Propose a valid change.
 
-    If validation of proposals is disabled, an invalid change can be committed. This error is then
-    raised when the entry is applied, and the application must skip the entry on every replica.
+    If proposals are not validated, an invalid change can be committed to the log. This error is
+    then raised when that log entry is applied, and the application must skip the entry on every
+    replica.
     """
 
     def __init__(self, refusal: ConfChangeRefusalReason) -> None:
@@ -120,9 +124,9 @@ class SnapshotUnreadable(ConsensusError):  # noqa: N818 - see above
 
 
 class FrameRefused(ConsensusError):  # noqa: N818 - see above
-    """A frame is damaged, too large or malformed. Reaction: close the connection.
+    """A frame (a network message) is damaged, too large or malformed. Close the connection.
 
-    No part of the frame was processed. Peers and clients resend what is still needed.
+    No part of the frame was processed. Peers and clients resend any data that is still needed.
     """
 
 
@@ -147,9 +151,9 @@ class SessionLost(ConsensusError):  # noqa: N818 - see above
 
 
 class GroupUnreachable(ConsensusError):  # noqa: N818 - see above
-    """No node completed the request in time. Reaction: check the addresses and the nodes.
+    """No node of the cluster completed the request in time.
 
-    A command that was submitted may still take effect, once at most.
+    Check the addresses and the nodes. A submitted command may still take effect, at most once.
     """
 
 

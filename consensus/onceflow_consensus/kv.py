@@ -75,8 +75,8 @@ class Get(msgspec.Struct, array_like=True, tag=1, frozen=True, gc=False):
 class PrefixScanQuery(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
     """A query for one page of the keys that begin with ``prefix``, in sorted order.
 
-    ``after`` is the last key of the previous page, or empty. Page size limits may cut a page short
-    of ``max_entries``.
+    ``after`` is the last key of the previous page, or empty for the first page. A page may have
+    fewer than ``max_entries`` entries, because the store also limits the page size.
     """
 
     prefix: bytes
@@ -344,7 +344,7 @@ def _encode_snapshot_chunks(
 
 
 class _SortedKeys:
-    """A sorted set of keys, stored as short lists so that a change moves few keys.
+    """A sorted set of keys, split into short lists so that inserts and deletes are cheap.
 
     Invariant: no list is empty, and the concatenated lists are sorted.
     """

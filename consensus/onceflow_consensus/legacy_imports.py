@@ -31,9 +31,9 @@ if TYPE_CHECKING:
 
 TABLE_FILE = "legacy_names.txt"
 REMOVED = "removed"
-"""The label that marks a line of removed names in ``legacy_names.txt``.
+"""The label of a ``legacy_names.txt`` line that lists names that no longer exist.
 
-All other lines of a section begin with the name of a module.
+An example is ``removed: document_of_list``. Other lines have a module name in place of this label.
 """
 
 
@@ -47,9 +47,10 @@ def install(package: str) -> None:
 
 
 def legacy_names(module: str) -> dict[str, tuple[str, str]] | None:
-    """Map the names that ``module`` had in earlier releases to (current module, current name).
+    """Return where the old names of ``module`` are defined now.
 
-    Return None if ``legacy_names.txt`` does not list the module.
+    The dict maps a name from an earlier release to ``(current module, current name)``. Return None
+    if the module is not in ``legacy_names.txt``, the table of old names.
     """
     section = _read_legacy_name_table(module.partition(".")[0]).get(module)
     if section is None:

@@ -15,9 +15,10 @@ This is enough to hide the round-trip time. More would only increase commit late
 """
 
 MAX_INFLIGHT_BYTES = 16 * 1024 * 1024
-"""The maximum number of unacknowledged bytes per follower.
+"""The maximum bytes that a leader sends to a follower without an acknowledgement.
 
-This exceeds the bandwidth-delay product, but is small enough to buffer for each follower.
+The value is large enough to keep the network link busy, but small enough to buffer for each
+follower.
 """
 
 MAX_UNCOMMITTED_BYTES = 64 * 1024 * 1024
@@ -56,10 +57,10 @@ would delay freeing disk space, because compaction deletes only whole segments.
 """
 
 MAX_RECORD_BYTES = 32 * 1024 * 1024
-"""The maximum size of a record in the log on disk.
+"""The maximum size of one record in a replica's log files.
 
-A record with a larger length field is treated as corrupt, because no message can carry an entry of
-that size.
+If a stored record claims to be larger, it is treated as corrupt. No network message could have
+delivered such a large log entry.
 """
 
 MAX_BATCH_BYTES = 8 * 1024 * 1024
@@ -78,10 +79,10 @@ Besides the newest snapshot, an older snapshot is kept because a peer may still 
 """
 
 MAX_SESSIONS = 16 * 1024
-"""The maximum number of open client sessions, at half a kilobyte each. Further ones are rejected.
+"""The maximum number of open client sessions. Further sessions are rejected.
 
-Changing any limit on sessions or keys is a format change, because replicas with different limits
-would diverge.
+A session takes about half a kilobyte. Replicas with different limits would diverge. Treat a change
+of this limit, or of any other limit on sessions or keys, as a change of the data format.
 """
 
 MIN_SESSION_TIMEOUT_MS = 1_000
@@ -100,15 +101,17 @@ It is measured with the timestamps of log entries, not with a node's clock.
 """
 
 MAX_UNANSWERED_COMMANDS = 4 * 1024
-"""The maximum number of command results that the cluster stores per session, for retries.
+"""The maximum number of commands that one client session may have in flight.
 
-It also limits a client's commands in flight.
+It is also the maximum number of results that the cluster stores for the session, in case the client
+retries.
 """
 
 MAX_KEPT_OUTCOMES = 256 * 1024
-"""The maximum number of command results that are stored for retries, over all sessions.
+"""The maximum number of command results that the cluster stores for all clients together.
 
-It bounds memory and snapshot time. A single batch of commands can exceed it.
+Results are stored in case a client retries. The limit bounds memory and snapshot time. It is a soft
+limit: the results of one batch of commands can push the total above it.
 """
 
 MAX_RESPONSE_BYTES = 4 * 1024
@@ -155,9 +158,9 @@ MAX_COMMAND_BYTES = 1024 * 1024
 """Maximum size of one command or query."""
 
 MAX_BATCH_ENTRY_BYTES = 128 * 1024
-"""The size up to which client commands are combined into one log entry.
+"""The size limit for combining several client requests into one log entry.
 
-An entry's first request may exceed it. A larger entry would only delay the entries after it.
+A single larger request gets an entry of its own. A higher limit would only delay later entries.
 """
 
 MAX_PIPELINED_ENTRIES = 4
@@ -171,9 +174,10 @@ MAX_CLIENTS = 1024
 """Maximum client connections per node. Further connections are rejected."""
 
 MAX_CONNECTIONS = 2 * 1024
-"""Maximum connections per listening address, including unfinished handshakes.
+"""The maximum number of connections per listening address.
 
-At the limit, a new connection replaces the oldest unfinished handshake, or else is closed.
+Connections that are still in their handshake count too. At the limit, the oldest of these is closed
+to make room for a new connection. If there is none, the new connection is closed.
 """
 
 MAX_GREETING_BYTES = 16 * 1024
@@ -204,26 +208,28 @@ If the limit is exceeded, the client is disconnected.
 """
 
 TICK_MS = 24
-"""The length of one tick of the engine's logical clock.
+"""The length of one tick of the consensus engine's logical clock.
 
-Together with ``ELECTION_TICKS``, it means that a dead leader is detected after 240 to 480 ms. That
-is fast enough for clients, but longer than the pauses of a busy machine.
+With a timeout of ``ELECTION_TICKS`` ticks, a dead leader is detected after 240 to 480 ms. That is
+fast enough for clients, but longer than the pauses of a busy machine.
 """
 
 ELECTION_SPREAD_MAX = 8
-"""The cap on the random range of the election timeout, as a multiple of the base timeout.
+"""The upper limit of the election timeout's random part, as a multiple of the base timeout.
 
-The range widens after each election that produces no leader, so that candidates collide less often.
+The range of the random part widens after each failed election, so that candidates collide less
+often.
 """
 
 DISK_STALL_MS = 3_000
-"""How long a disk write may take before the node stops sending, and so loses any leadership.
+"""How long a disk write may be pending before the node stops sending to its peers.
 
-It allows for two syncs on a very busy disk, which cost less than a leader change.
+A leader with a stalled disk thus loses its leadership. The limit is long enough for two syncs on a
+very busy disk, because waiting for them is cheaper than a leader change.
 """
 
 STATE_SYNC_BYTES = 4 * 1024 * 1024
-"""How many bytes of a snapshot's state file are written between two syncs.
+"""The number of bytes that are written to a snapshot file between two disk syncs.
 
 A single large sync at the end would delay the log's syncs on the same disk.
 """
@@ -247,12 +253,16 @@ The period is short, because even a fast disk has an occasional slow sync on a b
 """
 
 COMMIT_NOTICE_MS = 5
-"""How long the leader may hold back a new commit index, to send it along with new entries."""
+"""How long the leader may wait before it announces a new commit index to followers.
+
+If new entries are sent in that time, the same message carries the commit index.
+"""
 
 SNAPSHOT_LOG_BYTES = 64 * 1024 * 1024
-"""The minimum number of bytes by which the log must grow before a snapshot is taken.
+"""The log must grow by at least this many bytes before the next snapshot is taken.
 
-The log must also grow by the last snapshot's size, so that snapshots never write more than the log.
+If the last snapshot was larger, the log must grow by that snapshot's size instead. Snapshots thus
+never write more data than the log does.
 """
 
 KEPT_LOG_ENTRIES = 4096

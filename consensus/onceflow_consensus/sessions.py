@@ -45,9 +45,10 @@ from onceflow_consensus.state_machine import (
 )
 
 RESTORED_SESSION_STRIDE = 1 << 32
-"""The amount that is added to the next session id when a backup is restored.
+"""How many session ids are skipped when a backup is restored.
 
-This skips the ids that the old cluster may have issued after the backup.
+The old cluster may have issued further ids after the backup was taken. New sessions must not reuse
+them.
 """
 
 
@@ -55,7 +56,10 @@ class CommandStatus(IntEnum):
     """The status of a command. It is the first byte of the command's encoded result."""
 
     OK = 0
-    """The command was applied exactly once. The state machine's response follows."""
+    """The command was applied exactly once.
+
+    In the encoded result, this status byte is followed by the state machine's response.
+    """
     SESSION_EXPIRED = 1
     """The session ended. Register again; the outcome of pending commands is unknown."""
     SESSION_UNKNOWN = 2
@@ -72,9 +76,10 @@ class CommandStatus(IntEnum):
     The client should ignore this status.
     """
     TOO_MANY_UNANSWERED = 5
-    """The command was not applied, because too many earlier results are unacknowledged.
+    """The command was not applied, because too many earlier results are still stored.
 
-    Wait for the responses to earlier commands, and then retry.
+    The cluster stores a result until the client acknowledges it. Wait for the responses to earlier
+    commands, and then retry.
     """
     TOO_MANY_SESSIONS = 6
     """The session was not registered, because too many sessions are open.
@@ -105,7 +110,7 @@ def split_status_and_response(outcome: bytes) -> tuple[CommandStatus, bytes]:
 
 
 def encode_registration(timeout_ms: int) -> bytes:
-    """Return the payload that registers a session which expires after ``timeout_ms``."""
+    """Encode a request to open a client session with an inactivity timeout of ``timeout_ms``."""
     return msgspec.msgpack.encode(_SessionRegistration(timeout_ms))
 
 
@@ -419,10 +424,10 @@ class StateMachineWithSessions:
         self._kept_outcomes = sum(len(image.outcomes) for image in header.sessions)
 
     def forget_sessions(self) -> None:
-        """End all sessions, because this state is restored from a backup into a new cluster.
+        """End all client sessions, after a backup was restored into a new cluster.
 
-        Call it only before any log entry is applied to the state. Clients of the old cluster are
-        then rejected; see ``RESTORED_SESSION_STRIDE``.
+        Call this before any log entry is applied. Clients of the old cluster are then rejected, and
+        their session ids are not reused; see ``RESTORED_SESSION_STRIDE``.
         """
         self._sessions = {}
         self._kept_outcomes = 0

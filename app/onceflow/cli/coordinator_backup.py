@@ -40,10 +40,10 @@ The backup command asks the nodes in turn. It moves on if a node is lagging or u
 """
 
 _PROBE_QUERY = encode_query(Get(b"?"))
-"""A dummy query that is sent only to learn the coordinator cluster's current log index.
+"""A dummy query that makes the coordinator cluster report its current Raft log index.
 
 The read is linearizable, so the index is up to date. The backup command then accepts a node's state
-only if that state has reached this index. The value that the query returns is ignored.
+only if that state has reached this index. The query's own result is ignored.
 """
 
 

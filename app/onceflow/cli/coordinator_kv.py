@@ -230,9 +230,9 @@ def _run_kv_query(
 ) -> tuple[int, Answer]:
     """Send a query to the coordinator's key-value store, and return (log index, response).
 
-    The log index tells how recent the response is. ``min_index`` is the lowest acceptable index for
-    a "session" read. ``max_age_ms`` is the highest acceptable age for a "stale" read, or 0 for no
-    limit.
+    The Raft log index shows how recent the response is. If ``consistency`` is "session", the index
+    must be at least ``min_index``. If it is "stale", the data may be at most ``max_age_ms`` old (0
+    means no limit).
 
     If the response is not an instance of ``response_type``, raise ``typer.BadParameter``.
     """

@@ -253,9 +253,9 @@ def _build_status_page_data(
 def _get_node_role(member: dict[str, Any], own_id: int, own_role: str) -> str:
     """Return the role to show for the node ``member`` on the coordinator's status page.
 
-    A non-voting node has the role "learner". A voting node has the role "leader" or "voter", unless
-    it is the node that serves the page. That node has the id ``own_id``, and its role is
-    ``own_role``.
+    ``own_id`` and ``own_role`` describe the node that serves the page. The result is "learner" if
+    ``member`` does not vote. Otherwise it is ``own_role`` for the serving node, and "leader" or
+    "voter" for any other node.
     """
     if member["role"] == LEARNER:
         return LEARNER

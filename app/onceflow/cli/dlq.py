@@ -321,10 +321,10 @@ def _check_replay_time_plausible(time_ms: int | None) -> None:
 def _check_dead_letter_selection(
     filters: RedriveOptions, selected_ids: Collection[DeadLetterId]
 ) -> None:
-    """Raise `ConfigError` if ``dlq replay`` got no selection of records, or conflicting ones.
+    """Check that the user told ``dlq replay`` which dead-letter records to replay.
 
-    The user must either pass ``--all``, or pick dead-letter records by id or filter. Ids and
-    filters can be combined with each other, but not with ``--all``.
+    The user must either pass ``--all``, or pick records by ids, filters or both. Raise
+    `ConfigError` if the user did neither, or combined ``--all`` with ids or filters.
     """
     is_selected = bool(selected_ids) or not filters.is_empty
     if is_selected and filters.everything:

@@ -80,10 +80,10 @@ def lag(
 
 
 _WATERMARK_SKEW_MS = 60_000
-"""The gap between watermarks, in ms, at which ``onceflow lag`` reports a slow partition.
+"""How far a partition's watermark must lag, in ms, for ``onceflow lag`` to report it as slow.
 
-The gap is the highest watermark of all partitions minus the lowest. If the gap is at least this
-large, the command names the partition with the lowest watermark.
+The command compares the lowest watermark of all partitions with the highest. It reports only the
+partition with the lowest watermark.
 """
 
 _LAG_SUFFIXES = {"out_of_log": " (out of log)", "not_ours": " (not ours)", "unknown": " (at most)"}
@@ -177,7 +177,7 @@ def _describe_slowest_partition(report: LagReport) -> str:
 
 
 def _format_watermark(last: LastCommitInfo | None) -> str:
-    """Format the watermark that a partition's last commit recorded, as a UTC time.
+    """Format a partition's watermark as a UTC time. The watermark comes from its last commit.
 
     Return an empty string if the watermark is unknown.
     """

@@ -161,8 +161,8 @@ def build_succession_document(progress: Progress, gap_s: float | None) -> dict[s
 def print_upgrade_progress(document: dict[str, Any]) -> None:
     """Print the progress of a blue/green upgrade.
 
-    The output shows the role of each application version, and how far the standby version lags
-    behind the active version.
+    The output shows the role of each application version. It also shows how far the inactive
+    version lags behind the active one.
     """
     print_table(
         {"version": each["app"], "role": each["role"], "meaning": _ROLE_DESCRIPTIONS[each["role"]]}

@@ -268,10 +268,10 @@ def print_polled_records(
     """Print selected Kafka records, as text columns or as JSON.
 
     Args:
-        run: consecutive records of one partition.
+        run: a batch of consecutive records from one partition.
         indices: the positions in ``run`` of the records to print.
         output: the output format.
-        schemas: the schemas with which keys and values are decoded, if any.
+        schemas: the schemas for decoding keys and values, if any.
     """
     for index in indices:
         if output == "json":

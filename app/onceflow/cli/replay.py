@@ -107,11 +107,11 @@ class ReplayCliOptions:
     ] = None
     with_calls: CallsOption = False
     again: Annotated[int | None, typer.Option("--again", hidden=True)] = None
-    """A hidden option that is set only when a replay is run for the second time.
+    """A hidden option that makes a repeated replay use the same state history as the first.
 
-    To find nondeterministic results, ``--save`` repeats the replay with the inputs in reverse
-    order. Both runs must use the same state history. So this option holds the offset up to which
-    the first run read the history's checkpoint topic.
+    ``--save`` runs each replay twice to find nondeterministic results. The second run reads the
+    inputs in reverse order, and only that run gets this option. The value is an offset in the
+    history's checkpoint topic: the first run read up to there.
     """
 
     def resolve_period(self) -> tuple[int, int]:
@@ -204,10 +204,10 @@ def replay(
 
 
 def clamp_start_to_state_history(history: StateHistory, from_ms: int, until_ms: int) -> int:
-    """Return the start time of a replay, moved later if the state history begins later.
+    """Return the start time of a replay: ``from_ms``, or the start of the state history.
 
-    The result is normally ``from_ms``. If the history begins between ``from_ms`` and ``until_ms``,
-    print a message and return the time at which the history begins.
+    The start of the history is used only if it lies between ``from_ms`` and ``until_ms``. In that
+    case, also print a notice for the user.
     """
     beginning = history.earliest_replay_start
     if not from_ms < beginning.from_ms <= until_ms:
@@ -351,9 +351,8 @@ def _compare_saved_results(
 ) -> int:
     """Print the differences between two saved replays. Return 1 if there are any, or else 0.
 
-    ``before`` and ``after`` are the two result files. ``expected`` lists the topics and tables that
-    are expected to differ. They are not compared, and neither are those that ``saved_header`` lists
-    as nondeterministic.
+    ``before`` and ``after`` are the two result files. A topic or table is skipped if it is in
+    ``expected`` (the expected differences), or if ``saved_header`` marks it as nondeterministic.
     """
     from onceflow.operate.replay.saved_results import diff_saved_results
 

@@ -43,7 +43,7 @@ UNCHANGED_BY_RESET = (
     "the dead-letter queue",
     "the coordinator's transaction log",
 )
-"""Descriptions of the data that ``onceflow reset`` leaves unchanged, for its output."""
+"""Text for the output of ``onceflow reset``. It lists the data that a reset does not change."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -80,7 +80,10 @@ async def open_two_phase_sinks(app: Any) -> AsyncGenerator[tuple[EngineRuntime, 
 
 
 NOT_RECORDED = "not_recorded"
-"""The state shown for a transaction that a sink has prepared but the coordinator never logged."""
+"""The state that ``onceflow txn`` shows for a transaction missing from the coordinator's log.
+
+Such a transaction is prepared in a sink, but the coordinator never logged it.
+"""
 
 
 def parse_transaction_id(text: str) -> BranchId:
@@ -345,14 +348,17 @@ async def fetch_transaction_details(
 
 
 _COORDINATOR_TIMEOUT_DIVISOR = 6
-"""Limits each coordinator request of ``txn resolve`` to a fraction of the command's timeout.
+"""``txn resolve`` divides its timeout by this number to get the coordinator request timeout.
 
-A request's timeout is the command's timeout divided by this number. The command can succeed without
-the coordinator, so it should not spend all its time waiting for the coordinator.
+The command can succeed without the coordinator, so it should not spend all its time waiting for a
+response.
 """
 
 _RECORDED_RESULTS = frozenset({TxnLogChangeResult.APPLIED, TxnLogChangeResult.ALREADY})
-"""The response codes with which the coordinator confirms that a report is in its log."""
+"""The coordinator's response codes that mean a change is stored in its transaction log.
+
+The change was either applied just now, or had been applied before.
+"""
 
 _VERDICT_BY_DECISION = {
     TxnDecision.COMMIT: TxnOutcomeVerdict.COMMIT,

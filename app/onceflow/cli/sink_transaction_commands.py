@@ -195,11 +195,13 @@ def end_forgotten(app_path: AppPath, output: OutputOption = "table") -> None:
 async def _repair_hanging_transactions(
     app_path: str,
 ) -> tuple[dict[Partition, bool], list[str], list[OnceflowError]]:
-    """Complete the Kafka transactions that were decided but are still open in a partition.
+    """Repair the application's hanging Kafka transactions.
 
-    Return three items: the repaired partitions, messages for the user, and the errors. Each
-    repaired partition maps to True if its transaction was committed, and to False if it was
-    aborted.
+    Kafka has already decided to commit or abort such a transaction, but it is still open in a
+    partition.
+
+    Return three items: a dict of the repaired partitions, notices for the user, and the errors. The
+    dict's value is True if the partition's transaction was committed, and False if it was aborted.
     """
     from onceflow.kafka.hanging_transactions import (
         TRANSACTION_LOG,

@@ -86,7 +86,7 @@ class TopicReadOptions(KafkaConnectionOptions):
     def resolve_start(self) -> tuple[int, int | None]:
         """Return where ``topic read`` starts, as a pair (offset, time in ms).
 
-        The time is None unless ``--from`` specifies a time.
+        If ``--from`` specifies a time, the offset is ``LOG_START``. Otherwise the time is None.
         """
         from onceflow.kafka.changelog_reader import LOG_END, LOG_START
 

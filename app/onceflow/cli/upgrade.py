@@ -281,9 +281,9 @@ def describe_table_status(table: TableUpgradeStatus) -> dict[str, Any]:
 
 
 def describe_unshared_topics(progress: Progress) -> dict[str, list[str]]:
-    """Return JSON fields that list the input topics that only one application version reads.
+    """Return JSON fields for the status of a blue/green upgrade, listing the unshared topics.
 
-    The fields are part of the status of a blue/green upgrade.
+    An input topic is unshared if only one of the two application versions reads it.
     """
     plan, unshared = progress.standby.plan, progress.find_unshared_topics(progress.standby)
     deferred = [] if plan is None else sorted(plan.deferred)

@@ -205,9 +205,10 @@ def _has_few_entries(entries: Sequence[Any]) -> bool:
 def _build_int64_column(
     batch: RecordBatch, what: str, numbers: list[int]
 ) -> tuple[Column, int, int]:
-    """Convert one integer per record to an int64 column; return (column, minimum, maximum).
+    """Convert one integer per record to an int64 column. Return (column, minimum, maximum).
 
-    An integer that does not fit raises an error that names its record and the field ``what``.
+    If an integer does not fit in 64 bits, raise an error that identifies its record. ``what`` is
+    the field name for that error.
     """
     if _has_few_entries(numbers):
         lowest, highest = min(numbers), max(numbers)

@@ -17,7 +17,7 @@ from onceflow.decisions.event_time.window_closing_rules import (
 from onceflow.errors import ConfigError
 
 WindowSlice: TypeAlias = tuple[int, int, int]
-"""An index range of the windows in a `ChangedWindows` object that share one start time.
+"""A group of consecutive windows with the same start time, in a `ChangedWindows` object.
 
 The tuple is (start time in ms, index of the first window, index after the last window).
 """
@@ -32,13 +32,13 @@ _REQUIRED_NUMBERS: dict[str, tuple[str, ...]] = {
     "max": ("max",),
     "mean": ("sum",),
 }
-"""Maps each supported aggregate to the numbers that a window must store to compute it.
+"""Maps each aggregate function to the running values that a window must store for it.
 
 For example, ``mean`` needs the ``sum``. The record count is always stored, so it is not listed.
 """
 
 _JSON_NAMES = {"count": "n"}
-"""Maps the aggregates that are renamed in the default JSON output to their JSON field names.
+"""Maps an aggregate's name to its field name in the default JSON output, if the two differ.
 
 For example, ``count`` is written as ``n``.
 """
@@ -131,7 +131,10 @@ class AggregateSpec:
     def find_closed_windows_containing(
         self, at_ms: int, closed: ClosedWindowBounds
     ) -> list[tuple[float, float]]:
-        """Return the closed windows that contain ``at_ms``, as inclusive ranges in seconds."""
+        """Return the closed windows that contain the event time ``at_ms``.
+
+        Each window is a (start, end) pair in seconds. Both ends are inclusive.
+        """
         first_end_ms = (at_ms // self.step_ms + 1) * self.step_ms
         stop_ms = min(at_ms + 1, closed.first_open_ms)
         starts = range(first_end_ms - self.size_ms, stop_ms, self.step_ms)

@@ -156,7 +156,10 @@ def decoding_type_for_field(field: ArrowField) -> PythonType:
 
 
 def _non_null_decoding_type(name: str, arrow_type: ArrowType) -> PythonType:
-    """Return the Python type into which msgspec should decode a non-null value of an Arrow type."""
+    """Return the Python type that msgspec should use to decode values of ``arrow_type``.
+
+    The type is for non-null values only.
+    """
     if pa.types.is_list(arrow_type) or pa.types.is_large_list(arrow_type):
         return list[decoding_type_for_field(arrow_type.value_field)]
     if pa.types.is_struct(arrow_type):

@@ -165,9 +165,9 @@ def encode_csv(table: ArrowTable) -> bytes:
 
 
 def encode_array_literals(tables: Sequence[ArrowTable], bare: set[str]) -> list[str]:
-    """Encode each column of the concatenated tables as an SQL array, such as ``{1,NULL,3}``.
+    """Concatenate the tables, and encode each column as an SQL array such as ``{1,NULL,3}``.
 
-    All tables must have the same columns. Values are quoted, except in the columns named in
+    All tables must have the same columns. Values are quoted, unless their column's name is in
     ``bare``.
     """
     return [

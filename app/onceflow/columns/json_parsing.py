@@ -84,9 +84,10 @@ _read_exactly = msgspec.json.Decoder(float_hook=_parse_exact_float).decode
 
 
 def read_json_keeping_digits(text: bytes | str) -> Any:
-    """Parse JSON like `read_json`, but keep the original digits of floats.
+    """Parse JSON like `read_json`, but remember how floats were written.
 
-    A number whose digits a float would lose, such as ``1.50``, becomes a `FloatWithSourceDigits`.
+    For example, a plain float would turn ``1.50`` into ``1.5``. Such a number becomes a
+    `FloatWithSourceDigits`.
     """
     try:
         return _read_exactly(text)
@@ -116,8 +117,8 @@ def convert_floats_with_source_digits(
 def encode_json_keeping_digits(value: Any) -> bytes | None:
     """Encode a value as JSON, writing each `FloatWithSourceDigits` with its original digits.
 
-    Return None if the value contains anything that would not be read back unchanged by
-    `read_json_keeping_digits`, such as a tuple.
+    Return None if `read_json_keeping_digits` would not restore the same value. For example, a tuple
+    would come back as a list.
     """
     try:
         return encode_simple_json(_embed_raw_numbers(value))

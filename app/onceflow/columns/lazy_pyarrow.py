@@ -61,12 +61,18 @@ def is_columnar(value: object) -> bool:
 
 
 def preload_arrow_if_imported() -> None:
-    """Finish pyarrow's lazy imports if the app uses pyarrow, so that they delay no records."""
+    """If pyarrow is already imported, load the modules that it would import on first use.
+
+    Loading them later would delay record processing.
+    """
     if "pyarrow" in sys.modules:
         preload_arrow()
 
 
 def preload_arrow() -> None:
-    """Run pyarrow's lazy imports now, because they would stall records for a second or more."""
+    """Import pyarrow now, including the modules that it would import on first use.
+
+    Loading them later would stall record processing for a second or more.
+    """
     # The first array imports pandas, if installed. The first group_by imports the file readers.
     pa.table({"key": pa.array([0])}).group_by("key").aggregate([])

@@ -271,10 +271,10 @@ def _select_library_reader(kind: Any) -> PydanticReader | _MsgspecReader | None:
 
 
 def _is_pydantic_compatible(kind: Any) -> bool:
-    """Return whether pydantic can be used to decode ``kind``, a type nested in another type.
+    """Return whether pydantic can correctly decode the type ``kind`` when it is nested.
 
-    The result is False if pydantic would misread onceflow's encoding of the type. Examples are
-    ``bytes`` and Faust models.
+    onceflow encodes some types in a way that pydantic would misread. Examples are ``bytes`` and
+    Faust models.
     """
     cls = get_origin_class(kind)
     is_foreign = has_fields(cls) or is_typed_dict(cls) or is_faust_model(cls) or cls is bytes
@@ -283,9 +283,9 @@ def _is_pydantic_compatible(kind: Any) -> bool:
 
 
 def _needs_constructor_call(kind: Any) -> bool:
-    """Return whether a class needs its constructor called, which msgspec would not do.
+    """Return whether objects of a class must be created through its constructor.
 
-    An example is an attrs class with converters.
+    An example is an attrs class with converters. msgspec would skip the constructor.
     """
     cls = get_origin_class(kind)
     if is_attrs(cls):
@@ -295,7 +295,7 @@ def _needs_constructor_call(kind: Any) -> bool:
 
 
 class _ValueBuilderFactory:
-    """Creates functions that build a value from parsed JSON, for types that mix libraries.
+    """Creates functions that turn parsed JSON into objects, for types that mix libraries.
 
     An example is a dataclass that contains a pydantic model. Each nested value is decoded by the
     library that defines its class.

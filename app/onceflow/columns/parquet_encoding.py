@@ -34,7 +34,7 @@ RowValues: TypeAlias = tuple[Any, ...]
 """The values of one row, in the column order of the Parquet files."""
 
 _FLOAT32_SAFE_MAX: Final = 2.0**127
-"""A limit below which a number's absolute value cannot overflow a 32-bit float."""
+"""A number fits in a 32-bit float without overflow if its absolute value is below this limit."""
 
 ROW_GROUP_ROWS: Final = 131_072
 """The number of rows in a Parquet row group, which amounts to a few megabytes.
@@ -256,7 +256,11 @@ def _check_parquet_support(schema: ArrowSchema) -> None:
 
 
 def _to_parquet_storable_field(field: ArrowField) -> ArrowField:
-    """Return the Arrow field with the type in which Parquet files store it."""
+    """Return an Arrow field with its type adjusted for storage in a Parquet file.
+
+    A dictionary type becomes the type of its values. A timestamp in seconds becomes one in
+    milliseconds.
+    """
     if any(pa.types.is_dictionary(inner.type) for inner in _iter_nested_fields(field)):
         raise ConfigError(
             f"column {field.name!r} has a nested dictionary type ({field.type}), which the file "
@@ -379,9 +383,10 @@ def _create_exact_type_check(kind: type) -> Callable[[Any], bool]:
 
 
 def _create_fast_type_check(arrow_type: ArrowType) -> Callable[[Any], bool] | None:
-    """Return a quick test of whether a value fits an Arrow type, or None if there is none.
+    """Return a function that quickly tests whether a value fits an Arrow type.
 
-    A value that passes the test certainly fits. Arrow must check all other values.
+    A value that passes the test certainly fits. Arrow must check all other values. Return None if
+    the type has no quick test.
     """
     types = pa.types
     if types.is_integer(arrow_type):

@@ -306,8 +306,8 @@ def _reject_non_native(value: Any) -> None:
 def object_to_database_row(value: Any) -> dict[str, Any] | None:
     """Convert an object to a dict of column values, or return None if it has no fields.
 
-    Pydantic fields keep Python values such as ``Decimal`` and ``datetime``. Nested objects in these
-    fields, such as models and URLs, take the JSON form that a topic would get.
+    Pydantic fields keep Python values such as ``Decimal`` and ``datetime``. Nested objects, such as
+    models and URLs, are converted to JSON values, as if they were sent to a topic.
     """
     cls, attributes = value.__class__, get_field_values(value)
     if attributes is None or not (is_pydantic_class(cls) or is_pydantic_v1(cls)):
@@ -358,7 +358,7 @@ def _get_json_aliases(cls: Any) -> dict[str, str]:
 def get_declared_fields(kind: Any, required: object) -> dict[str, tuple[Any, Any]]:
     """Return the serialized fields of the class ``kind``, as ``{name: (annotation, default)}``.
 
-    The sentinel ``required`` stands for a missing default.
+    If a field has no default, the sentinel object ``required`` takes the default's place.
     """
     if is_pydantic_v1(kind):
         return {

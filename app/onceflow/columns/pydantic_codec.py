@@ -40,17 +40,19 @@ Such a number has a trailing zero as in ``1.50``, an exponent, or more digits th
 _MAY_CONTAIN_FLOATS: Final = (float, FloatWithSourceDigits, dict, list)
 
 _RAW_INPUT_VALIDATORS: Final = frozenset({"function-before", "function-wrap", "function-plain"})
-"""The pydantic schema types of validator functions that receive the raw input.
+"""The kinds of pydantic validator that receive the raw input, such as ``function-before``.
 
-Such a validator must see the original JSON, so its ``Decimal`` numbers are not turned into strings.
+Numbers for ``Decimal`` fields are normally turned into strings, to keep their digits. This is not
+done for these validators, because they must see the original JSON.
 """
 
 _QUOTE_SAFE_TYPES: Final = frozenset(
     {"decimal", "int", "none", "bool", "list", "dict", "model-fields"}
 )
-"""The pydantic schema types among which only ``decimal`` accepts a string like ``"1.5"``.
+"""The pydantic schema types that allow a JSON number to be safely replaced by a string.
 
-For a union of these types, a JSON number can safely be turned into a string to keep its digits.
+Replacing ``1.50`` with ``"1.50"`` keeps its digits for a ``Decimal`` field. This is safe in a union
+of these types, because only ``decimal`` among them accepts such a string.
 """
 
 _UNTYPED: Final = frozenset({"any", "function-plain", "function-wrap", "is-instance"})
@@ -267,7 +269,7 @@ def _iter_child_schemas(nodes: list[Schema], step: str | int) -> Iterator[Schema
 def _iter_field_paths(node: Schema) -> Iterator[tuple[list[Any], Schema]]:
     """Yield (JSON path, field schema) for the fields of the pydantic schema ``node``.
 
-    Each field yields a path for its name, for its position and for each alias.
+    A field appears several times, because JSON can identify it by name, by position or by an alias.
     """
     if node["type"] == "path":
         yield node["path"], node["to"]
@@ -339,9 +341,10 @@ def _get_extra_fields_policy(node: Schema) -> Any:
 
 
 def _restore_non_finite_floats(dumped: Any, native: Any) -> Any:
-    """Return ``dumped`` with the NaN and infinity values that pydantic replaced by None.
+    """Return ``dumped`` with NaN and infinity put back where pydantic wrote None instead.
 
-    ``dumped`` and ``native`` are the same object, serialized in JSON mode and in Python mode.
+    Both arguments are serializations of one object: ``dumped`` in pydantic's JSON mode, and
+    ``native`` in its Python mode.
     """
     if dumped is None:
         return native if isinstance(native, float) and not math.isfinite(native) else None

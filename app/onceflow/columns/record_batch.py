@@ -316,7 +316,8 @@ class RecordBatch:
     def _build_column(self, what: str, entries: Sequence[Any], arrow_type: ArrowType) -> ArrowArray:
         """Build an Arrow column from one decoded value per record.
 
-        A value that does not fit raises an error that names its record and the column ``what``.
+        If a value does not fit ``arrow_type``, raise an error that identifies its record. ``what``
+        is the column name for that error.
         """
         try:
             return pa.array(entries, arrow_type)

@@ -59,15 +59,17 @@ if TYPE_CHECKING:
     from onceflow.decisions.event_time.session_windows import SessionWindows
 
 SESSION_KEY_PREFIX: Final = b"\xfe"
-"""The first byte of the state store key under which a record key's sessions are stored.
+"""The first byte of every state store key that holds session windows.
 
-The same store holds the timers that close sessions. All timer keys sort before this prefix.
+The record key follows this byte. The same store holds the timers that close sessions, and all timer
+keys sort before this prefix.
 """
 
 INDEX_VALUE_PREFIX: Final = b"session"
-"""The first bytes of the state store value of a timer that closes session windows.
+"""The prefix that marks a state store value as a timer for closing session windows.
 
-A fixed-size window's value never starts this way: these bytes would be an impossible record count.
+The value of a fixed-size window starts with its record count. These bytes would be an impossible
+count, so the two kinds of value cannot be confused.
 """
 
 CACHED_KEYS_MAX: Final = 50_000
@@ -77,7 +79,10 @@ Each key takes about 400 bytes.
 """
 
 _EXACT_BELOW: Final = 1 << 62
-"""The limit below which session sums and sort keys can use int64 without overflow."""
+"""The limit for computing session window sums and sort keys in int64.
+
+Numbers below this limit cannot overflow.
+"""
 
 
 class SessionAggregate(NamedTuple):
@@ -262,8 +267,8 @@ class ColumnarSessionAggregator:
     def _find_late_records(self, batch: RecordBatch, behind: list[int]) -> list[int]:
         """Return the indexes of the batch's late records.
 
-        ``behind`` holds the indexes of the records that are old enough to be late. Such a record is
-        late unless it belongs to an open session.
+        ``behind`` holds the indexes of the candidates: the records that are old enough to be late.
+        A candidate is not late if it belongs to an open session.
         """
         self._aggregate_buffered_records()
         [chunk] = self._key_extractor.extract(batch).chunks.values()
@@ -399,9 +404,10 @@ class ColumnarSessionAggregator:
     def _close_and_store_sessions(
         self, key: bytes, watermark_ms: int | None, changes: SessionChanges
     ) -> None:
-        """Add a key's ended sessions, and the store writes for the rest, to ``changes``.
+        """Close a key's session windows that have ended, and prepare to store its other sessions.
 
-        Nothing is written to the state store yet.
+        The closed sessions and the store writes are added to ``changes``. Nothing is written to the
+        state store yet.
         """
         known, closed_until_ms = self._keys[key], self._windows.closed_until_ms(watermark_ms)
         left = [*known.closed, *known.open] if known.closed else known.open
@@ -478,9 +484,10 @@ def _drop_records(batch: RecordBatch, left_out: list[int]) -> RecordBatch:
 
 
 def encode_timer_index_value(numbers: tuple[str, ...]) -> bytes:
-    """Return the state store value of a session timer, such as ``b"session of count,sum"``.
+    """Return the value to store for a timer that closes session windows.
 
-    The value names the stored aggregates, because the sessions themselves are bare numbers.
+    The value lists the aggregates in use, as in ``b"session of count,sum"``. It does so because the
+    sessions are stored as numbers without names.
     """
     return b"%b of %b" % (INDEX_VALUE_PREFIX, ",".join(("count", *numbers)).encode())
 
@@ -608,7 +615,11 @@ def _column_to_list(column: Any) -> Any:
 def sessions_to_columns(
     sessions: Sequence[tuple[bytes, SessionAggregate]], spec: AggregateSpec
 ) -> list[ChangedWindows]:
-    """Convert (key, session) pairs to one `ChangedWindows` per number type that occurs."""
+    """Convert (key, session) pairs to columns, and return them as `ChangedWindows` objects.
+
+    Sessions with integer values go into one object, and sessions with float values into another.
+    Empty objects are left out.
+    """
     found: list[ChangedWindows] = []
     for kind in NumberKind:
         of_kind = [each for each in sessions if each[1].kind is kind]

@@ -33,7 +33,7 @@ A larger number is either in another unit or not a Unix time.
 """
 
 _UNIT_INFERABLE_MIN: Final = 100_000_000
-"""The smallest numeric timestamp whose unit can be inferred from its size.
+"""The smallest Unix timestamp that is large enough to reveal its unit, such as seconds or ms.
 
 A smaller number is implausible: in every unit, it is a time before March 1973.
 """
@@ -44,9 +44,10 @@ UNITS: Final = ("s", *_PER_MS)
 """The supported units of numeric timestamps."""
 
 _UNAMBIGUOUS_RANGE_S: Final = (1_000_000_000, 1_970_000_000)
-"""The range of Unix times, in seconds, whose digits cannot be mistaken for a date in any unit.
+"""The range of Unix times, in seconds, that cannot be mistaken for a date written as digits.
 
-A larger number, such as ``2026030714``, could also mean YYYYMMDDhh.
+A larger number, such as ``2026030714``, could also mean YYYYMMDDhh. Times in this range are also
+unambiguous in other units, such as milliseconds.
 """
 
 _DATE_DIGITS: Final = frozenset({8, 10, 12, 14, 15, 16, 17, 18, 19, 20, 23})
@@ -57,17 +58,18 @@ The date is YYYYMMDD, optionally followed by hours, minutes, seconds and a fract
 
 _DATE_YEARS: Final = range(1970, 2100)
 _SHORT_YEARS: Final = range(2020, 2100)
-"""The years that a two-digit year can stand for, as 26 stands for 2026 in ``260307143000``.
+"""The years that a two-digit year may mean. For example, ``260307143000`` is in 2026.
 
-The range starts at 2020. A date in an earlier year would have the same digits as a current Unix
-time in seconds.
+The range starts at 2020, because earlier dates would look like current Unix times in seconds.
 """
 
 _DAY_MS: Final = 86_400_000
 _TOLERANCES_MS: Final = (_DAY_MS, 366 * _DAY_MS)
-"""The tolerances for matching an ambiguous timestamp to its record's Kafka timestamp.
+"""The allowed distances, in ms, between an ambiguous timestamp and the Kafka timestamp.
 
-They are tried in order, until exactly one interpretation (date or Unix time) is close enough.
+A number in a record may be either a date written as digits or a Unix time. The distances are tried
+in order, until exactly one of these interpretations is close enough to the record's Kafka
+timestamp.
 """
 
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -128,7 +130,7 @@ def _protobuf_to_datetime(timestamp: Any) -> object:
 
 
 def _parse_timestamp_text(text: str, unit: str | None, sent_ms: int | None) -> str | date:
-    """Parse a string as a date or datetime. Return a numeric string unchanged."""
+    """Parse a timestamp string as a date or datetime. If it is a number, return it unparsed."""
     if (_LONG_NUMBER if unit is None else _NUMBER).fullmatch(text):
         return text
     if _DATE_AND_OFFSET.fullmatch(text):

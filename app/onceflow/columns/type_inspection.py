@@ -247,7 +247,7 @@ def resolve_annotations(kind: Any) -> dict[str, Any]:
 def _iter_type_arguments(
     kind: Any, outer: Mapping[Any, Any]
 ) -> Iterator[tuple[Any, dict[Any, Any]]]:
-    """Yield a generic class and each generic base class, paired with its type arguments.
+    """Yield (class, type arguments) for a generic class and each of its generic base classes.
 
     For example, ``Box[int]`` yields ``(Box, {T: int})``. ``outer`` maps the type variables of a
     subclass to their actual types.

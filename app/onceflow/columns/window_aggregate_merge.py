@@ -126,7 +126,8 @@ def decode_stored_windows(
 ) -> Windows[list[Any]]:
     """Decode window aggregates from the state store into a `Windows` object.
 
-    ``rows`` must not be empty. All rows must have the number type ``kind`` (integer or float).
+    ``rows`` maps store keys to stored values, and must not be empty. All values must have the
+    number type ``kind`` (integer or float).
     """
     store_keys = sorted(rows)
     heads, *numbers = codec.unpack_to_python_numbers([rows[key] for key in store_keys], kind)

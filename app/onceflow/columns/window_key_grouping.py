@@ -60,7 +60,7 @@ class WindowTimeSlicer:
 
     @property
     def length_ms(self) -> int:
-        """The length of a pane: all windows begin and end at multiples of it."""
+        """The length of one time slice (pane). All windows begin and end at multiples of it."""
         return gcd(self.size_ms, self.step_ms)
 
     def compute_pane_starts(self, timestamps_ms: ArrowArray) -> ArrowArray:

@@ -40,26 +40,28 @@ WINDOW_KEYS_END = b"\xff"
 """A state store key that sorts after the key of every window. It marks the end of their range."""
 
 GRACE_KEY = WINDOW_KEYS_END * START_BYTES
-"""The state store key under which an aggregate records which of its windows are closed.
+"""The state store key of a metadata entry that shows which windows are closed.
 
-The stored value is the time up to which the windows are closed.
+The entry holds a time. The aggregate's windows are closed up to that time.
 """
 
 NUMBERS_KEY = GRACE_KEY + b"numbers"
-"""The state store key that lists which of sum, min and max an aggregate's windows store.
+"""The state store key of a metadata entry that names the numbers stored in each window.
 
-A window's bytes do not show this, because all three numbers have the same size.
+The possible names are sum, min and max. A window's bytes do not show which numbers are present,
+because all three have the same size.
 """
 
 SIZE_KEY = GRACE_KEY + b"size"
-"""The state store key of the entry that records an aggregate's window size."""
+"""The state store key of a metadata entry that holds an aggregate's window size."""
 
 _SIGN_BIT = 1 << 63
 
 _TIME_FIRST_BYTE_RANGE = b"\x7f", b"\xa0"
-"""The half-open range of the first byte of a state store key that starts with a time.
+"""The values that the first byte of an encoded time can have, as a half-open range.
 
-It is wide enough even for timestamps in nanoseconds.
+The range is used to recognize state store keys that start with a time. It is wide enough even for
+timestamps in nanoseconds.
 """
 
 
@@ -181,11 +183,13 @@ class WindowRowCodec:
     ) -> tuple[array[int], dict[str, array[int]]]:
         """Decode the stored values (rows) of windows into arrays with one element per window.
 
-        A row that is None counts as an empty window of type ``kind``.
+        A row that is None counts as an empty window. ``kind`` is that window's number type (integer
+        or float).
 
         Returns:
-            The row headers (``count * 2 + kind``), and the raw 64-bit values of each stored number,
-            by name.
+            A pair. The first item holds each window's record count and number type, packed as
+            ``count * 2 + kind``. The second maps each stored aggregate, such as ``sum``, to its raw
+            64-bit values.
 
         Raises:
             TaskCorrupted: a row has the wrong length, so it was written with different aggregates.
@@ -203,8 +207,8 @@ class WindowRowCodec:
     ) -> list[tuple[Any, ...]]:
         """Decode the stored values of a few windows into columns of Python numbers.
 
-        The first column holds ``count * 2 + kind``. One column follows for each name in
-        ``numbers``.
+        The first column packs each window's record count and number type (integer or float) as
+        ``count * 2 + kind``. One column follows for each stored aggregate, such as ``sum``.
         """
         return list(
             zip(*self._structs[kind].iter_unpack(self._concatenate_rows(rows, kind)), strict=True)

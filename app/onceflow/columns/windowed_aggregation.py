@@ -73,13 +73,13 @@ if TYPE_CHECKING:
     from onceflow.columns.record_batch import RecordBatch
 
 RowFetcher: TypeAlias = Callable[[list[bytes]], Sequence[bytes | None]]
-"""A function that reads the committed rows for a list of store keys.
+"""A function that reads the committed values (rows) of a list of state store keys.
 
-It returns one entry per key, in order. The entry is None if the key has no row.
+It returns one value per key, in order, with None for a missing key.
 """
 
 RangeEmptyCheck: TypeAlias = Callable[[bytes, bytes], bool]
-"""A function that returns whether a range of store keys has no committed row.
+"""A function that returns True if the state store has no committed entry in a key range.
 
 The range includes its start key and excludes its end key.
 """
@@ -301,7 +301,7 @@ class ColumnarWindowAggregator:
         self._cache.clear()
 
     def drop_partition(self, partition: int) -> None:
-        """Drop all data of a revoked partition, because another worker will write its rows."""
+        """Drop the in-memory data of a revoked partition, because another worker now updates it."""
         self._pending.pop(partition, None)
         self._sealed.pop(partition, None)
         self._horizon_ms.pop(partition, None)
@@ -309,13 +309,13 @@ class ColumnarWindowAggregator:
         self._cache.evict_windows(partition)
 
     def expire_windows(self, partition: int, stream_time_ms: int) -> bytes | None:
-        """Remove the expired windows from the cache.
+        """Remove a partition's expired windows from the cache.
 
         A record that arrives after its window has expired starts that window from scratch.
 
         Returns:
-            The store key below which the caller should delete all rows, or None if windows never
-            expire.
+            A state store key, or None if windows never expire. The caller should delete all entries
+            that sort before this key.
         """
         if self.spec.expires_ms is None:
             return None
@@ -326,7 +326,8 @@ class ColumnarWindowAggregator:
     def evict_windows_before(self, partition: int, horizon_ms: int) -> bytes:
         """Remove the windows that start before ``horizon_ms`` from the cache.
 
-        Return the store key below which exactly these windows sort, for a range deletion.
+        Return a state store key for use in a range deletion. These windows sort before that key,
+        and no other windows do.
         """
         self._horizon_ms[partition] = horizon_ms
         self._cache.evict_windows(partition, before_ms=horizon_ms)
@@ -379,7 +380,7 @@ class ColumnarWindowAggregator:
     def _merge_in_python(
         self, partition: int, pending: _UncommittedPartitionRecords
     ) -> list[Windows[list[Any]]]:
-        """Aggregate a few records without Arrow, and merge them with the committed rows."""
+        """Aggregate a few new records without Arrow, and merge them with the stored aggregates."""
         added = [
             group_without_arrow(kind, chunks, self._panes, self._codec.numbers)
             for kind, chunks in pending.chunks.items()
@@ -395,7 +396,7 @@ class ColumnarWindowAggregator:
     def _merge_with_arrow(
         self, partition: int, pending: _UncommittedPartitionRecords
     ) -> list[Windows[list[Any]]]:
-        """Aggregate the records with Arrow, and merge them with the committed rows."""
+        """Aggregate the new records with Arrow, and merge them with the stored aggregates."""
         self._aggregate_buffered_records(pending)
         numbers = self._codec.numbers
         added = [

@@ -27,8 +27,9 @@ STATE_VERSION = 1
 class _ClusterSnapshotHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The header of a snapshot that holds the key-value store and the transaction log.
 
-    It keeps the fields of the older key-value header, ``writes`` and ``keys`` included. A node of
-    an older release can thus decode it, and name the state machine in its error.
+    Older releases stored only the key-value store. This header keeps all fields of their header,
+    including ``writes`` and ``keys``. An older node can therefore decode it, and name the state
+    machine in its error when it rejects the snapshot.
     """
 
     machine: str
@@ -100,9 +101,9 @@ def _is_txn_log_message(payload: bytes) -> bool:
 
 
 def _is_combined_snapshot(first: bytes) -> bool:
-    """Return whether the snapshot with this first chunk includes the transaction log.
+    """Return whether a snapshot holds both the key-value store and the transaction log.
 
-    Older releases wrote only the key-value store.
+    ``first`` is the snapshot's first chunk. Older releases wrote only the key-value store.
     """
     try:
         header = _HEADERS.decode(first)

@@ -59,16 +59,14 @@ log = EventLogger(__name__)
 _RECORDED = frozenset(
     {TxnLogChangeResult.APPLIED, TxnLogChangeResult.ALREADY, TxnLogChangeResult.FORGOTTEN}
 )
-"""The coordinator's responses that count as a successful delivery of a worker's report.
+"""The coordinator's response codes that mean a worker's report was delivered successfully.
 
-FORGOTTEN counts too, because a worker cannot know that a transaction has ended and left the log.
+FORGOTTEN means that the transaction has ended and was dropped from the coordinator's log. It counts
+as a success, because the worker could not have known that.
 """
 
 _LOGGED_CHARS_MAX = 300
-"""The maximum number of characters of a rejected report to include in a log message.
-
-A worker logs a report if the coordinator rejects it.
-"""
+"""If the coordinator rejects a report, the worker logs at most this many characters of it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +81,9 @@ class ReporterIdentity:
 
 @dataclass(frozen=True, slots=True)
 class OrphanedTransactions:
-    """Summarizes the open transactions of one worker instance whose lease has expired.
+    """Summarizes the open transactions of a worker instance that appears to be dead.
+
+    The instance appears dead because its lease with the coordinator has expired.
 
     Fields:
         commit_epoch: the highest transaction number (epoch) among these transactions.
@@ -229,8 +229,8 @@ class CoordinatorReporter:
     def report_incarnation_resolved(self, last: BranchId) -> None:
         """Report that a fenced worker instance has no prepared sink transactions left.
 
-        ``last`` is that instance's last committed sink transaction. Its number is 0 if there is
-        none.
+        ``last`` identifies the last sink transaction that the fenced instance committed. If it
+        committed none, ``last.commit_epoch`` is 0.
         """
         if last.commit_epoch:
             self.committed(last)
@@ -257,10 +257,11 @@ class CoordinatorReporter:
         self._backlog.add_offsets(self._identity.incarnation, commit_epoch, marker, offsets)
 
     async def find_orphaned_txns(self) -> dict[Incarnation, OrphanedTransactions]:
-        """Return the open transactions of other workers whose leases (heartbeats) have expired.
+        """Return the open transactions of other workers that appear to be dead.
 
-        The result is only a hint. A worker may have finished a transaction and died before
-        reporting it. A worker may also be alive, but unable to reach the coordinator.
+        A worker appears dead if its lease with the coordinator has expired. The result is only a
+        hint. A worker may have finished a transaction and died before reporting it. A worker may
+        also be alive, but unable to reach the coordinator.
         """
         async with CoordinatorClient(self._options) as client:
             rows = await client.transactions(self._identity.scope, TxnCategory.OPEN)

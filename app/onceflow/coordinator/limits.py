@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 COORDINATOR_CHANGES_MAX = 256
-"""The maximum number of reports in one command to the transaction log.
+"""The maximum number of worker reports in one command to the coordinator's transaction log.
 
-The limit keeps responses small, because the coordinator stores each until its client has it.
+The limit keeps responses small. That matters because the coordinator stores each response until the
+client has received it.
 """
 
 COORDINATOR_NAME_BYTES_MAX = 249
@@ -60,10 +61,11 @@ That is enough for the last few minutes of history.
 """
 
 COORDINATOR_FORGOTTEN_KEPT = 10_000
-"""The number of worker instances per application whose last dropped transaction is remembered.
+"""How many worker instances the coordinator tracks per application to detect late reports.
 
-This keeps a delayed report from recreating a transaction that the log has dropped. The oldest
-instance is forgotten first: no delayed report is expected after so many restarts.
+The transaction log drops old transactions, and a late report must not recreate them. So the log
+remembers the last dropped transaction of each instance. Beyond this limit, the oldest instance is
+forgotten: no late report is expected after that many restarts.
 """
 
 COORDINATOR_WORKERS_MAX = 1_000
@@ -82,7 +84,10 @@ A dead worker is therefore listed as alive for at most an hour.
 """
 
 COORDINATOR_SWEEP_MS = 1_000
-"""The interval between checks for expired worker leases, measured by the replicated log's clock."""
+"""How often the coordinator checks for expired worker leases, in ms.
+
+The interval is measured with the timestamps of the replicated log.
+"""
 
 COORDINATOR_ALARMS_KEPT = 1_000
 """The number of recent alarms that the coordinator stores.

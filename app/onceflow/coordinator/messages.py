@@ -70,14 +70,12 @@ class Finding(IntEnum):
     ROW_BEHIND = 2
     """The sink has lost commits, so it is behind Kafka.
 
-    The last transaction that the sink recorded as committed is older than the last one that Kafka
-    shows.
+    The sink and Kafka each record the last committed transaction, and the sink's is older.
     """
     ROW_AHEAD = 3
     """Kafka has lost commits, so the sink is ahead of Kafka.
 
-    The last transaction that the sink recorded as committed is newer than the last one that Kafka
-    shows.
+    The sink and Kafka each record the last committed transaction, and Kafka's is older.
     """
     FORCED_COMMIT = 4
     """An operator forced a sink to commit a prepared transaction.
@@ -117,7 +115,8 @@ class Prepared(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
 class Committed(msgspec.Struct, array_like=True, tag=3, frozen=True, gc=False):
     """A report to the coordinator that Kafka has committed a transaction.
 
-    ``by`` is the reporting worker, which may have taken over from the transaction's owner.
+    ``by`` is the worker that sends the report. It may have taken over from the worker that began
+    the transaction.
     """
 
     incarnation: str
@@ -232,7 +231,7 @@ class TxnLogCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class TxnLogChangeResult(IntEnum):
-    """The coordinator's response to one report (change) for its transaction log."""
+    """The result code that the coordinator returns for one report to its transaction log."""
 
     APPLIED = 0
     ALREADY = 1
@@ -387,9 +386,12 @@ class ListTransactionsQuery(msgspec.Struct, array_like=True, tag=1, frozen=True,
 
 
 class ShowTransactionQuery(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=False):
-    """A query for one transaction, by its worker instance (incarnation) and number (epoch).
+    """A query for one transaction in the coordinator's log.
 
-    It searches every application whose name or unique id (scope) is ``of``.
+    Fields:
+        of: an application's name or unique id (scope). All matching applications are searched.
+        incarnation: the id of the worker instance that began the transaction.
+        commit_epoch: the transaction's number.
     """
 
     of: str

@@ -34,9 +34,10 @@ IMPORTANCE: dict[type[TxnStep | Heuristic], int] = {
     Committed: 3,
     Heuristic: 4,
 }
-"""The priority of each type of report. A full queue drops the lowest priority first.
+"""The priority of each type of report that a worker queues for the coordinator.
 
-``Ended`` outranks ``Prepared``, because losing it would show a finished transaction as in doubt.
+A full queue drops the lowest priority first. ``Ended`` outranks ``Prepared``: if an ``Ended``
+report were lost, a finished transaction would be shown as in doubt.
 """
 
 

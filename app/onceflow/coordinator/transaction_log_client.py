@@ -390,7 +390,8 @@ def _format_role(member: _ClusterMemberInfo, own: _NodeStatus | None) -> str:
 def build_in_doubt_row(row: TransactionRow, now_ms: int, reach: str) -> InDoubtTransactionRow:
     """Convert a transaction from the coordinator's log into a row of the status page.
 
-    ``reach`` holds the connection options for the row's ``onceflow txn show`` command.
+    The row suggests an ``onceflow txn show`` command. ``reach`` holds the connection options to
+    append to that command.
     """
     recorded = row.transaction
     display_id = f"{recorded.commit_epoch}@{recorded.incarnation}"

@@ -93,10 +93,10 @@ DECISIONS: dict[type[TxnLogChange], TxnDecision] = {
 def evaluate_txn_transition(
     known: TxnEntry | None, step: TxnStep
 ) -> tuple[TxnLogChangeResult, TxnState | None]:
-    """Return the result code for the report ``step``, and the transaction's new state.
+    """Decide how a worker's report changes a transaction. Return (result code, new state).
 
-    ``known`` is None if the transaction has no log entry yet. The new state is None if the report
-    has no effect.
+    ``step`` is the report. ``known`` is the transaction's log entry, or None if it has none yet.
+    The new state is None if the report has no effect.
     """
     state = None if known is None else known.state
     reported = DECISIONS.get(type(step))
@@ -163,9 +163,10 @@ def apply_txn_transition(
 def add_heuristic_outcome(
     known: TxnEntry | None, heuristic: Heuristic, reported_unix_ms: int, index: int
 ) -> TxnEntry | None:
-    """Return a copy of a log entry, with a possible disagreement of a sink and Kafka added.
+    """Return a copy of a transaction's log entry, with a heuristic outcome added.
 
-    Return None if the entry already has this outcome. If ``known`` is None, create an entry.
+    A heuristic outcome is a report that a sink may disagree with Kafka. Return None if the entry
+    already has this outcome. If ``known`` is None, create an entry.
     """
     # A new entry starts as ENDED, because no further reports are expected.
     before = known or TxnEntry(
@@ -342,7 +343,7 @@ class AppTxnLogState:
         return self._store_transaction(known, after)
 
     def _store_transaction(self, before: TxnEntry | None, after: TxnEntry) -> TxnLogChangeResult:
-        """Store the updated entry ``after`` of a transaction, replacing its entry ``before``.
+        """Replace a transaction's old log entry, ``before``, with the updated entry, ``after``.
 
         The entry moves to another category (open, heuristic or ended) if necessary.
         """

@@ -26,7 +26,7 @@ from onceflow.ids import Partition
 
 
 class AsyncCallRecords(NamedTuple):
-    """The partition and the ascending offsets of the records that one async call handles."""
+    """Identifies the records of one async I/O call, by partition and offsets (ascending)."""
 
     partition: Partition
     offsets: list[int]
@@ -34,7 +34,10 @@ class AsyncCallRecords(NamedTuple):
 
 @dataclass(slots=True)
 class ResultMemoryBudget:
-    """The memory that is left for the async call results of all agents of a worker."""
+    """The memory that is still available for the results of async I/O calls.
+
+    All agents of a worker share this budget.
+    """
 
     free_bytes: float
 
@@ -97,9 +100,10 @@ class AsyncCallScheduler:
         return sum([line.running for line in self._partitions.values()])
 
     def add_record(self, partition: Partition, offset: int, key: bytes | None = None) -> bool:
-        """Queue an async call for the next record of a partition, and return whether it was new.
+        """Queue an async call for the next record of a partition, and return True.
 
-        If ``key`` is given, the call waits for the calls of earlier records with that key.
+        Return False and queue nothing if the record was already added. If ``key`` is given, the
+        call waits for the calls of earlier records with that key.
         """
         calls = self._partitions.setdefault(partition, _PartitionCallQueue())
         if calls.uncommitted and offset <= calls.uncommitted[-1]:
@@ -200,7 +204,10 @@ class AsyncCallScheduler:
             calls.urgent_offset = offset
 
     def schedule_retry(self, partition: Partition, offset: int, together: int) -> None:
-        """Queue a failed record again, for a call with at most ``together`` records."""
+        """Queue a record again after its async call has failed.
+
+        ``together`` limits the batch size of the next call.
+        """
         self._partitions[partition].batch_limits[offset] = together
         self._mark_record_ready_for_call(partition, offset)
 

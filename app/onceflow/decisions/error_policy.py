@@ -49,20 +49,25 @@ if TYPE_CHECKING:
 
 
 PERMANENT_AFTER_FAILURES = 16
-"""How many records in a row must use up their retries before their cause counts as permanent.
+"""A failure counts as permanent once this many records in a row use up their retries on it.
 
-An agent does not retry a permanent cause. By default, this many records take over 11 s, enough for
-a service to recover or a table to get its first entries.
+The agent then stops retrying failures with that cause. With the default settings, reaching this
+count takes over 11 s. That gives a service time to recover, or a table time to get its first
+entries.
 """
 
 PROBE_ONE_IN = 128
-"""One in this many records is retried although its failure seems permanent.
+"""One in this many records is still retried when a failure seems permanent.
 
-The sample shows whether retries succeed again, at under 1 % of the cost of retrying all records.
+These records show whether retries have begun to succeed again. They cost under 1 % as much as
+retrying every record.
 """
 
 _HASH_MULTIPLIER: Final = 2_654_435_761
-"""Knuth's multiplicative hash constant. It samples offsets evenly, regardless of their gaps."""
+"""Knuth's multiplicative hash constant, used to pick a sample of failed records to retry.
+
+Hashing the offset keeps the sample even, regardless of gaps between offsets.
+"""
 
 
 class RepeatedFailureTracker:
@@ -90,8 +95,9 @@ class RepeatedFailureTracker:
     def is_permanent(self, agent: str, cause: str, offset: int) -> bool:
         """Return whether a record's failure seems permanent, so that it should not be retried.
 
-        That takes ``PERMANENT_AFTER_FAILURES`` failed records in a row with this ``cause``. A small
-        sample of offsets always gives False.
+        A failure seems permanent after ``PERMANENT_AFTER_FAILURES`` records in a row have failed
+        with the same ``cause``. For a small sample of offsets, the result is always False, so those
+        records are still retried.
         """
         known, count = self._counts.get(agent, ("", 0))
         return (
@@ -246,9 +252,10 @@ IsolationPlan = (
 
 
 class _IsAttemptCountCommitted(Enum):
-    """Whether Kafka's offset metadata already counts the next attempt to process a record.
+    """Shows if the next attempt to process a record is already counted in Kafka: YES or NO.
 
-    The attempt is counted in advance if the record may crash the process (a poison pill).
+    The count is stored in the offset metadata. It is committed in advance if the record may crash
+    the process (a poison pill).
     """
 
     NO = auto()
@@ -271,20 +278,22 @@ class _FailingOffsetRange(Struct):
     Each failure halves the number, until the failing record is alone.
     """
     attempts: dict[str, int] = field(default_factory=dict[str, int])
-    """Maps each agent's name to how often it failed on this range's record, tried alone.
+    """Maps each agent's name to its number of failed attempts on this range's failing record.
 
-    Crashes of the process are counted under the key ``_ANY_AGENT``.
+    Only attempts that processed the record alone are counted. Crashes of the process are counted
+    under the key ``_ANY_AGENT``.
     """
     recorded: _IsAttemptCountCommitted = _IsAttemptCountCommitted.NO
-    """Whether the committed offset metadata already counts the next attempt on this record.
+    """YES if the next attempt on this record is already counted in Kafka's offset metadata.
 
     An attempt on a possible poison pill is counted in advance, because it may crash the process.
-    Each failure resets this flag.
+    Each failure resets the value to NO.
     """
     seen_attempts: int = 0
-    """The attempt count in the partition's offset metadata, as of the last commit.
+    """The poison-pill attempt count that was last committed in the partition's offset metadata.
 
-    A commit with a higher count shows that the next attempt is counted, and sets ``recorded``.
+    If a commit raises the count, the next attempt has been counted in advance. ``recorded`` then
+    becomes YES.
     """
     first: Offset | None = None
     """The offset of the first record that exists in the range.
@@ -363,11 +372,18 @@ class FailurePolicy:
 
     @property
     def partitions_with_failing_records(self) -> frozenset[Partition]:
-        """The partitions with a failing record, or read in small transactions after crashes."""
+        """The partitions that error handling is currently tracking.
+
+        Such a partition has a failing record, or is read in small transactions after crashes.
+        """
         return frozenset(self._suspects.keys() | self._slow_starts.keys())
 
     def on_partitions_taken_over(self, starts: Mapping[Partition, PartitionStartPosition]) -> None:
-        """Isolate the first record of each new partition whose owners crashed repeatedly."""
+        """Check newly assigned partitions for possible poison pills.
+
+        If a partition's previous owners crashed repeatedly at its committed offset, the record at
+        that offset will be processed alone.
+        """
         self.forget_partitions(starts)
         for partition, start in starts.items():
             if start.attempts < PROBATION_ATTEMPTS:
@@ -535,9 +551,11 @@ class FailurePolicy:
         self._causes.count_exhausted_record(failure.agent, failure.cause)
 
     def get_exhausted_records(self, partition: Partition) -> Mapping[Offset, set[str]]:
-        """Map the uncommitted offsets that have used up their retries to the agents that failed.
+        """Return the partition's uncommitted records that have used up their retries.
 
-        During reprocessing, these agents' ``on_error`` action is applied in place of delivery.
+        The result maps each offset to the names of the agents that failed on it. During
+        reprocessing, these agents do not receive the record. Their ``on_error`` action is applied
+        instead.
         """
         return self._exhausted.get(partition, {})
 
@@ -562,10 +580,10 @@ class FailurePolicy:
     def get_failure_action(
         self, partition: Partition, offset: Offset, agent: str
     ) -> OnRetriesExhausted | None:
-        """Return the ``on_error`` action for a record on which ``agent`` has used up its retries.
+        """Return the ``on_error`` action to apply if ``agent`` has used up its retries on a record.
 
-        None means that the agent may receive the record. STOP is returned only for records that
-        crashed the process.
+        Otherwise return None, and the agent may receive the record. STOP is returned only for
+        records that crashed the process.
         """
         options = self.get_options(agent)
         if agent in self.get_exhausted_records(partition).get(offset, ()):
@@ -645,10 +663,10 @@ class FailurePolicy:
         return later or (PauseSuspectPartitions(held, held) if held else None)
 
     def _sort_failing_ranges_for_retry(self) -> list[tuple[Partition, _FailingOffsetRange]]:
-        """Return each partition's first offset range with a failing record, in retry order.
+        """Return the first failing offset range of each partition, in the order to retry them.
 
-        A range whose next attempt is already counted in Kafka goes first. The rest follow by fewest
-        attempts.
+        A range goes first if its next attempt is already counted in Kafka's offset metadata.
+        Otherwise, ranges with fewer failed attempts go first.
         """
         firsts = [(partition, suspects[0]) for partition, suspects in self._suspects.items()]
         return sorted(

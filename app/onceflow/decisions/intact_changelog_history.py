@@ -32,10 +32,10 @@ If two records are closer in time than this, they count as part of the same tran
 """
 
 _KEYS_MAX: Final = 1_000_000
-"""The most keys that are remembered while a changelog is scanned for a repeated key.
+"""The maximum number of keys to remember while scanning a changelog for a repeated key.
 
-At the limit, the scan forgets all keys. That is safe: at worst, it reports too little intact
-history.
+The scan finds out how much history has survived compaction. At the limit, it forgets all keys. That
+is safe: at worst, it underestimates the surviving history.
 """
 
 

@@ -61,7 +61,7 @@ class QueryRoutingAction(Enum):
     WAIT = auto()
     """Wait until the partition has a known owner. The partition is being reassigned."""
     REJECT = auto()
-    """Reject a query that another worker forwarded here, because the partition is not here."""
+    """Reject the query: another worker forwarded it, but this worker lacks the partition."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +102,10 @@ def choose_query_action(
 
 
 class PartitionOwnershipStatus(Enum):
-    """Whether this worker still owns a partition, according to the offset metadata."""
+    """The result of checking whether this worker still owns a partition.
+
+    The check reads the metadata of the partition's committed offset.
+    """
 
     OURS = auto()
     """This worker owns the partition, and its state store is up to date.

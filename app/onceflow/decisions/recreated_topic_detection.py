@@ -33,14 +33,17 @@ def find_unsafe_topic_change(
     changelogs: Collection[str],
     rescaled: Mapping[str, RescaledTopic],
 ) -> DataAtRisk | None:
-    """Return an error for a recreated topic or a changed changelog partition count, or None.
+    """Return an error if a topic was recreated, or a changelog's partition count changed.
+
+    Return None if all topics are safe to use.
 
     Args:
         app_id: The application id.
         known: The topics as they were when a worker last took ownership of partitions.
         present: The topics as they are now.
         changelogs: The changelog topics that hold table entries. Other topics may gain partitions.
-        rescaled: The topics that gained partitions in a rescale, which also moved their state.
+        rescaled: The topics that gained partitions through ``onceflow rescale``. That change is
+            safe, because the command also moved their state.
     """
     for name, now in sorted(present.items()):
         before = known.get(name, now)

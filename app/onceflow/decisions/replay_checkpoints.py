@@ -167,9 +167,10 @@ class ReplayStartPosition(NamedTuple):
 def find_replay_start(
     checkpoints: Iterable[ReplayCheckpoint], timestamp_ms: int
 ) -> ReplayStartPosition:
-    """Return the offsets and watermarks from which a replay of ``timestamp_ms`` starts.
+    """Return the offsets and watermarks at which to start a replay from ``timestamp_ms``.
 
-    They come from each partition's last checkpoint up to that time, so they may be 30 s older.
+    Each partition uses its last checkpoint at or before that time. The checkpoint may be about 30 s
+    older.
     """
     offsets, tables = dict[Partition, int](), dict[Partition, int]()
     reached: dict[TaskId, Mapping[frozenset[str], int]] = {}
@@ -194,7 +195,8 @@ def plan_replay_steps(
 ) -> Iterator[ReplayStep]:
     """Yield the steps of a point-in-time replay from ``start`` to ``until_ms``, in time order.
 
-    If a step advances one watermark of a task, it includes all watermarks of that task.
+    A step holds the offsets and watermarks to advance to. If it advances any watermark of a task,
+    it includes all watermarks of that task.
     """
     steps = [
         step
@@ -234,7 +236,7 @@ def plan_replay_steps(
 
 
 def encode_reset_checkpoint(at_ms: int) -> bytes:
-    """Encode a checkpoint that records that the application was reset at ``at_ms``.
+    """Encode a replay checkpoint that marks a reset of the application at ``at_ms``.
 
     A point-in-time replay cannot start before this checkpoint.
     """
@@ -244,7 +246,10 @@ def encode_reset_checkpoint(at_ms: int) -> bytes:
 def latest_compatible_checkpoints(
     checkpoints: Sequence[ReplayCheckpoint],
 ) -> Sequence[ReplayCheckpoint]:
-    """Return the checkpoints since the last reset or change of code or topics, oldest first."""
+    """Return the newest checkpoints that a replay can use together, oldest first.
+
+    These are the checkpoints since the application was last reset, or its code or topics changed.
+    """
     found = sorted(checkpoints, key=_time_sort_key, reverse=True)
     topics, later = dict[str, tuple[str, int]](), dict[Partition, int]()
     for index, checkpoint in enumerate(found):
@@ -281,10 +286,10 @@ def find_time_of_offset(
 def find_checkpoint_gap_range(
     checkpoints: Iterable[ReplayCheckpoint], from_ms: int, until_ms: int
 ) -> tuple[int, int] | None:
-    """Return the time range that spans all gaps in a replay period, or None without gaps.
+    """Return one time range that covers all gaps in the replay checkpoints, or None.
 
-    A *gap* is a time in which offsets advanced, but the checkpoints list no transactions. Every gap
-    that overlaps the period counts.
+    In a *gap*, offsets advanced but the checkpoints contain no transactions. Only gaps that overlap
+    the period from ``from_ms`` to ``until_ms`` are considered.
     """
     last: dict[Partition, ReplayCheckpoint] = {}
     gaps: list[tuple[int, int]] = []

@@ -33,7 +33,7 @@ REPARTITION_ADVICE: Final = (
     "version, and deploy that version as a blue/green upgrade ('onceflow worker MODULE:APP --after "
     "ID')"
 )
-"""The alternative that error messages suggest when a rescale is impossible."""
+"""Text for error messages: if a rescale is impossible, repartition with ``group_by``."""
 
 
 class RescaleStage(StrEnum):
@@ -65,7 +65,7 @@ class RescaledTopic:
     first: int
 
     def matches_topic(self, topic_id: str, partition_count: int) -> bool:
-        """Return whether the given id and partition count are this topic's after the rescale."""
+        """Return whether the arguments equal this topic's id and its new partition count."""
         return is_same_topic(self.topic_id, topic_id) and self.count == partition_count
 
     def resolve_correct_partition(self, number: int, chosen: int) -> int:
@@ -126,7 +126,11 @@ class RescaleState:
 
     @property
     def old_partition_counts_in_use(self) -> dict[str, int]:
-        """Each rescaled topic's old partition count; empty unless the stage is ``SETTLING``."""
+        """The old partition count of each rescaled topic, while workers still use that count.
+
+        Workers do so in the ``SETTLING`` stage: partitions were added, but are not read yet. In
+        other stages, the dict is empty.
+        """
         is_settling = self.stage is RescaleStage.SETTLING
         return {name: each.before for name, each in self.topics.items() if is_settling}
 
@@ -152,7 +156,7 @@ class RescaleState:
         return replace(self, copied={**self.copied, partition: copied})
 
     def with_entries_moved_back(self, partition: Partition) -> RescaleState:
-        """Return a new state that says that a partition's entries were moved back into it.
+        """Return a copy that notes that the table entries of ``partition`` were moved back.
 
         This is a step in undoing a rescale. Duplicates of the entries may still remain in the new
         partitions.
@@ -178,7 +182,7 @@ class RescaleState:
 
 
 _NOTHING_COPIED: Final = -1
-"""The copy position that means that a rescale has not copied any record of a partition.
+"""A placeholder offset: the rescale has not copied any record of this partition.
 
 The value is lower than every possible end offset.
 """
@@ -247,10 +251,10 @@ def check_rescale_factor(topic: str, before: int, count: int, present: int) -> N
 
 
 _CERTAINTY_LOG_ODDS: Final = log(1e6)
-"""The log odds that a rescale requires to conclude that a table is partitioned by key.
+"""The certainty that a rescale's check of key placement needs, as ``log(1,000,000)``.
 
-The chance that all checked keys are in the right partition by coincidence must be at most one in a
-million.
+The check tests whether each table key is in the partition that it hashes to. The chance that all
+checked keys pass by coincidence must be at most one in a million.
 """
 
 
@@ -294,17 +298,19 @@ class KeyPartitioningChecker:
 
     @property
     def has_checked_enough_keys(self) -> bool:
-        """Whether so many keys were checked that they cannot all be correctly placed by chance.
+        """Whether enough keys were checked to rule out that they all passed by coincidence.
 
-        The value is also true if no key was checked at all.
+        A key passes if it is in the partition that it hashes to. As a special case, the value is
+        true if there were no keys to check.
         """
         return not self._seen or len(self._seen) * log(self._before) >= _CERTAINTY_LOG_ODDS
 
 
 _KEYS_COUNTED: Final = 64
-"""The number of distinct keys after which `KeyPartitioningChecker` stops counting keys.
+"""`KeyPartitioningChecker` stops counting distinct keys when it has seen this many.
 
-Even with two partitions, 20 keys are enough to rule out that all keys pass the check by chance.
+It checks that keys are in the partitions that they hash to. Even with two partitions, 20 keys are
+enough to rule out a coincidence.
 """
 
 
@@ -313,8 +319,8 @@ def iter_unfinished_partitions(
 ) -> Iterator[tuple[Partition, bool]]:
     """Yield ``(partition, is_copied)`` for each partition that a rescale has not finished.
 
-    ``is_copied`` means that its entries are in the new partitions, but the originals are not
-    deleted yet.
+    ``is_copied`` is True if the partition's table entries were copied to the new partitions, but
+    the originals are not deleted yet.
     """
     for partition in partitions:
         copied = rescale.copied.get(partition)

@@ -19,20 +19,21 @@ from typing import Generic, NamedTuple, TypeVar
 ItemT = TypeVar("ItemT", bound="Hashable")
 
 CHECK_GAP_S_MAX = 5.0
-"""The most seconds between two stall checks that count towards a stall.
+"""One stall check adds at most this many seconds to the measured length of a stall.
 
-The limit keeps a process that was suspended or starved of CPU from being reported as stalled.
+So a process that was suspended or starved of CPU between two checks is not reported as stalled.
 """
 
 SLACK_S = 60.0
-"""The safety margin that is added to the stall timeout, on top of the time for retries.
+"""The fixed part of the stall timeout, in seconds. The time for retries is added to it.
 
-The margin is much longer than normal delays. By default, a transaction lasts 100 ms and a retry
-delay is at most 5 s. A new leader or coordinator is found within 30 s.
+Work counts as stalled if it makes no progress within that timeout. This part is much longer than
+normal delays. By default, a transaction lasts 100 ms and a retry delay is at most 5 s. A new leader
+or coordinator is found within 30 s.
 """
 
 TRIES_MAX = 10
-"""The most retries of one record that the stall timeout leaves time for.
+"""The stall timeout allows time for at most this many retries of one record.
 
 A record that is retried more often may be reported as stalled.
 """
@@ -102,7 +103,7 @@ def compute_stall_timeout_s(record_bound_s: float, retries_max: int) -> float:
 
 
 class StallDetector(Generic[ItemT]):
-    """Detects stalls by tracking how long each piece of pending work has not advanced."""
+    """Detects stalls by measuring how long each item of pending work has made no progress."""
 
     def __init__(self) -> None:
         self._timers: dict[ItemT, _StallTimer] = {}

@@ -42,12 +42,14 @@ class TableReadProgress(NamedTuple):
 def count_deliverable_records(
     times_ms: Sequence[int], tables: Iterable[TableReadProgress], *, has_waited: bool
 ) -> int:
-    """Return how many records from the head of the queue an agent with ``after=`` may receive.
+    """Return how many queued records an agent may receive now, counted from the first.
+
+    The agent's ``after=`` option makes its records wait until the listed tables have caught up.
 
     Args:
         times_ms: The event times of the queued records.
-        tables: How far each table in ``after=`` has read its own topic.
-        has_waited: Whether the records' wait has timed out.
+        tables: How far each of these tables has read its own topic.
+        has_waited: Whether the wait has timed out.
     """
     reached_ms = float("inf")
     for each in tables:
@@ -62,9 +64,10 @@ def count_deliverable_records(
 
 
 def check_circular_waits(waits: Mapping[str, AbstractSet[str]]) -> None:
-    """Raise `ConfigError` if the agents' ``after=`` options make topics wait in a cycle.
+    """Raise `ConfigError` if topics would wait for each other in a cycle.
 
-    ``waits`` maps each topic to the topics that its records wait for.
+    An agent's ``after=`` option makes its records wait until tables have read their own topics.
+    ``waits`` maps each topic to the topics that it waits for.
     """
     for topic in sorted(waits):
         found, before = set[str](), {topic}

@@ -52,9 +52,9 @@ app = onceflow.App(
 HOUR = timedelta(hours=1)
 WEATHER_WINDOW = 3 * HOUR if version == 1 else HOUR
 GRACE = 3 * HOUR
-"""How long a window stays open after its end.
+"""The grace period: how long a window stays open after its end.
 
-The period is longer than the two hours by which a flight's record may be out of order.
+The demo publishes flights up to two hours out of order, so the period is longer than that.
 """
 
 
@@ -203,7 +203,10 @@ def route_of(key: str) -> str:
 
 
 def aircraft_of(flight: Flight) -> str:
-    """Return the aircraft's key: its tail number, prefixed with the airline in version 2."""
+    """Return the table key of the flight's aircraft, which is its tail number.
+
+    Version 2 of the demo application puts the airline in front, as in "UA N14228".
+    """
     tail = flight.tail or "no tail number"
     return tail if version == 1 else f"{flight.carrier} {tail}"
 
@@ -239,7 +242,10 @@ async def delays_per_hour(flights: onceflow.Stream[Flight]) -> AsyncIterator[dic
 
 @app.agent(flights_topic, name="delays-by-weather", sink=[report_files])
 async def delays_by_weather(flights: onceflow.Stream[Flight]) -> AsyncIterator[dict[str, object]]:
-    """Count departures and delays by weather, and report every flight to Kafka and files."""
+    """Count departures and delays by weather, and output one report per flight.
+
+    Each report goes to a Kafka topic and to a file sink.
+    """
     async for flight in flights:
         weather = skies.get(f"{flight.origin}@{flight.hour}", "no weather")
         if flight.delay is not None:

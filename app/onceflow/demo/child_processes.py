@@ -45,7 +45,7 @@ _KILL_S = 10.0
 """The timeout for a killed process to exit."""
 
 WORKERS = "workers"
-"""The name of the group of workers that runs after the demo's upgrade.
+"""The name that the demo gives to the workers that it runs after its blue/green upgrade.
 
 It is also the name of their data directory.
 """
@@ -95,7 +95,10 @@ class DemoProcess:
         self._running: _Launch | None = None
         self._preloaded: _Launch | None = None
         self._log_start = 0
-        """The position in the log at which the output of the latest start begins."""
+        """The length that the log had when the process was last started.
+
+        Text before this position comes from earlier starts of the process.
+        """
 
     def preload(self) -> None:
         """Launch the process ahead of time, so that its imports are done when `start` is called.
@@ -173,7 +176,7 @@ class DemoProcess:
             self.kill()
 
     def close(self) -> None:
-        """Kill the process, and end a preloaded process that was never started."""
+        """Kill the process. Also end a process that `preload` launched, if it is still waiting."""
         self.kill()
         if self._preloaded is not None:
             _write_and_close_stdin(self._preloaded.guard, b"")
@@ -221,7 +224,10 @@ class SupervisedWorkers(DemoProcess):
         return int(re.findall(rf"worker {number} started, process (\d+)", self.read_log())[-1])
 
     def find_incarnation(self, number: int) -> str:
-        """Return the latest instance id of worker ``number`` in the supervisor's log, or ""."""
+        """Look up the current instance id of worker ``number`` in the supervisor's log.
+
+        A worker gets a new instance id (incarnation) at every start. Return "" if the log has none.
+        """
         lines = self.read_latest_log().splitlines()
         found = ""
         for line in lines:
@@ -249,10 +255,10 @@ _WORKER_SETTINGS = {
     "ONCEFLOW_KAFKA__FETCH_WAIT_MAX_MS": "100",
 }
 _ORDERED_WORKER_IDS = {"ONCEFLOW_WORKER_ID": WORKERS, "ONCEFLOW_ON_STOP": "leave"}
-"""Environment variables that fix the worker ids, so worker 0 gets the first partitions.
+"""Environment variables that give workers fixed ids, so worker 0 gets the first partitions.
 
-Worker 0 needs records in order to crash during a commit. During a rescale, only the first
-partitions are read.
+The demo crashes worker 0 during a commit, so that worker must have records to process. This happens
+during a rescale, when only the first partitions are read.
 """
 _UPGRADE_OPTIONS = {"status": "--output=json", "cutover": "--execute", "finish": "--execute"}
 
@@ -316,7 +322,7 @@ class DemoProcesses:
 class DemoProcessOptions:
     """The demo's worker count, its partition count, and the fault to inject, if any.
 
-    The two counts apply to the new version of the application.
+    The demo upgrades its application while it runs. The two counts apply to the new version.
     """
 
     workers: int

@@ -54,7 +54,10 @@ class InjectedFault(StrEnum):
 
 
 _COPIES = {InjectedFault.DROP: 0, InjectedFault.DOUBLE: 2}
-"""Maps each fault to how many times the application receives an affected flight."""
+"""How many times the application receives a flight under each fault: 0 or 2.
+
+The count applies only to the flights that the fault drops or duplicates.
+"""
 
 
 def inject_record_fault_into_agent(agent: Any, fault: InjectedFault) -> None:
@@ -137,9 +140,9 @@ def emit_in_shadow_mode() -> None:
 
 
 def forget_emitted_windows() -> None:
-    """Inject a fault: after an upgrade, the new version emits one day's windows again.
+    """Inject a fault: after a blue/green upgrade, the new version emits duplicate windows.
 
-    These are the last windows that the old version emitted.
+    It repeats the last day of windows that the old version has already emitted.
     """
     closed: Any = WindowClosingProgress
     right = WindowClosingProgress.watermark_limit_ms

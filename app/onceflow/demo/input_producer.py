@@ -49,9 +49,10 @@ from onceflow.kafka.idempotent_producer import DeliveryReport, NonTransactionalP
 from onceflow.kafka.partitioner import partition_for
 
 DISORDER_MEAN_S = 600.0
-"""The mean random delay, in seconds, by which a flight is moved in the publishing order.
+"""The mean of the random delays that put the demo's flights out of order, in seconds.
 
-The delays put a few records of every hour out of order, as happens when many airports report.
+Flights are published in the order of event time plus delay. So a few records of every hour are out
+of order, as happens when many airports report.
 """
 
 DISORDER_S_MAX = 7_200.0

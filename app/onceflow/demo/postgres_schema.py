@@ -33,13 +33,16 @@ if TYPE_CHECKING:
 OFF = "off"
 """The value of ``ONCEFLOW_DEMO_POSTGRES`` that selects SQLite."""
 LOCAL = "local"
-"""The value of ``ONCEFLOW_DEMO_POSTGRES`` that requires the local PostgreSQL server."""
+"""The value of ``ONCEFLOW_DEMO_POSTGRES`` that selects the PostgreSQL server on this host.
+
+The demo then does not fall back to SQLite.
+"""
 
 SOCKET_DIRECTORIES = (Path("/var/run/postgresql"), Path("/tmp"))  # noqa: S108 - PostgreSQL's own
 """The default socket directories of Debian's packages and of upstream PostgreSQL."""
 
 PORT = 5432
-"""PostgreSQL's default port, which is part of the socket's file name."""
+"""PostgreSQL's default port. The number also appears in the name of its Unix socket file."""
 
 _DATABASE = "postgres"
 """The database in which the demo creates its schema on the local PostgreSQL server.

@@ -118,7 +118,7 @@ _READ_RECORDS = 10_000
 _READ_S = 1.0
 
 _RATE_S = 2.0
-"""The length, in seconds, of each throughput measurement. It spans about twenty commits."""
+"""The demo measures throughput over intervals of this many seconds (about twenty commits)."""
 
 _NO_OFFSET = CommittedOffset(None, None)
 
@@ -232,9 +232,10 @@ class ProgressMonitor:
         )
 
     def has_read_old_partitions(self, stopped: frozenset[str] = frozenset()) -> bool:
-        """Return whether each partition from before the rescale is processed and has a live owner.
+        """Return whether the input partitions that existed before the rescale are fully processed.
 
-        ``stopped`` holds the ids of the worker instances that are no longer running.
+        Each of them must also be owned by a running worker. ``stopped`` holds the ids of the worker
+        instances that are no longer running.
         """
         old = list_partitions(FLIGHTS)
         markers = [self.committed.get(each, _NO_OFFSET).marker for each in old]
@@ -263,7 +264,7 @@ class ProgressMonitor:
         self.kills.append(WorkerKillRecord(at_s, incarnation, stood))
 
     def is_recovering(self) -> bool:
-        """Return whether a killed worker's partitions have not resumed yet."""
+        """Return whether the application is still recovering from the kill of a worker."""
         return any(kill.recovery_s is None for kill in self.kills)
 
     def _list_partitions(self, topic: str) -> list[Partition]:

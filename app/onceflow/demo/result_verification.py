@@ -107,7 +107,7 @@ _EXAMPLES_MAX = 8
 _HOUR_S = 3_600
 
 _METADATA_KEY_PREFIX = b"[null,"
-"""The key prefix of the internal entry in which a table records which windows have closed."""
+"""The key prefix of a table's internal entry, which says which windows have closed."""
 
 
 @dataclass(slots=True)
@@ -228,9 +228,10 @@ def compare_windows(
     expected: Mapping[tuple[str, int], Row],
     found: Iterable[tuple[WindowKey, Row]],
 ) -> None:
-    """Check the emitted windows against the hourly results, and add errors to ``findings``.
+    """Compare the emitted windows with the expected results, and add errors to ``findings``.
 
-    Together, the windows must cover each (key, hour) in ``expected`` exactly once.
+    ``expected`` has one result per (key, hour), and a window may span several hours. Each (key,
+    hour) must be in exactly one window.
     """
     findings.rows += len(expected)
     left = dict(expected)

@@ -77,12 +77,13 @@ QUICK_FLIGHTS = 27_004
 """The number of flights in a quick run: all flights of January."""
 
 _OLD_VERSION_DIVISOR = 32
-"""One in this many of the demo's flights is published before the upgrade is complete."""
+"""The demo publishes 1/N of its flights before its upgrade is complete. This value is N."""
 
 _OLD_VERSION_FLIGHTS_MIN = 1_200
-"""The fewest flights to publish before the upgrade ends, capped at half of all flights.
+"""The demo publishes at least this many flights before its blue/green upgrade ends.
 
-With this many flights, the old version closes some windows even in a short run.
+The old version then closes some windows even in a short run. If this number is more than half of
+all flights, only half are published.
 """
 
 
@@ -371,7 +372,11 @@ class _DemoRun:
 
 
 def compute_flight_highlights(expected: ExpectedResults, directory: Path) -> dict[str, str]:
-    """Return the worst weather, worst airline and furthest-flown aircraft, for the summary."""
+    """Return three facts for the demo's final summary, as printable strings.
+
+    They are the weather and the airline with the longest mean delay, and the aircraft that flew the
+    most miles.
+    """
     minutes: dict[str, list[int]] = {}
     for weather, delay in expected.reports.values():
         if delay is not None:

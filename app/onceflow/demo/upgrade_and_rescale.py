@@ -34,9 +34,9 @@ The command cancels the cutover if the workers are too slow. It may then be run 
 """
 
 _CHECKS_PER_POLL = 10
-"""How many times per poll interval the demo checks a log to see if it is time for a kill.
+"""The demo checks a log this many times per poll interval, to time a process kill.
 
-The demo kills a process when a certain text appears in a log.
+It kills the process as soon as a certain text appears in the log.
 """
 
 _CUTOVER_LOAD_S = 6
@@ -55,9 +55,10 @@ _START_WORKERS = re.compile("start (the workers|a worker)")
 """Matches the message in which ``onceflow rescale`` asks for workers to be started."""
 
 _PHASE_BOUNDARIES_PERCENT = 4, 6, 98
-"""The boundaries between the four phases of the demo's rescale, in percent of the flights.
+"""The points at which the demo's rescale enters its next phase, in percent of the flights.
 
-`UpgradeAndRescaleDriver.rescale` explains the phases.
+The demo publishes flights in four phases while it adds partitions. See
+`UpgradeAndRescaleDriver.rescale`.
 """
 
 _EXIT_NOT_READY = 4
@@ -67,7 +68,7 @@ _COMMAND_KILLS = 1
 """The number of times that ``onceflow rescale`` is killed while it runs."""
 
 _ATTEMPTS_MAX = 6
-"""The most times that the demo runs the cutover or the rescale command before it fails.
+"""How many times the demo tries the cutover command or the rescale command before failing.
 
 A cutover is repeated if it was cancelled. A rescale is repeated if its preconditions were not met.
 """
@@ -134,9 +135,10 @@ class UpgradeAndRescaleDriver:
         await run_in_thread(controller.processes.heir.stop)
 
     async def _read_table_plan(self) -> dict[str, list[str]]:
-        """Wait for the new version's plan, and return its table names by treatment.
+        """Return the new version's table names, grouped by how the upgrade fills each table.
 
-        For example, "carried" lists the copied tables, and "rebuilt" lists the recomputed tables.
+        For example, the key "carried" has the copied tables, and "rebuilt" has the recomputed
+        tables. The method waits until the new version has decided this.
         """
         command = self._controller.processes.upgrade["status"]
         tables: dict[str, list[str]] = {}
@@ -222,8 +224,10 @@ class UpgradeAndRescaleDriver:
     async def _move_state(self) -> None:
         """Stop the workers, and run ``onceflow rescale`` to move state to the new partitions.
 
+        If the command needs the workers to run first, start them and try again.
+
         Raises:
-            DemoProcessExited: The command failed, or asked too often for the workers to run again.
+            DemoProcessExited: The command failed, or all attempts are used up.
         """
         controller = self._controller
         workers, monitor = controller.processes.workers, controller.monitor

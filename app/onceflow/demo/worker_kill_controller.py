@@ -100,8 +100,8 @@ class WorkerKillController:
 
         Args:
             kills: The total number of worker kills that the demo plans.
-            flights: The number of processed flights at which to stop waiting for the crash, and to
-                send SIGKILL.
+            flights: Worker 0 is set up to crash by itself. If it has not crashed when this many
+                flights are processed, it is killed with SIGKILL.
         """
         workers, member = self.processes.workers, self.processes.members[0]
         if not kills:

@@ -62,9 +62,10 @@ MISDIRECTED = (
 _PORT = re.compile(r":\d*$")
 
 _CONTAINER_NAMES = frozenset({"host.docker.internal", "host.containers.internal"})
-"""The host names by which containers reach their host machine.
+"""The host names that containers use to reach their host machine.
 
-These names are safe to accept, because nobody can register a name under ``.internal``.
+They are safe to accept in a ``Host`` header, because nobody can register a website under
+``.internal``.
 """
 
 
@@ -221,7 +222,10 @@ def is_loopback(host: str) -> bool:
 
 
 def is_local_host_header(host: str) -> bool:
-    """Return whether a ``Host`` header cannot be the name of a DNS rebinding website."""
+    """Return whether a ``Host`` header is safe from DNS rebinding attacks.
+
+    A header is safe if it cannot be a website's name, such as ``localhost`` or an IP address.
+    """
     name = _PORT.sub("", host).rstrip(".").lower()
     top = name.rpartition(".")[2]
     # DNS cannot redirect an IP address, and no website's name ends in a number.

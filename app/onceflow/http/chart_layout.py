@@ -312,10 +312,10 @@ def _build_curve(start: tuple[float, float], end: tuple[float, float]) -> list[t
 
 
 def _find_edge_path_around_boxes(passed: list[_BoxExtent], start: int, end: int) -> int:
-    """Return the position of the line that bypasses the boxes with the smallest detour.
+    """Return the coordinate at which a diagram edge passes the boxes with the least detour.
 
-    ``start`` and ``end`` are the positions of the edge's ends. In a left-to-right diagram,
-    positions are y coordinates.
+    ``start`` and ``end`` are the coordinates of the edge's two ends. In a left-to-right diagram,
+    all three are y coordinates.
     """
     beside = [at for box in passed for at in (box.low - _CLEARANCE, box.high + _CLEARANCE)]
     free = [

@@ -134,7 +134,11 @@ class FastLookupConnectionManager:
     _responses: list[tuple[asyncio.Transport, bytes]] = field(default_factory=list)
 
     def schedule_connection(self, connection: LookupConnection) -> None:
-        """Serve a connection that has new data, in the next batch if one is being collected."""
+        """Schedule a connection that has received new data.
+
+        If a batch of requests is being collected, the connection is served with that batch.
+        Otherwise it is served immediately.
+        """
         # Batching keeps the CPU caches warm: a query takes a third of the CPU time that it would
         # take between two input records.
         self._waiting.append(connection)
@@ -192,10 +196,9 @@ class LookupConnection(StreamCallbacks):
         self._loop = asyncio.get_running_loop()
         self._timeout_timer = self._loop.call_later(STATE_RESPONSE_MARGIN_S, self._check_timeouts)
         self._due_s = self._loop.time() + HTTP_REQUEST_S_MAX
-        """The event loop time at which this connection's current wait times out.
+        """The connection's current deadline, in event loop time.
 
-        The connection waits either for the client's next query, or for the worker's response to a
-        query.
+        It is the deadline either for the client's next query, or for the worker's response.
         """
         self._pending: PendingQuery | None = None
         self._buffer = data
@@ -238,7 +241,7 @@ class LookupConnection(StreamCallbacks):
     def _handle_request(self, data: bytes) -> None:
         """Execute a single-key lookup, or hand any other request to the aiohttp server.
 
-        If possible, a lookup first moves the connection to the worker's event loop.
+        Before a lookup runs, the connection is moved to the worker's event loop if possible.
         """
         query = self._parse_lookup(data)
         if query is None:

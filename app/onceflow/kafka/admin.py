@@ -51,7 +51,7 @@ __all__ = ["KafkaAdmin", "LogStartAndEndOffsets", "TopicDescription"]
 T = TypeVar("T")
 
 _UNKNOWN_PARTITION_CODES = (KafkaError.UNKNOWN_TOPIC_OR_PART, KafkaError._UNKNOWN_PARTITION)
-"""The "unknown partition" error codes, which can occur just after a partition is created."""
+"""Kafka's "unknown partition" error codes. A newly created partition may cause them."""
 
 
 _CACHED_S = 5.0
@@ -468,10 +468,10 @@ class ConsumerGroupInfo:
 
 
 _NEVER_S = 3600
-"""A timeout for consumer group requests that should never expire: librdkafka's maximum.
+"""A consumer group request timeout that is meant never to expire (librdkafka's maximum).
 
-librdkafka 2.16 crashes the process if it finds the group coordinator after a timeout, as can happen
-after a broker pause.
+librdkafka 2.16 crashes the process if a request times out and the group coordinator is found
+afterwards. That can happen when a broker pauses.
 """
 
 

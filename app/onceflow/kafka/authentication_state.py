@@ -49,7 +49,7 @@ _TEMPORARY = re.compile(
     r"|failed to acquire SASL OAUTHBEARER(?!.*(invalid|unauthorized)_(client|grant|scope))",
     re.IGNORECASE | re.DOTALL,
 )
-"""Matches the messages of temporary Kafka login errors, such as throttling.
+"""Matches the text of temporary Kafka login errors, such as throttling.
 
 These errors do not mean that the credentials are wrong.
 """
@@ -136,8 +136,9 @@ class AuthenticationState:
             forward(screened)
 
     def _reclassify_transient_login_error(self, error: KafkaError) -> KafkaError:
-        """Convert a login error to ``_RETRY`` if a later attempt may succeed. Return other errors
-        unchanged.
+        """Make a login error retriable if a later attempt may succeed.
+
+        Such an error gets librdkafka's code ``_RETRY``. Other errors are returned unchanged.
         """
         is_rejected = is_rejected_login(error)
         if not is_rejected and error.code() != KafkaError._SSL:
@@ -175,9 +176,10 @@ def _describe_token_error(error: BaseException) -> str:
 _SECURITY_OPTIONS = ("https.", "oauth_cb", "sasl.", "security.", "ssl")
 
 _states: dict[object, tuple[AuthenticationState, Mapping[str, Any]]] = {}
-"""Maps each combination of cluster and credentials to its `AuthenticationState`.
+"""Maps each (cluster, credentials) pair to its `AuthenticationState` and client options.
 
-The values also keep the options alive, because the keys contain the ``id()`` of callback options.
+A key identifies a callback option by its ``id()``. Storing the options keeps the callback alive, so
+that its id is not reused.
 """
 
 # A child process has none of its parent's threads, which may hold a lock or be fetching a token.

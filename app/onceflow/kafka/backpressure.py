@@ -57,8 +57,9 @@ class _RecordCounter:
 
 
 class InFlightRecordTracker:
-    """Counts the fetched records and bytes that are not processed yet. Fetching stops at a limit
-    (the high mark) and resumes at half of it (the low mark).
+    """Counts the records and bytes that were fetched but are not processed yet.
+
+    Fetching stops at a limit (the high mark), and resumes at half of that limit (the low mark).
     """
 
     def __init__(self, records_max: int, bytes_max: int) -> None:

@@ -277,10 +277,10 @@ class LogStartAndEndOffsets(NamedTuple):
 
 
 def is_topic_auto_created(client: Any, name: str, timeout_s: float) -> bool:
-    """Request a missing topic's metadata, and return whether the brokers create the topic.
+    """Try to auto-create a missing topic, and return whether that worked.
 
-    A producer sends the same request. It creates the topic if the brokers have automatic topic
-    creation enabled.
+    The function requests the topic's metadata, as a producer does. The brokers then create the
+    topic if automatic topic creation is enabled.
     """
     found = client.metadata(name, timeout_s).topics[name]
     return found.error is None or found.error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART

@@ -25,10 +25,10 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _STEP_S = 1.0
-"""The length of one step in the wait for a blocking call.
+"""The wait for a blocking call is split into steps of this many seconds.
 
-Timeouts count steps instead of reading the clock, so that suspending the process does not make a
-healthy call time out.
+The timeout is measured by counting these steps, not by reading the clock. A healthy call therefore
+does not time out just because the process was suspended.
 """
 
 

@@ -51,7 +51,7 @@ The end is the high watermark, so only new records are read.
 """
 
 _TOPIC_SCAN_S = 1.0
-"""The interval at which librdkafka requests the metadata of topics that are new to a client."""
+"""How often a librdkafka client checks for newly used topics and fetches their metadata."""
 
 _REUSED_SILENCE_S = 2.0
 """How long a reused consumer may make no progress before it is replaced by a new one."""
@@ -462,9 +462,10 @@ _NO_RECORD_CODES = {
     KafkaError._PARTITION_EOF,
     KafkaError._AUTO_OFFSET_RESET,
 }
-"""The consumer error codes that mean there is no record to read at the requested offset.
+"""The consumer error codes that mean "there is no record at the requested offset".
 
-An offset reset counts, because workers delete processed records from repartition topics.
+The offset reset error is included, because workers delete processed records from repartition
+topics.
 """
 
 
@@ -500,9 +501,10 @@ def fetch_next_timestamps(
 def _store_first_message_timestamp(
     message: Message, consumer: Consumer, found: dict[Partition, int | None]
 ) -> None:
-    """Store the timestamp of a partition's first message in ``found``, and pause the partition.
+    """Add a partition's first timestamp to ``found``, and pause the partition.
 
-    The timestamp is None if there is no record to read.
+    ``message`` is a result of polling the consumer. If it reports that there is no record to read,
+    None is stored.
     """
     partition = Partition(message.topic() or "", message.partition() or 0)
     if partition in found:

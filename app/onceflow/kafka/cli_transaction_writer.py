@@ -176,7 +176,8 @@ class CliTransactionWriter:
     def produce_and_get_offsets(self, records: Iterable[OutgoingRecord]) -> list[int]:
         """Add records to the open transaction, wait for delivery, and return their offsets.
 
-        Call it from a generator that was passed to `write`. A failed delivery is raised by `write`.
+        Call this method while `write` is running, from a generator passed as its ``records``
+        argument. If a delivery fails, `write` raises the error.
         """
         offsets: list[int] = []
 

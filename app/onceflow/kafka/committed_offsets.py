@@ -125,9 +125,10 @@ mistakes it for an input topic.
 """
 
 _REPLACE_S_MAX = 1.0
-"""How long `replace_invalid_probe` may take to overwrite a test offset.
+"""The timeout of `replace_invalid_probe`, which overwrites an invalid test offset.
 
-A worker's takeover of its partitions is delayed by up to this long.
+Test offsets are committed to detect a stale group coordinator. Overwriting one can delay a worker's
+takeover of its partitions by this long.
 """
 
 
@@ -236,9 +237,10 @@ class CommittedOffsetReader:
     async def replace_invalid_probe(
         self, group: str, witness: CoordinatorProbePartition, timeout_s: float
     ) -> None:
-        """Overwrite the group's test offset if its metadata would make older workers exit.
+        """Overwrite the group's test offset if older onceflow versions cannot read its metadata.
 
-        ``witness`` specifies the test offset. One call may not be enough, so call this regularly.
+        Their workers would exit on such metadata. The test offset (``witness``) is committed only
+        to detect a stale group coordinator. One call may not be enough, so call this regularly.
         """
         # Kafka rejects the commit during a rebalance. A worker built from git commit c43723ae may
         # also write invalid metadata again.
@@ -275,7 +277,8 @@ class CommittedOffsetReader:
     ) -> dict[Partition, OffsetAndMetadata]:
         """Read committed offsets at the consistency level ``stable``: LATEST or STABLE.
 
-        The result can include test offsets. See `fetch_committed` for the timeouts.
+        The result can include the test offsets that are committed to detect a stale group
+        coordinator. See `fetch_committed` for the timeouts.
         """
         request = _OffsetRequest(group, partitions, env.monotonic())
         end_s = request.started_s + timeout_s
@@ -403,10 +406,11 @@ class _OffsetRequest(NamedTuple):
 
 
 class _GroupCoordinatorProbe:
-    """Checks that the broker that returns committed offsets is still the group coordinator.
+    """Checks that committed offsets were read from the current group coordinator.
 
-    It creates a test offset (a *probe*) for the caller to commit, and then looks for the probe in
-    the broker's responses. A replaced coordinator cannot accept the commit.
+    This class creates a test offset (a *probe*) for the caller to commit. It then looks for the
+    probe in the broker's responses. A broker that is no longer the coordinator cannot accept the
+    commit.
     """
 
     def __init__(self, witness: CoordinatorProbePartition) -> None:
@@ -432,8 +436,8 @@ class _GroupCoordinatorProbe:
     def is_confirmed_by_response(self, metadata: str, reader: _OffsetConsumer) -> bool:
         """Return whether a fetched test offset proves that the broker is still the coordinator.
 
-        It does if it was committed after this read began. ``reader`` is the client that fetched the
-        offset's ``metadata``.
+        Only the coordinator accepts commits, so an offset committed after this read began is proof.
+        ``metadata`` is the offset's metadata, and ``reader`` is the client that fetched it.
         """
         if metadata == self.probe:
             return True
@@ -521,7 +525,10 @@ _GROUP_NOT_EMPTY_CODES = frozenset(
         KafkaError.NON_EMPTY_GROUP,
     }
 )
-"""The error codes with which Kafka rejects a non-member's commit to a non-empty group."""
+"""The error codes that mean an offset commit failed because the group has members.
+
+Kafka accepts a commit from outside the group only while the group is empty.
+"""
 
 
 def commit_as_non_member(

@@ -11,10 +11,10 @@ from msgspec.json import Decoder
 from onceflow.ids import Partition
 
 RESPONSE_AGE_S_MAX = 3.0
-"""How recently a broker must have responded for its reported end offsets to be trusted.
+"""A broker's end offsets are trusted for this many seconds after its last response.
 
-If the last response is older, the broker's partitions do not count as fully read. Clients fetch at
-least twice a second, and report statistics every one or two seconds.
+After that, the broker's partitions do not count as fully read. Clients fetch at least twice a
+second, and report statistics every one or two seconds.
 """
 
 

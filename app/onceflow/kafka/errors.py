@@ -231,7 +231,10 @@ _MEANING_OF_CODE: dict[int, str] = {
         "number of brokers. If it is not set, the brokers' default applies"
     ),
 }
-"""Maps Kafka error codes to advice that replaces the generic advice in error messages."""
+"""The specific advice to show in error messages, by Kafka error code.
+
+Codes that are not listed get generic advice.
+"""
 
 
 _HINT: dict[int, str] = {
@@ -534,8 +537,9 @@ class ConnectionMonitor:
         )
 
     def clear_auth_error(self) -> bool:
-        """Forget a rejected login, so that later errors do not cite it. Return whether a login had
-        been rejected.
+        """Forget a rejected login, and return whether there was one.
+
+        Later error messages then no longer mention that login.
         """
         refused = self._is_login_rejected
         if refused:

@@ -35,9 +35,10 @@ lasts 45 s by default.
 
 _DESCRIBE_LOG_DIRS = 35
 _SINCE_4_3 = 5
-"""The DescribeLogDirs API version that identifies Kafka 4.3 or later.
+"""A broker that supports this version of the DescribeLogDirs API is Kafka 4.3 or later.
 
-Brokers do not report their release, and the group APIs have the same versions in 4.2.2 and 4.3.
+This indirect test is needed because brokers do not report their release. The consumer group APIs do
+not help: their versions are the same in 4.2.2 and 4.3.
 """
 
 _MEMBERSHIP = slice(7, 11)
@@ -126,7 +127,8 @@ TOO_OLD_ACTION = "Set group_protocol=classic, or upgrade the brokers to 4.3 or l
 def close_group_member(consumer: Consumer) -> None:
     """Run the consumer's pending rebalance callback, if there is one, and close the consumer.
 
-    This avoids a deadlock of the whole process, unless a rebalance begins between the two steps.
+    A callback that runs during ``close()`` can deadlock the whole process. That can still happen if
+    a rebalance begins between the two steps.
     """
     # `close` would run the callback while librdkafka shuts its group thread down. The callback's
     # `assign` may then hang with the GIL held (librdkafka issue 4884).

@@ -67,7 +67,10 @@ _POLL_S: Final = 0.05
 """The pause between two requests for last stable offsets."""
 
 _FIRST_TAIL_RECORDS: Final = 64
-"""How many of the newest ``__transaction_state`` records are first searched for an outcome."""
+"""How many records to read at first when looking up a hanging transaction's outcome.
+
+They are read from the end of a ``__transaction_state`` partition.
+"""
 
 
 class BlockedPartition(NamedTuple):
@@ -193,7 +196,8 @@ def _get_broker_address(broker: Any) -> ListenerAddress:
 def coordinator_partition_for(name: str, partition_count: int) -> int:
     """Return the partition to which Kafka hashes a group id or transactional id.
 
-    ``partition_count`` is that of ``__consumer_offsets`` or ``__transaction_state``, respectively.
+    Pass the partition count of ``__consumer_offsets`` for a group id, or of ``__transaction_state``
+    for a transactional id.
     """
     found = 0
     for each in memoryview(name.encode("utf-16-le")).cast("H"):
@@ -350,10 +354,10 @@ class HangingTxnRepair:
         producers: Collection[ProducerWithOpenTxn],
         left_bytes: int,
     ) -> tuple[dict[ProducerWithOpenTxn, int], int]:
-        """Return the last logged state of each producer of the transactional id ``name``.
+        """Find each producer's last transaction state in a ``__transaction_state`` partition.
 
-        ``log`` is a ``__transaction_state`` partition. The second result is what remains of the
-        read limit ``left_bytes``. If the limit is exceeded, no states are returned.
+        Only the records of the transactional id ``name`` count. Return the states, and the unused
+        part of the read limit ``left_bytes``. If the limit is exceeded, no states are returned.
         """
         states: dict[ProducerWithOpenTxn, int] = {}
         wanted = name.encode()

@@ -51,15 +51,15 @@ It is long, because each hanging fetch occupies a thread.
 """
 
 LEASE_S_MIN = 3.0
-"""The minimum remaining lifetime that the OAuth token cache reports to a Kafka client.
+"""Kafka clients are told that an OAuth token is valid for at least this many seconds.
 
-With a shorter lifetime, the token could expire before librdkafka stores it, and would be rejected.
+With less time left, the token could expire before librdkafka stores it, and would be rejected.
 """
 
 LEASE_S_MAX = 30.0
-"""The maximum remaining lifetime that the OAuth token cache reports to a Kafka client.
+"""Kafka clients are told that an OAuth token is valid for at most this many seconds.
 
-Clients therefore ask again at least this often, and soon pick up a refreshed token.
+They therefore ask the token cache again at least this often, and soon pick up a refreshed token.
 """
 
 _PRINTABLE = re.compile(r"[\x20-\x7e\t\r\n]*")

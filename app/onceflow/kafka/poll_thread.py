@@ -100,9 +100,10 @@ from onceflow.kafka.records import RecordRun, build_record_runs, split_by_partit
 from onceflow.observe.logs import with_current_log_keys
 
 _NO_RECORDS_TIME = 2**62
-"""A far-future timestamp for the dummy offset lookup that wakes librdkafka's fetcher.
+"""A far-future timestamp, used in a dummy ``offsets_for_times`` request.
 
-No record is that recent, so brokers can answer the lookup cheaply.
+The request only serves to wake librdkafka's fetcher thread. No record has such a timestamp, so
+brokers can answer cheaply.
 """
 
 
@@ -149,10 +150,11 @@ A consumer that unsubscribes during a join would remain a member of the group.
 """
 
 _LATE_S_MAX = 60.0
-"""How long after a lost connection or session a static member treats fencing as harmless.
+"""How long a static group member may still be fenced by its own delayed request.
 
-This is the client's request timeout: until it passes, the member's own delayed request may cause
-fencing. At other times, fencing means that another process uses the same ``group.instance.id``.
+The period starts when a connection or session is lost, and equals the client's request timeout.
+Fencing in this period is treated as harmless. At other times, it means that another process uses
+the same ``group.instance.id``.
 """
 
 
@@ -336,7 +338,7 @@ class PollThread:
         return self._generation.get(run.partition) == run.fetch
 
     def mark_finished(self, partition: Partition, records: int, size_bytes: int) -> None:
-        """Report a record batch as processed or dropped, which relieves backpressure.
+        """Report that a record batch was processed or dropped, so that more can be fetched.
 
         Call this method exactly once for each delivered `RecordRun`.
         """
@@ -353,7 +355,7 @@ class PollThread:
         self._commands.submit(lambda _: self._post_to_loop(call, argument), "post")
 
     def commit_probe(self, probe: TopicPartition) -> None:
-        """Start committing the test offset ``probe``, to check the group coordinator.
+        """Start committing ``probe``, a test offset used to detect a stale group coordinator.
 
         This method is thread-safe. The commit may fail silently.
         """
@@ -703,7 +705,10 @@ class PollThread:
         consumer.pause(to_topic_partitions(idle))
 
     def _resume_congested_partitions(self, consumer: Consumer, due: frozenset[Partition]) -> None:
-        """Resume the congested partitions in ``due``, each after its last delivered record."""
+        """Resume the partitions in ``due``, which were paused for backpressure.
+
+        Each partition continues after its last delivered record.
+        """
         resumed = self._position.keys() & due
         self.held_back -= due
         seek_with_retry(consumer, {each: self._position[each][0] for each in resumed})

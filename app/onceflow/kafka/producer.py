@@ -233,7 +233,8 @@ class TransactionalProducer:
     def savepoint(self) -> Callable[[], bool]:
         """Return a function that undoes the ``produce`` calls made after this point.
 
-        The function returns False, and undoes nothing, if records were passed to librdkafka since.
+        That works only while the records are still buffered. Once any records have been passed to
+        librdkafka, the function undoes nothing and returns False.
 
         Raises:
             TransactionAborted, Fenced, OutcomeUnknown: The transaction can no longer commit.
@@ -602,7 +603,7 @@ class TransactionalProducer:
         return self._producer
 
     def _flush_while_progressing(self, timeout_s: float) -> None:
-        """Flush until the queue is empty, stops shrinking, or the timeout expires."""
+        """Flush the producer's queue for as long as it keeps shrinking, up to ``timeout_s``."""
         deadline = env.monotonic() + timeout_s
         left = self.queued
         while left and env.monotonic() < deadline:
@@ -642,9 +643,10 @@ The size counts the key and the value. Larger records are passed on immediately.
 """
 
 _OVERHEAD_BYTES: Final = 100
-"""The maximum bytes that librdkafka adds to a record when it checks ``message.max.bytes``.
+"""The maximum overhead per record that librdkafka counts against ``message.max.bytes``.
 
-A record this close to the limit is not buffered, so that its own send call raises any size error.
+A record this close to the limit is passed to librdkafka without buffering. Any size error is then
+raised by the call that sent the record.
 """
 
 

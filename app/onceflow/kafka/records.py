@@ -109,7 +109,8 @@ def split_by_partition(messages: list[Message]) -> PolledMessages:
 def build_record_run(partition: Partition, messages: list[Message], fetch: int) -> RecordRun:
     """Convert consecutive messages of one partition into a columnar `RecordRun`.
 
-    ``fetch`` is the partition's fetch generation, a number that reveals batches from before a seek.
+    ``fetch`` is a number that changes with each seek (the fetch generation). The batch is tagged
+    with it, so that batches from before a seek can be dropped.
     """
     keys = list(map(_key, messages))
     values = list(map(_value, messages))
@@ -159,7 +160,8 @@ def build_record_runs(
 ) -> list[RecordRun]:
     """Convert one partition's messages to batches of at most ``records_max`` records.
 
-    ``fetch`` is the partition's fetch generation, a number that reveals batches from before a seek.
+    ``fetch`` is a number that changes with each seek (the fetch generation). The batches are tagged
+    with it, so that batches from before a seek can be dropped.
     """
     if len(messages) <= records_max:
         return [build_record_run(partition, messages, fetch)]

@@ -303,9 +303,9 @@ _LOG_FORMATS: Final = {
     ),
     b"\0\1": Schema(*_LOGGED, ("topics", _TOPICS)),
 }
-"""Maps each two-byte format version of ``__transaction_state`` values to a schema.
+"""The schemas of the record values in ``__transaction_state``, by format version.
 
-A schema covers only the leading fields of the value.
+The version is two bytes long. A schema covers only the leading fields of a value.
 """
 
 

@@ -161,9 +161,10 @@ class LocalKafka:
             undo.pop_all()
 
     def stop(self) -> None:
-        """Stop the brokers if they are running, and remove a temporary cluster directory.
+        """Stop any running brokers, and remove the cluster's directory if it is temporary.
 
-        The brokers of a permanent directory get ``KAFKA_STOP_S`` seconds for a controlled shutdown.
+        If the directory is kept, the brokers get ``KAFKA_STOP_S`` seconds for a controlled
+        shutdown.
         """
         if self._directory is None:
             return
@@ -203,8 +204,8 @@ class LocalKafka:
     def start_broker(self, broker: int = 1, *others: int) -> None:
         """Restart the stopped brokers with these ids, and wait until they join the cluster.
 
-        They keep their ports and data. Joining needs a running majority, so restart a fully stopped
-        cluster in one call.
+        The brokers keep their ports and data. A broker can join only while a majority is running.
+        So if all brokers are stopped, restart them in one call.
         """
         stopped = [
             each for each in map(self._get_broker, (broker, *others)) if each.read_pid() is None
@@ -407,7 +408,11 @@ class ClusterStatus:
 
 
 def resolve_cluster_directory(directory: Path | None, port: int) -> Path:
-    """Return the cluster directory that ``--dir`` selects, else ``--port``, else the default."""
+    """Return the directory of a local Kafka cluster.
+
+    ``directory`` (``--dir``) is used if given. Otherwise the cluster is looked up by ``port``
+    (``--port``). With neither, the default directory is returned.
+    """
     if directory is not None:
         return directory.absolute()
     root = ensure_cache_directory() / "kafka"
@@ -518,9 +523,9 @@ def status(directory: Path | None = None, *, port: int = 0) -> ClusterStatus:
 
 
 def choose_default_port(cluster_dir: Path, brokers: int) -> int:
-    """Return 9092 for a new cluster if that port is free; otherwise return 0.
+    """Return port 9092 if the cluster is new and that port is free; otherwise return 0.
 
-    With 0, the cluster reuses its earlier ports or picks free ports.
+    0 means that the cluster reuses its earlier ports or picks free ports.
     """
     if load_cluster_layout(cluster_dir) is not None:
         return 0
@@ -537,10 +542,11 @@ def record_cluster_ports(cluster_dir: Path) -> None:
 
 
 def _select_cluster_directory(directory: Path | None, port: int) -> Path:
-    """Return the directory of the cluster that a command should act on.
+    """Return the directory of the local Kafka cluster that a CLI command should act on.
 
     Raises:
-        ConfigError: no cluster was specified, and several non-default clusters are candidates.
+        ConfigError: no directory or port was given, the default cluster is stopped, and several
+            other clusters are running.
     """
     cluster_dir = resolve_cluster_directory(directory, port)
     if directory is not None or port or _list_running_brokers(cluster_dir):

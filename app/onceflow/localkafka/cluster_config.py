@@ -29,8 +29,9 @@ from onceflow.errors import ConfigError, Unreachable
 
 PORT_FIRST = 15_000
 PORT_LAST = 32_000
-"""The highest port that is chosen automatically. It is below the default ephemeral range:
-32768-60999 on Linux, and 49152-65535 on macOS.
+"""The highest TCP port that is chosen automatically for a local Kafka broker.
+
+It is below the default ephemeral range: 32768-60999 on Linux, and 49152-65535 on macOS.
 """
 
 _PORT_ATTEMPTS = 500
@@ -185,9 +186,9 @@ class ClusterLayout:
     """The cluster id and broker ports of a local cluster, as stored in its directory.
 
     Fields:
-        has_default_retention: True for Kafka's default of seven days, False for unlimited
-            retention. An old layout without this field loads as False, so that its records are
-            kept.
+        has_default_retention: True if topics keep records for Kafka's default of seven days, False
+            if forever. An older file without this field loads as False, so that the cluster loses
+            no records.
     """
 
     cluster_id: str

@@ -43,9 +43,9 @@ _PR_SET_PDEATHSIG = 1
 
 
 class ProcessLifetime(Enum):
-    """Whether a child process exits together with the process that requested it.
+    """The lifetime of a child process: it either exits with its parent or outlives it.
 
-    The values are the first command-line argument of the guard script.
+    The value is passed as the first argument to the watchdog script ``process_guard.py``.
     """
 
     TIED = "tied"

@@ -31,7 +31,10 @@ _RESPONSE_BYTES_MIN = 4
 """Minimum size of a Kafka response: the correlation id at its start."""
 
 _RESPONSE_BYTES_MAX = 1 << 20
-"""Maximum size of a probe response. Kafka's responses have only a few hundred bytes."""
+"""The largest response that a readiness check accepts from a broker.
+
+Kafka's real responses have only a few hundred bytes.
+"""
 
 
 class CoordinatorKind(IntEnum):
@@ -147,7 +150,7 @@ _REQUEST_TIMEOUT_S = 2.0
 """Timeout of one request. A healthy broker responds within milliseconds."""
 
 _LIVENESS_TIMEOUT_S = 10.0
-"""How long a broker or its machine may stall before the broker is considered dead."""
+"""How long to wait for a local broker to respond before it is considered dead."""
 
 
 def wait_for_cluster_ready(

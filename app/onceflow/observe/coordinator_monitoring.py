@@ -43,8 +43,10 @@ from onceflow.observe.status_page_data import (
 )
 
 STALLED_S = 10.0
-"""How old a node's last report may be before its event loop counts as stalled. This is much longer
-than any normal pause, such as loading a large state.
+"""A coordinator node counts as stalled if its last status report is older than this.
+
+The node's event loop publishes the reports. The limit is much longer than any normal pause, such as
+loading a large state.
 """
 
 
@@ -71,7 +73,7 @@ class NodeRole(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class NodeIdentity:
-    """Identifies a node, its cluster, and the build that it runs."""
+    """Identifies a coordinator node, its cluster, and the onceflow build that it runs."""
 
     cluster: str
     member: str
@@ -95,15 +97,17 @@ class WriteLatencyHistogram:
 
 @dataclass(frozen=True, slots=True)
 class NodeStatusDetails:
-    """The details of a coordinator node that its status page shows.
+    """The details that a coordinator node shows on its status page.
 
     Fields:
         first_index, last_index: the range of entries that the node's Raft log still contains.
         sessions: the number of open client sessions.
         clients: the number of open client connections.
         in_doubt: the unfinished two-phase commits in the transaction log, oldest first.
-        heuristic, contradicted: the numbers of two-phase commits with a heuristic or contradictory
-            outcome. An operator must investigate these commits.
+        heuristic: the number of two-phase commits with a heuristic outcome. An operator must
+            investigate them.
+        contradicted: how often a reported outcome (commit or abort) contradicted the transaction
+            log. An operator must investigate these too.
     """
 
     id: int

@@ -52,7 +52,7 @@ ROLE_NAMES: Final = {
     UpgradeStage.READY: "ready",
     UpgradeStage.INACTIVE: "inactive",
 }
-"""Maps each blue/green upgrade stage to the role name in health checks and metrics."""
+"""The name that health checks and metrics show for each stage of a blue/green upgrade."""
 
 
 class HeartbeatSource(StrEnum):
@@ -63,7 +63,10 @@ class HeartbeatSource(StrEnum):
 
 
 class HealthReason(StrEnum):
-    """The reason for a failed health check or a warning; scripts depend on the values."""
+    """The reason for a failed health check or a health warning.
+
+    The values are a public interface, because scripts depend on them.
+    """
 
     POLL_STALLED = "poll_thread_stalled"
     LOOP_STALLED = "event_loop_stalled"
@@ -126,7 +129,8 @@ It equals the default ``max.poll.interval.ms``, after which the group removes th
 LOOP_TIMEOUT_S = 60.0
 """How long the event loop may go without a heartbeat before the liveness check fails.
 
-It is four times the default processing timeout, so the engine can handle a stuck record first.
+It is four times the default timeout for processing one record. So the engine can deal with a stuck
+record before the check fails.
 """
 
 
@@ -169,7 +173,10 @@ class _ReportedHealth:
 
 
 def format_task_name(task: TaskId) -> str:
-    """Return a task's name for metrics, logs and health: ``<partition count>_<number>``."""
+    """Return a task's name as shown in metrics, logs and health checks.
+
+    For example, ``8_3`` is the task for partition 3 of the topics that have 8 partitions.
+    """
     return f"{task.partition_count}_{task.number}"
 
 
@@ -191,7 +198,7 @@ class WorkerHealth:
         loop_timeout_s: float = LOOP_TIMEOUT_S,
         clock: Callable[[], float] | None = None,
     ) -> None:
-        """Start the liveness timeouts now, as if every heartbeat had just arrived."""
+        """Create the health data, and start the liveness timeouts from the current time."""
         self._clock = clock = clock or env.monotonic
         self._timeouts_s = {
             HeartbeatSource.POLL: poll_timeout_s,
@@ -216,7 +223,7 @@ class WorkerHealth:
             self._facts.worker_state = state
 
     def role(self, role: UpgradeRole) -> None:
-        """Record the role of this version in a blue/green upgrade."""
+        """Record the worker's role in a blue/green upgrade, such as active or shadow."""
         with self._lock:
             self._facts.role = role
 
@@ -365,9 +372,9 @@ class WorkerHealth:
         }
 
     def _get_fatal_reasons(self) -> list[dict[str, str]]:
-        """Return a list with the fatal error as a health check failure, or an empty list.
+        """Return the worker's fatal error as a one-item list of health check failures.
 
-        The caller must hold the lock.
+        The list is empty if there was no fatal error. The caller must hold the lock.
         """
         fatal = self._facts.fatal
         return (

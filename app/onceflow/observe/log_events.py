@@ -1,10 +1,11 @@
-"""The events that onceflow logs. Their names are an interface: people search and alert by them.
+"""Defines the events that onceflow logs.
 
-Each name is a constant in snake_case, never a formatted sentence: whatever varies goes into keys.
-Only changes of state are logged at INFO, so a worker in a steady state logs nothing.
+The event names are a public interface, because users search for them and alert on them. Each name
+is a constant in snake_case, never a formatted sentence. Variable data goes into separate keys of
+the log line. Only changes of state are logged at INFO, so a worker in a steady state logs nothing.
 
-The manual's reference is generated from the docstrings below (``make reference``). Each has the
-form ``level: meaning``, followed by a paragraph ``Action: ...`` for all warnings and errors.
+``make reference`` generates the manual's reference from the events' docstrings. Each docstring has
+the form ``level: meaning``. Warnings and errors also have a paragraph ``Action: ...``.
 """
 
 from __future__ import annotations

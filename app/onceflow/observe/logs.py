@@ -62,7 +62,7 @@ LIBRARY_PATHS: Final = (
     *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")),
     str(Path(__file__).parents[2]),
 )
-"""The directories that contain Python's, third-party and onceflow's own code."""
+"""The directories of the standard library, of third-party packages and of onceflow."""
 
 LIBRDKAFKA_LOGGER: Final = "onceflow.kafka.librdkafka"
 """The name of the `logging` logger that receives librdkafka's log messages.
@@ -71,10 +71,10 @@ This logger is passed to Kafka clients as ``logger=``.
 """
 
 _LIBRARIES: Final = frozenset({"aiokafka", "faust", "mode", "onceflow"})
-"""The top-level names of the loggers whose plain messages count as library output.
+"""The top-level logger names of libraries such as Faust.
 
-The console hides these messages by default if they are below WARNING. ``onceflow`` is included
-because Faust writes plain messages to loggers under that name.
+By default, the console hides their plain (unstructured) log messages below WARNING. ``onceflow`` is
+included because Faust writes plain messages to loggers under that name.
 """
 
 _ROUTINE: Final = frozenset(
@@ -108,12 +108,18 @@ _CONSOLE_HIDDEN_KEYS: Final = frozenset(
         "worker_id",
     }
 )
-"""The keys that the console omits from a line's fields, as constant or printed elsewhere."""
+"""The keys that the console leaves out when it prints the fields of a log line.
+
+Their values either never change or appear elsewhere in the line.
+"""
 
 STACK_BEGINS: Final = "Traceback (most recent call last):"
 
 _REPEAT_S: Final = 30.0
-"""The minimum interval between identical Kafka outage messages, as in librdkafka."""
+"""How long repeats of a log message about a Kafka outage are suppressed.
+
+librdkafka uses the same interval.
+"""
 
 _LIST_ITEMS_MAX: Final = 4
 """The maximum number of items of a list that a console log line shows.
@@ -234,9 +240,9 @@ They are stored globally because threads do not inherit context variables.
 """
 
 _successors: dict[object, str] = {}
-"""Maps each former worker instance id (incarnation) to the id that replaced it.
+"""Maps each old id of a worker instance (incarnation) to the new id that replaced it.
 
-Running tasks and threads still hold the old id in their log context.
+Log lines need this because running asyncio tasks and threads still hold the old id.
 """
 
 _screen: TextIO | None = None

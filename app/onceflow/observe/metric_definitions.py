@@ -158,7 +158,10 @@ TASKS = define_metric(
     "onceflow_tasks{role,state}", "Number of tasks assigned to this worker, by role and state."
 )
 ACTIVE_ROLE = "active"
-"""The ``role`` label value in ``onceflow_tasks`` for a task that owns its partitions."""
+"""The value of the ``role`` label in the metric ``onceflow_tasks``.
+
+It means that the task owns its partitions.
+"""
 RECORDS_CONSUMED = define_metric(
     "onceflow_records_consumed_total{topic,partition}",
     "Records passed to agents, including records reprocessed after an aborted transaction.",

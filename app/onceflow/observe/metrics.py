@@ -217,7 +217,7 @@ class WorkerMetrics:
                 series.remove_series(values)
 
     def mark_transaction_empty(self) -> None:
-        """Reset the age metric of the open transaction, which is still empty."""
+        """Reset the metric for the open transaction's age, because it has no records yet."""
         # Brokers learn of a transaction only with its first record, so its age starts there.
         self._opened_s = self._clock()
 
@@ -226,7 +226,8 @@ class WorkerMetrics:
     ) -> None:
         """Update the transaction metrics after a transaction has ended.
 
-        ``phases`` has durations in seconds. ``closed_s`` is how long the commit paused processing.
+        ``phases`` maps each phase of the transaction to its duration in seconds. ``closed_s`` is
+        how long the commit paused processing.
         """
         self._opened_s = None
         self.update(metric_definitions.TRANSACTIONS, 1, outcome)

@@ -19,7 +19,7 @@ HIDDEN = "***"
 """The placeholder that replaces a secret."""
 
 _DEPTH_MAX = 6
-"""The maximum nesting depth that is searched; deeper values are hidden entirely."""
+"""How deeply nested containers are searched for secrets; deeper ones are hidden entirely."""
 
 _SECRET_NAME_PATTERN = (
     r"password|passwd|passphrase|authorization|secret|token|sasl|ssl[._-]?key|api[._-]?key"  # noqa: S105 - names, not a secret
@@ -70,9 +70,9 @@ _PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END[^\n
 
 # Bounded repetitions, because texts may quote records of a megabyte without a space.
 _NAME_SUFFIX = r"""[\w.-]{0,64}\\?["']?\s*(?:=|%3D|:(?!//))(?!\s*(?:YES|NO)\))\s*"""
-"""Matches the end of a secret option's name, and the ``=`` or ``:`` that follows.
+"""Matches the rest of an option name after a word like ``password``, plus ``=`` or ``:``.
 
-It does not match MySQL's message "(using password: YES)", which contains no secret.
+It does not match MySQL's error text "(using password: YES)", which contains no secret.
 """
 _QUOTED = r""""(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|\\"[^"]*"|["'].*"""
 _ASSIGNMENT = re.compile(

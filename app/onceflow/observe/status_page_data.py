@@ -148,7 +148,7 @@ def redact_and_truncate(text: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class TruncatedRows(Generic[Row]):
-    """The displayed rows of a list, and the list's total length."""
+    """The first rows of a list for the status page, plus the length of the whole list."""
 
     count: int = 0
     rows: tuple[Row, ...] = ()
@@ -325,7 +325,7 @@ class DeadLetterCountRow:
 class CoordinatorNodeRow:
     """The status page's row for one node of the coordinator cluster.
 
-    The values come from the node itself or from the other nodes.
+    The values are reported either by that node or by another node of the cluster.
     """
 
     id: int
@@ -342,10 +342,12 @@ class CoordinatorNodeRow:
 class CoordinatorClusterRow:
     """The status of the coordinator cluster, which keeps the log of two-phase commits.
 
+    A worker reports each status change of its transactions to this cluster.
+
     Fields:
         is_connected: whether the cluster responded to this worker's last report.
-        waiting: the number of transaction status changes that this worker has yet to report.
-        lost: the number of transaction status changes that will never reach the cluster's log.
+        waiting: the number of changes that this worker has yet to report.
+        lost: the number of changes that will never reach the cluster's log.
     """
 
     cluster: str
@@ -527,7 +529,7 @@ class WorkerStatusTracker:
         self._topology = topology
 
     def record_epoch(self, ended: FinishedEpochSummary) -> None:
-        """Add a finished commit epoch to the status page, which keeps only recent epochs."""
+        """Add a finished transaction (epoch) to the status page's list of recent ones."""
         self._epochs = (ended, *self._epochs[: PAGE_EPOCHS_KEPT - 1])
         self._trend.committed(ended.records)
 

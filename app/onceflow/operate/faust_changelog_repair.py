@@ -41,7 +41,10 @@ _UNUSED_KEY = b'"onceflow: nobody has this key"'
 
 
 class ChangelogRepairResult(NamedTuple):
-    """The number of records appended to a changelog partition so that Faust can restore it."""
+    """The result of repairing one changelog partition for a rollback to Faust.
+
+    It says how many records were appended so that Faust can restore the partition.
+    """
 
     partition: Partition
     records: int

@@ -44,9 +44,10 @@ from onceflow.limits import ADMIN_S_MAX
 from onceflow.operate.target_app import CommandTarget
 
 _STABLE_OFFSETS_TIMEOUT_S = 3.0
-"""How long the lag command waits for an open transaction that blocks reading the offsets.
+"""How long ``onceflow lag`` waits for an open transaction to end.
 
-That normally takes milliseconds. After the timeout, the offsets are shown as pending.
+The transaction blocks reading the committed offsets, normally for milliseconds. After the timeout,
+the offsets are shown as pending.
 """
 
 
@@ -55,7 +56,10 @@ class CommittedOffsetState(StrEnum):
 
     COMMITTED = "committed"
     NOT_STARTED = "not_started"
-    """The group never committed an offset. Lag counts from the offset at which it would start."""
+    """The group has never committed an offset.
+
+    The lag is measured from the offset where the group would start reading.
+    """
     OUT_OF_LOG = "out_of_log"
     """The committed offset is out of range, due to retention or a recreated topic."""
     NOT_OURS = "not_ours"
@@ -110,9 +114,10 @@ class PartitionLag:
         committed: the committed offset, which is the next one to read; None if there is none yet.
         lag: last stable offset minus committed offset; 0 if only transaction markers are left.
         in_open_transactions: number of offsets beyond the last stable one.
-        age_s: how long the next record has been waiting; None if there is none, or if its timestamp
-            was not found in time.
-        last_commit: the latest commit marker; None if another program committed the offset.
+        age_s: how long the next record has been waiting; None if there is none, or if fetching its
+            timestamp timed out.
+        last_commit: the metadata that a worker stored with the committed offset; None if another
+            program committed the offset.
     """
 
     topic: str
@@ -296,8 +301,8 @@ def may_offsets_have_expired(
 ) -> bool:
     """Return whether Kafka may have deleted an application's committed offsets.
 
-    ``committed`` must cover every partition in the cluster. ``read`` has the application's input
-    partitions, and is empty if they are unknown.
+    ``committed`` must cover every partition in the cluster. ``read`` lists the application's input
+    partitions; pass an empty collection if they are unknown.
     """
     if read:
         return any(committed[each].offset is None for each in read)
@@ -358,9 +363,10 @@ def _describe_last_commit(marker: CommitMarker) -> LastCommitInfo:
 
 
 def try_parse_commit_marker(metadata: str) -> tuple[CommitMarker | None, bool]:
-    """Return the commit marker in an offset's metadata, and whether workers accept it.
+    """Parse the metadata that a worker stores with a committed offset (the commit marker).
 
-    The marker is None if the metadata has no valid marker.
+    Return the marker, or None if there is no valid one. Also return whether workers would accept
+    this metadata.
     """
     try:
         return parse_marker(metadata), True

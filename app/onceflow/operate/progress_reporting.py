@@ -20,9 +20,9 @@ def pluralize(count: int, noun: str) -> str:
 
 
 def create_progress_reporter(activity: str, print_line: PrintLine) -> ProgressCallback:
-    """Return a callback that prints progress at most every `_REPORT_INTERVAL_S`.
+    """Return a callback that prints progress at most once per `_REPORT_INTERVAL_S`.
 
-    Quick commands print nothing.
+    A command that finishes within the first interval prints no progress.
     """
     reported_s = time.monotonic()
 

@@ -45,14 +45,17 @@ Once the dead worker is fenced, the remaining transactions end within millisecon
 
 
 class EvidenceFencingMode(Enum):
-    """Whether to fence a worker before checking if its Kafka transaction was committed."""
+    """Two ways to check if a worker's Kafka transaction committed: only read, or fence first."""
 
     READ_ONLY = "look_only"
     FENCE = "fence"
 
 
 class TxnOutcomeVerdict(StrEnum):
-    """How a prepared sink transaction should be resolved, according to the evidence."""
+    """Says whether a prepared sink transaction should be committed, rolled back or left alone.
+
+    The verdict depends on whether the matching Kafka transaction was committed.
+    """
 
     COMMIT = "commit"
     ABORT = "abort"
@@ -92,7 +95,7 @@ class TxnCommitEvidence:
 
     @property
     def proofs(self) -> list[str]:
-        """One description per piece of evidence that the Kafka transaction was committed.
+        """Descriptions of the evidence that the Kafka transaction was committed.
 
         The list is empty if there is no such evidence.
         """
@@ -157,9 +160,11 @@ async def gather_commit_evidence(
 async def fetch_committed_epochs(
     runtime: EngineRuntime,
 ) -> dict[Incarnation, frozenset[CommitEpoch]]:
-    """Return, by worker instance, the epochs of committed transactions that had rows for sinks.
+    """Return which of each worker instance's transactions are known to be committed.
 
-    An epoch is missing once the metadata of the committed offsets no longer mentions it.
+    Transactions are identified by their number (epoch). Only those that wrote rows to sinks are
+    included. The source is the metadata of the committed offsets, so a transaction is missing once
+    that metadata no longer mentions it.
     """
     return collect_committed_epochs(await _read_all_commit_markers(runtime))
 

@@ -46,7 +46,11 @@ def open_topic_schemas(target: CommandTarget, topic: str) -> Generator[SchemaCac
 
 
 def decode_key_and_value(app: Any, key: bytes | None, value: bytes | None) -> dict[str, Any]:
-    """Return ``key_decoded`` and ``value_decoded``, each only if a registered schema decodes it."""
+    """Decode a record's key and value with their Schema Registry schemas.
+
+    Return a dict with ``key_decoded`` and ``value_decoded``. An item is omitted if no registered
+    schema can decode it.
+    """
     runtime = get_runtime(app)
     if runtime.context.settings.schema_registry is None:
         return {}

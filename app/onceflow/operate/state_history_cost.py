@@ -21,7 +21,10 @@ from onceflow.kafka.configuration import ClientConfig
 _HOUR_MS: Final = 3_600_000
 
 _RESTORED_PER_S: Final = 500_000
-"""Restore throughput of a worker, in 60-byte records per second, on a 2-core machine."""
+"""How many changelog records a worker restores per second.
+
+The figure is for 60-byte records on a 2-core machine.
+"""
 
 _SAMPLED_RECORDS: Final = 100
 """Number of records per partition that are sampled for their size."""

@@ -73,14 +73,14 @@ class AclResourceType(StrEnum):
 
 
 class AclPatternType(StrEnum):
-    """Whether an ACL applies to one name, or to all names that begin with it."""
+    """How a Kafka ACL matches resource names: exactly (literal) or by prefix."""
 
     LITERAL = "literal"
     PREFIXED = "prefixed"
 
 
 class AclNeededBy(StrEnum):
-    """Whether a Kafka ACL is needed by workers, or only by CLI commands."""
+    """Who needs a Kafka ACL: the workers, or only CLI commands."""
 
     WORKERS = "workers"
     COMMANDS = "commands"

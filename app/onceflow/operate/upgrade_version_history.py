@@ -68,9 +68,10 @@ class AppVersionFamily:
 
     @property
     def inherited_metadata(self) -> dict[Partition, OffsetBackupRecord]:
-        """The metadata records of all versions that must outlive the removal of a version.
+        """The metadata records that are kept even when an application version is removed.
 
-        They identify the removed versions and the obsolete dead-letter records.
+        They are collected from all versions. They identify the removed versions and the obsolete
+        dead-letter records.
         """
         return {
             key: at
@@ -91,7 +92,7 @@ class AppVersionFamily:
         ]
 
     def carries_state(self, standby: str) -> bool:
-        """Return whether a standby copies tables from the active version."""
+        """Return whether the inactive version ``standby`` copies tables from the active version."""
         is_newer = find_version_info(self.notes[standby]).after == self.active
         manifest = find_manifest(self.notes[standby if is_newer else self.active])
         return manifest is not None and manifest.carries_state
@@ -142,7 +143,11 @@ async def read_version_family(
 
 
 def _find_successor(version: str, metadata: Mapping[str, MetadataRecords]) -> str:
-    """Return the id of the next version on the way to the active version, or ""."""
+    """Return the id of the version that took over from ``version``, or that it shadows.
+
+    Return "" if there is none. Repeating this step leads to the active version of a blue/green
+    upgrade.
+    """
     for name, theirs in metadata.items():
         if name != version and version in find_retired_versions(theirs):
             return name
@@ -153,10 +158,13 @@ def _find_successor(version: str, metadata: Mapping[str, MetadataRecords]) -> st
 async def find_standby_copy_blockers(
     runtime: EngineComponents, *, has_same_layout: bool = True
 ) -> list[str]:
-    """Return an error message for each standby whose table copies a rewrite would invalidate.
+    """Return the reasons why a blue/green upgrade blocks a command that rewrites tables.
 
-    Pass ``has_same_layout=False`` if the command changes partition counts. Such a command is also
-    blocked on the standby, because both versions need equal counts.
+    An inactive version (a standby) may keep copies of the active version's tables. After a command
+    such as a reset, the copies would no longer match. There is one error message per such standby.
+
+    Pass ``has_same_layout=False`` if the command changes partition counts. It is then also blocked
+    when run on the standby, because both versions need equal counts.
     """
     own, family = str(runtime.app.conf.id), await read_version_family(runtime)
     concerned = [

@@ -28,7 +28,10 @@ from onceflow.schemas.registered_schema import UNION_TYPE, SchemaDefinition
 
 RECORD_TYPES: Final = ("record", "error")
 WRAPPER_NAME: Final = "onceflow_whole"
-"""The name of the Avro record that wraps a non-record schema, and of its only field."""
+"""The name of a one-field Avro record that wraps any schema that is not a record.
+
+The field has the same name.
+"""
 
 
 AvroDecoder: TypeAlias = Callable[[bytes, int], tuple[Any, int]]
@@ -72,7 +75,10 @@ def get_avro_type(schema: Any) -> Any:
 
 
 def is_avro_bytes_type(schema: Any) -> bool:
-    """Return whether a parsed Avro schema has the type ``bytes``, as a decimal may too."""
+    """Return whether a parsed Avro schema has the type ``bytes``.
+
+    This includes a decimal that is stored as bytes.
+    """
     return get_avro_type(schema) == "bytes"
 
 
@@ -417,9 +423,10 @@ def _create_fixed_reader(size: int) -> AvroDecoder:
 
 
 def _read_block_count(data: bytes, at: int) -> tuple[int, int]:
-    """Return the item count and first item position of an Avro array or map block.
+    """Read the header of a block of items in an Avro array or map.
 
-    A count of 0 ends the array or map.
+    Return the number of items, and the position of the first item. A count of 0 ends the array or
+    map.
     """
     count, at = read_long(data, at)
     if count < 0:

@@ -132,9 +132,10 @@ class _DefaultValueCounter:
     def __init__(self, named: Mapping[str, Any]) -> None:
         self._named = named
         self._counts: dict[tuple[str, int], float] = {}
-        """Maps (record name, ``id()`` of a default) to how many values the default expands to.
+        """Caches the number of values in each field default, including nested values.
 
-        A count in progress is infinity, so a default that contains itself exceeds the limit.
+        The key is (Avro record name, ``id()`` of the default). The entry is infinity while the
+        default is being counted, so a default that contains itself exceeds the size limit.
         """
 
     def count(self, schema: Any, value: Any) -> float:
@@ -254,9 +255,10 @@ def create_union_resolver(schema: Any, named: Mapping[str, Any]) -> UnionResolve
 
 
 def find_records_sharing_a_union(schema: Any, named: Mapping[str, Any]) -> dict[str, str]:
-    """Map the names of Avro record types that share a union to their full names.
+    """Find the Avro record types that appear in a union with other record types.
 
-    The keys are the full names (``shop.Order``) and the unambiguous short names (``Order``).
+    The result maps each full name (``shop.Order``) to itself. It also maps each unambiguous short
+    name (``Order``) to the full name.
     """
     search = _AmbiguousUnionScanner(named)
     search.has_ambiguous_union(schema)
@@ -292,7 +294,8 @@ class _AmbiguousUnionScanner:
     def has_ambiguous_union(self, schema: Any) -> bool:
         """Return whether an Avro type contains a union in which several types accept a dict.
 
-        A recursive record type counts too. This call updates ``names`` and ``is_nested``.
+        Also return True if it contains a recursive record type. This call updates ``names`` and
+        ``is_nested``.
         """
         if isinstance(schema, list):
             branches = cast("list[Any]", schema)
@@ -437,7 +440,8 @@ def create_avro_writer(
 ) -> tuple[Callable[[Any], bytes], SerializerInputTypes]:
     """Return a function that serializes values as Avro, and the input types that it accepts.
 
-    Each serialized value begins with ``prefix``. A record schema must have all fields of ``model``.
+    Each serialized value begins with ``prefix``. ``model`` describes the class of the values. If
+    the schema is an Avro record, it must have all fields of that class.
     """
     write_data = cast("Callable[..., None]", fastavro.schemaless_writer)
     parsed, named = parse_avro_schema_as_record(schema)

@@ -35,7 +35,11 @@ _extend = cast("Callable[[type, Mapping[str, object]], type[Validator]]", valida
 
 _REFERENCES = {"$ref", "$dynamicRef", "$recursiveRef"}
 _SHORT_BYTES = 100
-"""Added to a JSON value's length, so that short values get enough validation steps."""
+"""Extra bytes that are counted when the validation step limit of a JSON value is set.
+
+The limit is proportional to the value's length. Without the extra bytes, it would be too low for
+short values.
+"""
 
 
 class TimedPatternMatcher:
@@ -109,9 +113,10 @@ class _ValidationStepBudget:
 
 
 class _StepCountingSchemaDict(dict[str, Any]):
-    """A JSON Schema object with a ``$ref`` that counts each ``get`` as one validation step.
+    """A dict that counts each call of its ``get`` method as one validation step.
 
-    ``get`` raises ValueError once the value being validated has exceeded its step limit.
+    It holds a JSON Schema object that contains a ``$ref``. ``get`` raises ValueError once
+    validation of the current value has taken too many steps.
     """
 
     __slots__ = ("steps",)
@@ -146,7 +151,10 @@ def create_json_validator(schema: SchemaDefinition) -> Callable[[bytes], None]:
         return found
 
     def parse_schema(text: str) -> tuple[Any, str]:
-        """Parse a JSON Schema, and return it and the value of its removed ``$schema`` key."""
+        """Parse a JSON Schema, and remove its ``$schema`` key.
+
+        Return (the schema, the removed value).
+        """
         document: Any = json.loads(text, object_hook=add_step_counter_to_references)
         is_bare = isinstance(document, bool)
         # With "$schema", jsonschema would switch from our validator class to a standard one.

@@ -42,7 +42,10 @@ _LABELS: Final = {
 }
 
 _OPTION: Final = re.compile(r"(map_entry|packed|allow_alias|features)(\.\w+)?|(\(.+\))(\.\w+)?")
-"""Matches the Protobuf options that may be kept: encoding options and custom options."""
+"""Matches the names of Protobuf encoding options, like ``packed``, and custom options.
+
+The parser skips all other options.
+"""
 _DECIMALS: Final = "confluent.field_meta"
 
 

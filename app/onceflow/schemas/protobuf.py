@@ -63,7 +63,11 @@ the files as KNOWN_DEPENDENCIES in ProtobufSchema.java.
 _HIDDEN_MAP: Final = re.compile(r"\bmap\s*<")
 _MAP_OF_CONNECT: Final = re.compile(r"ConnectDefault\d+Entry")
 _SHORT_BYTES: Final = 20_000
-"""Added to a message's length, so that short messages may decode to enough fields."""
+"""Extra bytes that are counted when the field limit of a Protobuf message is set.
+
+The number of decoded fields is limited in proportion to the message's length. Without the extra
+bytes, the limit would be too low for short messages.
+"""
 
 _DEPTH_MAX: Final = 100
 """The maximum nesting depth of a message, which is Protobuf's own limit."""
@@ -169,8 +173,9 @@ class ProtobufSchema:
     ) -> tuple[Any, int]:
         """Return the message type of an encoded value, and where the message's bytes begin.
 
-        ``at`` is the position of the header that identifies the type (the message indexes). If the
-        header could denote two types, the type with the full name ``wanted`` is preferred.
+        ``value`` has a header at position ``at`` that identifies the type (the message indexes).
+        Clients number nested types differently, so two types may match. The type named ``wanted``
+        (a full name) is then preferred.
         """
         length = value[at]
         if not length:
@@ -199,9 +204,10 @@ class ProtobufSchema:
         return _choose_message_type_for_bytes(kinds, wanted, value[at:]), at
 
     def _list_nested_messages_in_java_order(self, kind: Any) -> list[Any]:
-        """List the message types nested in ``kind``, numbered as Java clients number them.
+        """List the message types nested in ``kind``, as Java clients would list them.
 
-        This module writes Java's indexes.
+        A type's position in the list is its message index in the wire format. Python and Go clients
+        may count differently, but this module writes the same indexes as Java.
         """
         inner = _list_nested_messages(kind)
         # Python and Go producers count the entry message generated for a map field. Java does not.

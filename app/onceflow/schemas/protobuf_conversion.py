@@ -40,9 +40,10 @@ _WRAPPERS: Final = {
         "Float": None,
     }.items()
 }
-"""Maps the name of each Protobuf wrapper message to the Python type that selects it.
+"""Maps Protobuf wrapper message names, such as ``StringValue``, to Python types.
 
-A wrapper that maps to None is never chosen automatically.
+This is used to choose a wrapper for a plain value. A wrapper that maps to None is never chosen
+automatically.
 """
 _FLOAT: Final = Struct("<f")
 _DIGITS_MAX: Final = int(AVRO_DECIMAL_BYTES_MAX * 2.4)
@@ -280,7 +281,10 @@ _DECODERS: Final[Mapping[str, Callable[[Any], Any]]] = {
     f"{_GOOGLE_PREFIX}Timestamp": lambda message: message.ToDatetime(tzinfo=UTC),
     f"{_GOOGLE_PREFIX}Any": _decode_any,
 }
-"""Maps the names of well-known Protobuf types to functions that return Python values."""
+"""Maps the names of well-known Protobuf types to decoder functions.
+
+Each function converts a message of that type to a Python value, such as a ``date``.
+"""
 
 _ENCODERS: Final[Mapping[str, FieldEncoder]] = {
     "google.type.Date": _encode_date,
@@ -378,7 +382,10 @@ class MessageReaderCache(dict[Any, FieldDecoder]):
 
 
 class MessageEncoderCache(dict[Any, FieldEncoder]):
-    """Maps message descriptors to functions that convert a dict to constructor arguments."""
+    """Caches one encoder function for each Protobuf message type.
+
+    An encoder converts a dict to the arguments for the message's constructor.
+    """
 
     def __init__(self, root: Any) -> None:
         super().__init__()

@@ -106,9 +106,9 @@ class SerializerInputTypes(NamedTuple):
 
     Fields:
         native_types: The types that the serializer accepts without conversion.
-        converted: Pairs of a type and the function that converts its values for the serializer.
-        records: For Avro unions with several record types, maps each accepted name of a record type
-            to its full name. None for other formats.
+        converted: Pairs of (type, conversion function).
+        records: Maps the short and full names of Avro record types to their full names. It covers
+            only record types that share a union. None for other formats.
     """
 
     native_types: frozenset[type] = SCALARS

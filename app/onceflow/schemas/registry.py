@@ -173,7 +173,7 @@ class RegistryClient:
         )
 
     def _to_client_schema(self, kind: str, text: str) -> Any:
-        """Build a Confluent ``Schema`` object that refers to the schema's registered imports."""
+        """Build a Confluent ``Schema`` object, with references to imported ``.proto`` files."""
         names: list[str] = []
         if kind == PROTOBUF:
             from onceflow.schemas.protobuf import list_imports  # noqa: PLC0415 - quick starts
@@ -218,10 +218,11 @@ class RegistryClient:
                 references[each.name] = found.schema.schema_str
 
     def _call_registry(self, call: Callable[[], Any], *, is_known: bool = True) -> Any:
-        """Run one Schema Registry request. Return the response, or None for a missing object.
+        """Run one Schema Registry request. Return the response, or None for "not found".
 
-        Pass ``is_known=False`` for a request that not every registry supports. Every 404 response
-        then gives None.
+        By default, a 404 response means "not found" only if it has a registry error code. With
+        ``is_known=False``, every 404 does. Use this for requests that some registries do not
+        support.
         """
         try:
             response = call()
@@ -286,7 +287,7 @@ def _check_registry_urls(urls: str) -> None:
 
 
 def _check_urls_use_tls(urls: str, token: str | None) -> None:
-    """Warn if a registry URL uses ``http://``, which ignores the configured TLS certificates.
+    """Warn if a registry URL uses ``http://`` although TLS certificates are configured.
 
     Raise ConfigError instead if credentials would be sent unencrypted.
     """

@@ -49,7 +49,7 @@ SCHEMA_READ_ERRORS: Final = (
     SyntaxError,
     struct.error,
 )
-"""The exceptions that readers raise for an invalid schema or for data that does not fit."""
+"""The exceptions that decoding raises if a schema is invalid or the data does not fit it."""
 
 _UNUSABLE_MAX: Final = 1_000
 """The maximum number of schema ids that are remembered as unusable.

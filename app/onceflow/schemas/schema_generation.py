@@ -95,7 +95,11 @@ def generate_json_schema(model: ModelDescription, describe: ModelDescriber) -> s
 
 
 def make_json_schema_compatible(text: str, latest: str) -> str:
-    """Adapt the generated JSON Schema ``text`` to be compatible with the subject's ``latest``."""
+    """Adapt the generated JSON Schema ``text`` so that the Schema Registry accepts it.
+
+    ``latest`` is the latest registered schema. If it allows additional properties, the result does
+    too.
+    """
     # Registries reject a schema that stops allowing additional properties.
     match json.loads(latest):
         case {"additionalProperties": False}:

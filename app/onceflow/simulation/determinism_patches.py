@@ -100,7 +100,7 @@ def make_libraries_deterministic(scheduler: Scheduler) -> Generator[None]:
 
 @cache
 def _find_patch_targets(module: str) -> list[tuple[dict[str, Any], str, object]]:
-    """Find a module's references to functions that a simulation replaces, like ``time.time``.
+    """Find where a module refers to functions that must be patched, such as ``time.time``.
 
     Return a (namespace, name, original function) tuple for each reference.
     """

@@ -49,8 +49,8 @@ class FaultKind(StrEnum):
     STALE_DISK = "stale_disk"
     """The worker restarts with an outdated copy of its data directory.
 
-    The worker is killed twice: to take the copy when the fault begins, and to restore it at the
-    end.
+    When the fault begins, the worker is killed and the copy is taken. When the fault ends, the
+    worker is killed again and the copy is restored.
     """
     COMMIT_REQUEST_LOST = "commit_request_lost"
     COMMIT_RESPONSE_LOST = "commit_response_lost"
@@ -97,7 +97,10 @@ class Fault:
 
 
 POINT_WAIT_S: Final = 1.5
-"""How long a fault waits for a worker to reach its crash point before it is injected anyway."""
+"""How long a simulated fault waits for a worker to reach a chosen step of a commit.
+
+If no worker reaches that step (the crash point) in time, the fault is injected anyway.
+"""
 
 SKEW_S: Final = 20.0
 """The number of seconds by which a clock fault sets a worker's wall clock ahead or back."""
@@ -118,7 +121,10 @@ _LONG_DURATIONS_S: Final = {
     FaultKind.UNKNOWN_COMMIT: (COMMIT_S_MAX + 2,),
     FaultKind.UNKNOWN_ABORT: (COMMIT_S_MAX + 2,),
 }
-"""Replaces ``_DURATIONS_S`` for faults that matter most if they outlast a restart or a timeout."""
+"""The possible durations of certain fault kinds, used instead of ``_DURATIONS_S``.
+
+These faults matter most when they last longer than a restart or a timeout.
+"""
 
 _SINK_FAULTS: Final = (FaultKind.SINK_OUTAGE, FaultKind.LOSSY_SINK)
 

@@ -38,9 +38,10 @@ _SCRATCH: Final = "ONCEFLOW_SIMULATION_DIRECTORY"
 _MEMORY_DISK: Final = Path("/dev/shm")  # noqa: S108 - only the parent of a private directory
 _END_OF_REQUESTS: Final = 113
 _END_OF_RUNS: Final = 114
-"""The exit code with which a simulation child process asks to be replaced by a new child.
+"""The exit code of a child process that has run its share of the simulations.
 
-Any code other than this and ``_END_OF_REQUESTS``, even 0, means that the simulated code exited.
+The parent then forks a new child. The only other expected code is ``_END_OF_REQUESTS``. Any other
+code, even 0, means that the simulated code ended the process.
 """
 
 

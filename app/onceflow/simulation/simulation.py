@@ -28,16 +28,17 @@ _POLL_S: Final = 0.05
 
 _WAKEUP_DELAYS_S: Final = (0.00005, 0.0005, 0.003)
 _CLOCK_READS_S: Final = (0.000001, 0.000001, 0.00002, 0.0003)
-"""The possible virtual durations of one clock reading, which model the machine's load.
+"""The possible amounts of virtual time that pass whenever code reads the clock.
 
-Each simulation picks one at random.
+Each simulation picks one at random. A larger value models a busier machine.
 """
 
 
 class GuaranteeViolation(NamedTuple):
-    """A violation of a processing guarantee that was found in a simulation.
+    """Describes how a simulation violated a processing guarantee, such as exactly-once.
 
-    When a simulation is repeated with fewer faults, the same ``kind`` means the same failure.
+    A failing simulation may be repeated with fewer faults. Two violations then count as the same
+    failure if their ``kind`` is equal.
     """
 
     kind: str

@@ -47,9 +47,9 @@ The long latencies let faults happen in the middle of a call.
 """
 
 _LATE_S: Final = (0.05, 0.5, 2.0, 12.0)
-"""The possible delays of a request whose client was killed or has disconnected.
+"""The possible delays of a database request that arrives after its client is gone.
 
-The longest delay is longer than a rebalance.
+The client was killed or has disconnected. The longest delay is longer than a rebalance.
 """
 
 _NO_MARKER: Final = MarkerRow(CommitEpoch(0), Standing.ACTIVE)
@@ -72,7 +72,10 @@ class _DatabaseRequest(Generic[T]):
 
 @dataclass(slots=True)
 class _SinkBookkeepingTables:
-    """The simulated database's two-phase commit and outbox state for one application's sink."""
+    """The internal tables that one application's sink keeps in the simulated database.
+
+    They hold the sink's state for two-phase commit and for the outbox.
+    """
 
     prepared: dict[BranchId, list[Any]] = field(default_factory=dict[BranchId, list[Any]])
     preparing: dict[BranchId, _DatabaseRequest[None]] = field(default_factory=dict[BranchId, Any])
@@ -178,8 +181,8 @@ class SimulatedDatabase:
     def decode_and_check_rows(self, messages: Sequence[bytes], culprit: int | None) -> list[Any]:
         """Decode outbox messages into rows, and check the rows against the table's constraint.
 
-        Raise `RowsRefused` for invalid data. The error may carry ``culprit``, the caller's index
-        for these messages.
+        Raise `RowsRefused` for invalid data. ``culprit`` is an index that tells the caller which
+        messages failed. The error sometimes omits it, as with a deferred constraint.
         """
         try:
             rows = [
@@ -416,9 +419,10 @@ class SimulatedOutboxSink(OutboxSink):
         self._transaction = None
 
     def _compute_next_progress(self, runs: Sequence[OutboxRun]) -> dict[int, Progress]:
-        """Return each outbox partition's next offset after applying these batches of messages.
+        """Compute how far each outbox partition is applied once ``runs`` has been written.
 
-        Nothing is stored yet. Raise `ProgressMoved` if another worker has changed a stored offset.
+        Each run is a batch of messages from one partition. The new offsets are returned, not
+        stored. Raise `ProgressMoved` if another worker has changed a stored offset.
         """
         progress = dict(self._tables.progress)
         for run in runs:

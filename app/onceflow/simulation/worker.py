@@ -21,12 +21,16 @@ RESTART_S: Final = 0.2
 """The default delay before a simulated worker restarts after its process has exited."""
 
 _BACKOFF_S: Final = 0.1
-"""Scales the restart delay that grows with each crash, to keep crash loops cheap to simulate."""
+"""The base of the extra delay before a simulated worker restarts after repeated crashes.
+
+The delay is this value times the square of the number of earlier crashes. It keeps crash loops
+cheap to simulate.
+"""
 
 _NAMES: Final = "names"
-"""The subdirectory of a worker's data directory in which the worker's name is stored.
+"""The name of the data subdirectory that stores the worker's name.
 
-Simulated backups skip it, because the name is valid only in the file with the original inode.
+Simulated backups skip it. The stored name is tied to its file's inode, so a copy is not valid.
 """
 
 

@@ -43,7 +43,7 @@ class OnRefused(StrEnum):
     STOP = "stop"
     """Exit with code 1 when a row is rejected.
 
-    The worker exits again at every start until the cause is fixed.
+    After each restart, the worker exits again until the cause is fixed.
     """
 
 
@@ -253,10 +253,10 @@ class OutboxSink(ABC):
 
     @abstractmethod
     def untold(self, numbers: AbstractSet[int]) -> list[RefusedMessage]:
-        """Return rejected messages that have not been copied to the dead-letter queue yet.
+        """Return rejected outbox messages that are not in the dead-letter queue yet.
 
         Args:
-            numbers: The numbers of the outbox partitions whose rejected messages are returned.
+            numbers: The outbox partitions to search, by partition number.
 
         Returns:
             At most 100 `RefusedMessage` objects, ordered by partition and offset.
@@ -279,9 +279,9 @@ class OutboxSink(ABC):
     def delete_bookkeeping(self) -> bool:
         """Delete the outbox offsets that this application's sink has stored in the target.
 
-        Implementing this method is optional. `onceflow upgrade finish` calls it for an application
-        version that has no workers and has delivered all rows. The method must not touch the sink's
-        output rows.
+        Implementing this method is optional. After a blue/green upgrade, `onceflow upgrade finish`
+        calls it for an application version that has no workers and has delivered all rows. The
+        method must not touch the sink's output rows.
 
         Returns:
             True if the offsets are deleted. The default returns False.

@@ -254,10 +254,10 @@ class Participant(ABC):
         """
 
     def delete_bookkeeping(self) -> bool:
-        """Delete the marker rows in which this sink has recorded the application's commits.
+        """Delete this application's marker rows, which record each worker's last commit.
 
-        Implementing this method is optional. `onceflow upgrade finish` calls it for an application
-        version that has no workers and no prepared transactions.
+        Implementing this method is optional. After a blue/green upgrade, `onceflow upgrade finish`
+        calls it for an application version that has no workers and no prepared transactions.
 
         The method must not touch the sink's output rows. Keep the marker rows of fenced workers,
         because a delayed request from a fenced worker must still fail.

@@ -130,7 +130,7 @@ def quote_identifier(name: str) -> str:
 def format_column_definitions(
     columns: Mapping[str, str], key: Sequence[str], quote: Callable[[str], str] = quote_identifier
 ) -> str:
-    """Return the column list of a CREATE TABLE statement for a sink's ``create_table``."""
+    """Format a sink's ``create_table`` argument as the column list for CREATE TABLE."""
     parts = [f"{quote(name)} {definition}" for name, definition in columns.items()]
     if key:
         parts.append(f"PRIMARY KEY ({', '.join(map(quote, key))})")
@@ -259,7 +259,10 @@ def _has_pydantic_dataclass(value: Any) -> bool:
 
 
 def to_json_text_rejecting_nan(value: object, encoded: bytes) -> str:
-    """Return the JSON ``encoded`` as a string, after `reject_non_finite_floats` accepts it."""
+    """Return the JSON bytes ``encoded`` as a string; raise if ``value`` has NaN or infinity.
+
+    ``encoded`` is the JSON form of ``value``. `reject_non_finite_floats` does the check.
+    """
     reject_non_finite_floats(value, encoded)
     return encoded.decode()
 

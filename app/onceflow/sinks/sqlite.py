@@ -164,9 +164,10 @@ def get_column_affinity(type_name: str) -> ColumnAffinity | None:
 
 
 def _convert_losslessly_for_affinity(affinity: ColumnAffinity, plain: Any, value: object) -> Any:
-    """Return ``plain`` in a form that a column of this affinity stores without loss, or None.
+    """Return ``plain`` in a form that an SQLite column stores without loss, or None.
 
-    ``plain`` is the original ``value``, converted to a type that SQLite supports.
+    ``affinity`` is the column's type affinity. ``plain`` is the original ``value``, converted to a
+    type that SQLite supports.
     """
     if type(plain) is float:
         # SQLite's own text would be shorter, so that two keys might become one.
@@ -183,9 +184,10 @@ def _convert_losslessly_for_affinity(affinity: ColumnAffinity, plain: Any, value
 
 
 def _is_text_preserved(affinity: ColumnAffinity, text: str, value: object) -> bool:
-    """Return whether a numeric SQLite column keeps ``text`` intact; ``"007"`` would become 7.
+    """Return whether a numeric SQLite column would store ``text`` without changing it.
 
-    If the original ``value`` is a Decimal, only the number must stay the same.
+    For example, ``"007"`` would become 7. ``text`` was converted from ``value``. If ``value`` is a
+    Decimal, the spelling may change, as long as the number stays the same.
     """
     if _NUMBER.fullmatch(text.strip()) is None:
         return True

@@ -52,9 +52,10 @@ def _key_from_json(spelled: str | list[str]) -> bytes:
 
 
 def pack_subscriber(subscriber: ForeignKeySubscriber) -> bytes:
-    """Return the store key that records that a left-table entry refers to a right-table key.
+    """Encode a subscriber of a foreign-key join as a key for the state store.
 
-    The store key is the JSON list ``["asks", right key, left partition, left key]``.
+    A subscriber is a left-table entry that refers to a right-table key. The result is the JSON list
+    ``["asks", right key, left partition, left key]``.
     """
     return b'["asks",%b,%d,%b]' % (
         _key_to_json(subscriber.wanted),
@@ -93,7 +94,11 @@ This range sorts after `SUBSCRIBER_RANGE`.
 
 
 def pack_pending_notification_key(right_key: bytes) -> bytes:
-    """Return the store key that tracks the unsent notifications for a right-table key."""
+    """Return the store key that marks ``right_key`` as having unsent notifications.
+
+    When a right-table value changes, a foreign-key join must notify the matching left-table
+    entries.
+    """
     return b'["left",%b]' % _key_to_json(right_key)
 
 
@@ -113,10 +118,11 @@ def unpack_key_ranges(row: bytes) -> tuple[KeyRange, ...]:
 
 
 def pack_subscription_state(state: SubscriptionState) -> bytes:
-    """Encode a left-table entry's subscription to a right-table key in a foreign-key join.
+    """Encode the state of one left-table entry in a foreign-key join.
 
-    Line 1 identifies the subscription, and line 2 has the response status. The right-table value
-    follows.
+    The entry subscribes to a right-table key, and the right table responds with that key's value.
+    Line 1 identifies the subscription, and line 2 has the status of the response. The right-table
+    value follows.
     """
     (key, number, version), status, right = state
     return b"%d %d %b\n%b\n%b" % (
@@ -141,7 +147,11 @@ def unpack_subscription_state(row: bytes) -> SubscriptionState:
 
 
 def is_same_subscription(row: bytes, other: bytes) -> bool:
-    """Return whether two encoded subscription states refer to the same subscription."""
+    """Return whether two results of `pack_subscription_state` are for the same subscription.
+
+    In a foreign-key join, a left-table entry subscribes to a right-table key. The response to the
+    subscription is not compared.
+    """
     return other.startswith(row[: row.index(b"\n") + 1])
 
 

@@ -19,9 +19,10 @@ empty if the record has a match or needs no timer.
 
 
 class BufferedRecordBlock(list[BufferedRecord]):
-    """The records that a join has buffered for one key in one time interval.
+    """A list of records that a stream-stream join has buffered, in order of arrival.
 
-    All records come from the same side of the join. They are in order of arrival.
+    All records have the same key, come from the same side of the join, and fall in the same time
+    interval.
     """
 
     __slots__ = ("size_bytes",)

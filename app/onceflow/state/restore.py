@@ -44,9 +44,10 @@ class StoreKeyLayout(Enum):
 
     @property
     def is_permanent(self) -> bool:
-        """Whether the table has no windows, so that its changelog must keep entries forever.
+        """Whether the table's entries are permanent, which is true if it has no windows.
 
-        For a windowed table, Faust lets the topic's retention delete old windows.
+        The changelog must then keep them forever. For a windowed table, Faust lets the topic's
+        retention delete old windows.
         """
         return self in {StoreKeyLayout.PLAIN, StoreKeyLayout.SETS}
 

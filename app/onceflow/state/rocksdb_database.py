@@ -58,7 +58,9 @@ _MISSING = "No such file or directory"
 
 
 def translate_rocksdb_error(error: Exception, path: Path) -> Exception:
-    """Convert a rocksdict error of the store at ``path``, and clear its traceback's frames.
+    """Convert an error from the RocksDB store at ``path`` to an onceflow error.
+
+    The frames in the original error's traceback are also cleared.
 
     Returns:
         ConfigError if the store is open elsewhere. TaskCorrupted if the store must be wiped and
@@ -97,7 +99,7 @@ def build_store_locked_error(path: Path, details: str) -> ConfigError:
 
 
 _MEMTABLE_SHARE = 4
-"""The memtables may use at most the state stores' memory budget divided by this number.
+"""Limits memtable memory: 4 means at most a quarter of the state stores' memory budget.
 
 The rest goes to the block cache, where memory speeds up reads more.
 """
@@ -107,9 +109,10 @@ _STALL_STEP_S = 0.001
 
 _ARENA_BYTES = 64 * 1024
 _ARENA_BYTES_MIN = 4 * 1024
-"""The smallest block in which a memtable allocates. A tight budget shrinks blocks to this size.
+"""The minimum size of the memory blocks that a RocksDB memtable allocates.
 
-With RocksDB's default of 1 MB, a few rows per table would exceed the budget and stall every write.
+The blocks are made smaller when the memory budget is tight. With RocksDB's default of 1 MB, a few
+rows per table would exceed the budget and stall every write.
 """
 
 _MEMTABLE_BYTES = 4 * 1024 * 1024
@@ -126,7 +129,7 @@ the time of an agent that mostly sees new keys.
 """
 
 _FILTERS_SHARE = 4
-"""The memtables' Bloom filters may use at most the memtable budget divided by this number.
+"""Limits the memtables' Bloom filters: 4 means at most a quarter of the memtable budget.
 
 The limit is needed because even an idle memtable has a filter.
 """
@@ -141,19 +144,20 @@ memtables long before that.
 _L0_MERGE_FILES = 8
 _L1_BYTES = 16 * 1024 * 1024
 _FILE_BYTES = 8 * 1024 * 1024
-"""The target size of a level-1 SST file, tuned with ``_L0_MERGE_FILES`` and ``_L1_BYTES``.
+"""The target size of an SST file in RocksDB's level 1.
 
-With RocksDB's default level 1 of 256 MB, every compaction would rewrite the whole table. For 12
-tables of 16 MB, this tuning cuts CPU time per row from 1.8 to 1.1 us, and write stalls to a third.
+This size is tuned together with ``_L0_MERGE_FILES`` and ``_L1_BYTES``. With RocksDB's default level
+1 of 256 MB, every compaction would rewrite the whole table. For 12 tables of 16 MB, the tuning cuts
+CPU time per row from 1.8 to 1.1 us. Write stalls drop to a third.
 """
 
 _L1_BYTES_MAX = 64 * 1024 * 1024
 _L1_TOTAL_BYTES = 512 * 1024 * 1024
-"""The total size of RocksDB's level 1 for all tables. One table gets at most ``_L1_BYTES_MAX``.
+"""The combined size of RocksDB's level 1, which is divided among all tables.
 
-A large level 1 saves a busy table one level: at 0.8 GB, compactions rewrite 250 instead of 550
-bytes per changed 80-byte row. The total is limited because a rarely written table rewrites its
-whole level 1 for a few rows.
+One table gets at most ``_L1_BYTES_MAX``. With a large level 1, a busy table needs one level fewer.
+In a table of 0.8 GB, compactions then rewrite 250 bytes per changed 80-byte row, instead of 550.
+The total is limited, because a rarely written table rewrites its whole level 1 for a few rows.
 """
 
 _RESERVED_FILES = 10
@@ -272,7 +276,10 @@ class StoreMemoryBudget:
 
     @contextmanager
     def force_flush_on_write(self) -> Generator[None, None, None]:
-        """Make a write in the ``with`` block start an atomic background flush of its store."""
+        """Force RocksDB to flush any store that is written inside the ``with`` block.
+
+        The flush runs in the background, and covers all of the store's tables atomically.
+        """
         # A full write buffer triggers an atomic flush. flush() in rocksdict 0.3.29 covers only one
         # column family, even with atomic_flush, so an offset could reach the disk without its rows.
         self._write_buffers.set_buffer_size(1)

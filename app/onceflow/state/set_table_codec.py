@@ -62,17 +62,19 @@ Earlier versions of onceflow wrote the set's key as raw bytes instead of JSON.
 
 
 def build_set_key_prefix(inner: bytes, bounds: bytes = b"") -> bytes:
-    """Return the prefix that the store keys of all members of one set share.
+    """Return the common prefix of the store keys that hold one set's members.
 
-    ``inner`` is the set's table key, as JSON. ``bounds`` is the encoded window, or empty.
+    Each member has its own store key. ``inner`` is the set's key in the table, as JSON. ``bounds``
+    is the encoded window, or empty.
     """
     return bounds + len(inner).to_bytes(_LENGTH_BYTES, "big") + inner
 
 
 def build_set_key_range_end(prefix: bytes) -> bytes:
-    """Return a store key that sorts after the store keys of all members of one set.
+    """Return the upper bound for a scan over the members of one set.
 
-    ``prefix`` is the prefix that those store keys share; see `build_set_key_prefix`.
+    Each member has its own store key, which begins with ``prefix``; see `build_set_key_prefix`. The
+    result sorts after all these keys.
     """
     # A member is JSON text, whose bytes are below 0xff.
     return prefix + b"\xff"

@@ -107,10 +107,10 @@ class StoreMetadata:
     positions: dict[str, int] = field(default_factory=dict[str, int])
     """The next changelog offset to restore, for each table that has rows."""
     as_of_ms: dict[str, int] = field(default_factory=dict[str, int])
-    """Maps table names to the time at which the table was last caught up with its changelog.
+    """Maps table names to the time when each table was last caught up with its changelog.
 
-    Only tables that are being loaded from their changelog have an entry. For all other tables, that
-    time is ``applied_ms``.
+    Only tables that are being loaded from their changelog have an entry. All other tables were last
+    caught up at ``applied_ms``, when the last transaction was written to the store.
     """
 
     def get_last_caught_up_ms(self, table: str) -> int | None:
@@ -129,7 +129,7 @@ def find_rebuild_reasons(
     now_ms: int,
     trusted_for_ms: int,
 ) -> dict[str, RebuildReason]:
-    """Map each table whose local state must be restored again to the reason.
+    """Find the tables that must be rebuilt from the changelog; return {table: reason}.
 
     The key ``"*"`` means the whole store. A table is trusted for ``trusted_for_ms`` after it last
     caught up with its changelog.
@@ -191,9 +191,10 @@ APP_ROW = b"app"
 CLUSTER_ROW = b"cluster"
 APPLIED_ROW = b"applied_ms"
 FLUSHED_ROW = b"flushed_ms"
-"""The metadata key that a store writes to flush, because only a write starts an atomic flush.
+"""A metadata key that is written only to trigger a flush of the state store.
 
-Its value is the time at which the oldest unflushed row was written.
+An atomic flush can be started only by a write. The stored value is the write time of the oldest
+unflushed row.
 """
 
 _TOPIC_PREFIX = b"topic/"

@@ -181,10 +181,11 @@ class TaskStore(StoreReader):
         return False
 
     def apply(self, changes: Mapping[str, TableChanges], *, now_ms: int) -> None:
-        """Write the rows and changelog offsets of one epoch to the store, atomically.
+        """Write the rows and changelog offsets of one transaction to the store, atomically.
 
-        Call this only after Kafka has committed the epoch and every table is restored. It marks all
-        tables as caught up at ``now_ms``, even if ``changes`` is empty.
+        Call this only after Kafka has committed the transaction and every table is restored. The
+        call marks all tables as caught up with their changelogs at ``now_ms``, even if ``changes``
+        is empty.
 
         Raises:
             TaskCorrupted: RocksDB found damaged files. Close the store, open it again and restore
@@ -244,8 +245,8 @@ class TaskStore(StoreReader):
     ) -> Iterator[None]:
         """Enable a table's TTL index, and first rebuild the index if it is outdated.
 
-        This generator yields between chunks, so that the event loop can run. It raises like
-        ``apply``.
+        A rebuild works in chunks. This generator yields after each chunk, so that the event loop
+        can run. Raises the same errors as ``apply``.
         """
         name = ttl_index.ttl_index_name(table)
         index = self._database.add_table(name, self._budget)

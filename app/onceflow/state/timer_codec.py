@@ -39,16 +39,16 @@ from onceflow.state.window_key_codec import (
 )
 
 ROWS_FROM = encode_window_bounds(END_OF_TIME_S, END_OF_TIME_S)
-"""The prefix of the store keys of all rows that hold timers or session windows.
+"""The store key prefix of every row that holds timers or session windows.
 
 The same table also has index entries, which record when each row is due. All index entries sort
 before this prefix.
 """
 
 LEGACY_INDEX_VALUE = b"1"
-"""The constant value that earlier versions of onceflow stored in timer index entries.
+"""The value that earlier versions of onceflow stored in every timer index entry.
 
-It does not show whether the table holds timers or session windows.
+The current value shows whether a table holds timers or session windows. This old value does not.
 """
 
 _EMPTY = -1
@@ -56,21 +56,29 @@ _PAGE = re.compile(rb'\{"":-?\d+,"of":(.*)\}', re.DOTALL)
 
 
 def session_page_key(row_key: bytes, last_ms: int) -> bytes:
-    """Return the store key of a page: a row for the sessions that overflow the row ``row_key``.
+    """Return the store key of an extra row (a page) for a key with many session windows.
 
-    ``last_ms`` identifies the page.
+    ``row_key`` is the store key of that key's main row. ``last_ms`` tells its pages apart.
     """
     return b'%b{"":%d,"of":%b}' % (ROWS_FROM, last_ms, row_key[BOUNDS_BYTES:])
 
 
 def to_main_row_key(store_key: bytes) -> bytes:
-    """Return the store key of a session page's main row. Other keys are returned unchanged."""
+    """Convert the store key of an extra row of session windows to that of the main row.
+
+    A table key with many sessions has one main row and extra rows (pages). A store key that does
+    not belong to a page is returned unchanged.
+    """
     page = _PAGE.fullmatch(store_key, BOUNDS_BYTES)
     return store_key if page is None else store_key[:BOUNDS_BYTES] + page[1]
 
 
 def timer_index_key(row_key: bytes, index_time_ms: int) -> bytes:
-    """Return the store key of the index entry that schedules a check of a row's timers."""
+    """Return the key under which the timer index lists the row ``row_key``.
+
+    The index is sorted by time. This entry causes the row's timers to be checked at
+    ``index_time_ms``.
+    """
     encoded_time = encode_sortable_seconds(index_time_ms / 1000)
     return encoded_time + encoded_time + row_key[BOUNDS_BYTES:]
 

@@ -1,7 +1,7 @@
-"""Encodes when an entry of a table with a TTL was last written, and builds TTL index keys.
+"""Encodes write times for tables with a TTL, and builds the keys of the TTL index.
 
-The write time is appended to the entry's JSON value, encoded as whitespace. JSON parsers skip
-whitespace, so a table stays readable when its TTL is added or removed. The time is part of the
+The time of an entry's last write is appended to its JSON value, encoded as whitespace. JSON parsers
+skip whitespace, so a table stays readable when its TTL is added or removed. The time is part of the
 changelog record, so it survives a restore, a rescale or an upgrade.
 
 The time is a base-4 number with 24 digits. Each digit is one of four whitespace characters. Encoded
@@ -38,7 +38,7 @@ _DIGIT_GROUPS: Final = [bytes(group) for group in product(_DIGITS, repeat=6)]
 _ENDINGS: Final = [group + WRITE_TIME_SUFFIX for group in _DIGIT_GROUPS]
 
 _ZERO_MS: Final = -(1 << 46)
-"""The origin from which the write times of a table with a TTL are counted, in Unix ms.
+"""The Unix time in ms that is encoded as 0 when a table with a TTL stores a write time.
 
 It lies long before the earliest valid timestamp, so that encoded times are never negative.
 """
@@ -46,9 +46,9 @@ It lies long before the earliest valid timestamp, so that encoded times are neve
 _NUMBER_MAX: Final = (1 << 48) - 1
 
 NO_WRITE_TIME: Final = _DIGITS[:1] * TIME_DIGITS
-"""The time prefix in the TTL index for rows that were written before the table had a TTL.
+"""A placeholder that TTL index keys use for a row without a write time.
 
-These rows have no write time, and sort first in the index.
+Such a row was written before the table had a TTL. The placeholder sorts before all real times.
 """
 
 INDEX_END: Final = b"\xff"

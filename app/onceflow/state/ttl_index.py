@@ -62,9 +62,10 @@ def ttl_index_name(table: str) -> str:
 
 
 def encode_changelog_offset(offset: int | None, layout: TtlIndexLayout) -> bytes:
-    """Encode the layout of a TTL index, and the changelog offset up to which it is complete.
+    """Encode the metadata of a TTL index: a changelog offset and the index's layout.
 
-    The result is stored under `CHANGELOG_OFFSET_KEY`. ``offset`` is None for an empty changelog.
+    The index covers all writes to its table before ``offset``, which is None for an empty
+    changelog. The result is stored under `CHANGELOG_OFFSET_KEY`.
     """
     return b"%d %b" % (offset or 0, layout.value)
 

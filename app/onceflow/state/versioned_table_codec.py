@@ -41,31 +41,37 @@ from onceflow.state.window_key_codec import (
 )
 
 HEADS_FROM: Final = encode_window_bounds(END_OF_TIME_S, 0.0)
-"""The prefix of the store keys of the rows that hold each key's latest version.
+"""The store key prefix of the rows that hold current values in a versioned table.
 
-These rows are the heads of the version trees. All other rows sort before this prefix.
+Each table key has one such row, called the head of its version tree. All other rows sort before
+this prefix.
 """
 
 
 @lru_cache(maxsize=4096)
 def _encode_version_node_address(address: VersionNodeAddress) -> bytes:
-    """Encode the end time and level of a version tree node as a 16-byte store key prefix.
+    """Encode a tree node's address (its end time and level) as a 16-byte store key prefix.
 
-    The result is cached, because many table keys have nodes with the same address.
+    A versioned table keeps each key's past values in a tree. The result is cached, because many
+    table keys have nodes with the same address.
     """
     return encode_window_bounds(address.end_ms / 1000, -1.0 - address.level)
 
 
 def build_version_node_key(address: VersionNodeAddress, text: bytes) -> bytes:
-    """Return the store key of a node in the tree that holds a table key's past versions.
+    """Return the store key of one tree node in a versioned table.
 
-    ``text`` is the table key as JSON.
+    Such a table keeps each key's past values in a tree. ``text`` is the table key as JSON.
     """
     return _encode_version_node_address(address) + text
 
 
 def split_version_node_key(store_key: bytes) -> tuple[VersionNodeAddress, bytes]:
-    """Split a version tree node's store key into the node's address and the JSON table key."""
+    """Split the store key of a tree node into (node address, table key as JSON).
+
+    A versioned table keeps each key's past values in a tree. The address locates a node in that
+    tree.
+    """
     end_s, level = (
         decode_sortable_seconds(store_key[:8]),
         decode_sortable_seconds(store_key[8:BOUNDS_BYTES]),
@@ -79,9 +85,10 @@ _LEVELS: Final = frozenset(
 
 
 def is_version_node_key(store_key: bytes) -> bool:
-    """Return whether a store key belongs to a node in the tree of a key's past versions.
+    """Return whether a store key belongs to a tree node of a versioned table.
 
-    Such a store key has a tree level in the place where a windowed key has the window end.
+    Such a table keeps each key's past values in a tree. A node's store key looks like the key of a
+    window, but holds the tree level instead of the window end.
     """
     return store_key[8:BOUNDS_BYTES] in _LEVELS
 
@@ -91,7 +98,11 @@ def _size_or_none(row: bytes | None) -> int | None:
 
 
 def pack_version_row(content: VersionTreeHead | VersionNode) -> bytes:
-    """Encode the head or a node of a key's version tree as a value for the state store."""
+    """Encode one row of a versioned table as a value for the state store.
+
+    Each table key has a tree of rows. The head holds the latest version, and the other nodes hold
+    the past versions.
+    """
     if isinstance(content, VersionTreeHead):
         since_ms, row = content.latest
         head = [since_ms, _size_or_none(row), *content.levels]
@@ -107,9 +118,10 @@ def pack_version_row(content: VersionTreeHead | VersionNode) -> bytes:
 
 
 def unpack_version_row(packed: bytes) -> VersionTreeHead | VersionNode:
-    """Decode a stored value into the head or a node of the tree of a key's versions.
+    """Decode one stored row of a versioned table.
 
-    The value may begin with whitespace that encodes the key's type. This prefix is skipped.
+    Each table key has a tree of rows. The head holds the latest version, and the other nodes hold
+    the past versions. Leading whitespace, which encodes the key's type, is skipped.
     """
     first, _, values = packed.lstrip().partition(b"\n")
     entries = orjson.loads(first)

@@ -110,7 +110,10 @@ def split_window_key(store_key: bytes) -> WindowKeyParts:
 
 
 def expired_key_range(table: str, horizon_start_s: float) -> tuple[bytes, bytes]:
-    """Return the store key range ``[start, stop)`` of windows that start before the horizon."""
+    """Return the range ``[start, stop)`` of store keys that holds all expired windows.
+
+    A window is expired if it starts before ``horizon_start_s``.
+    """
     invariant(
         math.isfinite(horizon_start_s),
         "INV-KEY-1: an expiry horizon must be a finite number",
@@ -133,7 +136,7 @@ A closed window is never reopened.
 """
 
 SIDES_KEY = build_window_store_key(b'"sides"', END_OF_TIME_S, 3 * END_OF_TIME_S)
-"""The reserved store key under which a join records which topics are left and right.
+"""A reserved store key that records which topics are a join's left and right inputs.
 
 This key sorts after all other store keys.
 """
@@ -225,9 +228,10 @@ def _convert_uncached_key(key: bytes, cut: int) -> bytes:
 
 
 def _parse_bounds(key: bytes, suffix: bytes) -> bytes:
-    """Encode a changelog key's ``suffix``, ``,[start,end]]``, as the bounds of a store key.
+    """Parse the window bounds of a changelog key, and encode them as a store key prefix.
 
-    Raise DeserializationError if the key does not have the format of a windowed table.
+    ``suffix`` is the end of ``key``, in the form ``,[start,end]]``. Raise DeserializationError if
+    the key does not have the format of a windowed table.
     """
     try:
         parsed: object = orjson.loads(suffix.rstrip()[1:-1]) if key.startswith(b"[") else None

@@ -49,9 +49,10 @@ EXIT_NOT_NEEDED = 0
 
 
 def build_coordinator_app_args(app_path: str) -> list[str]:
-    """Return the command-line arguments that make the coordinator process import ``app_path``.
+    """Return the command-line arguments that pass ``app_path`` to the coordinator process.
 
-    The application determines whether a coordinator is needed, and where its data is stored.
+    That process imports the application to learn whether a coordinator is needed, and where to
+    store its data.
     """
     return [f"--app={app_path}"]
 

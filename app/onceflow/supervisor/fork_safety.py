@@ -1,4 +1,4 @@
-"""Detects whether an application computes values at import time that make forking unsafe.
+"""Detects whether worker processes can safely be forked after an application's import.
 
 Forked workers inherit everything that was computed during the import. For example, all workers
 would get the same random numbers, the same generated names, and the parent's process id. A
@@ -37,10 +37,10 @@ _PER_PROCESS_CALLS: Final[dict[object, str]] = {
 _HARMLESS_PACKAGES: Final = frozenset(
     {"onceflow", "faust", "mode", "aiohttp", "logging", "prometheus_client", "rich", "_strptime"}
 )
-"""Packages that are safe to fork even if their import reads the clock, the pid or random numbers.
+"""Packages that may read the clock, the pid or random numbers without making a fork unsafe.
 
-`reinitialize_after_fork` replaces these values for onceflow, faust and mode. Workers can share the
-values of the other packages.
+A forked worker inherits the values that were read at import time. For onceflow, faust and mode,
+`reinitialize_after_fork` replaces them. For the other packages, sharing them is harmless.
 """
 
 _RESEEDED_PACKAGES: Final = frozenset({"numpy", *sys.stdlib_module_names})
@@ -130,7 +130,7 @@ def _describe_fork_unsafe_call(called: Any) -> str:
 
 
 def _find_importing_module(frame: FrameType | None) -> FrameType | None:
-    """Return the frame of the module being imported, searching up the stack from ``frame``.
+    """Search up the stack from ``frame`` for the module being imported; return its frame.
 
     Return None outside an import, and for calls from packages that are safe to fork.
     """

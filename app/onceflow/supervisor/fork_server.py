@@ -253,7 +253,10 @@ def _import_app(app_path: str) -> ForkSafetyReport:
 
 
 def _describe_env_conflict(variables: set[str]) -> str:
-    """Explain why reading these per-worker variables prevents forking; return "" if none."""
+    """Return the reason why these environment variables prevent forking, or "" if none.
+
+    The application read ``variables`` at import time, but each worker needs its own values.
+    """
     names = ", ".join(sorted(variables))
     return (
         f"the application reads per-worker environment variables at import time: {names}"

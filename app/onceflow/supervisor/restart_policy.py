@@ -31,9 +31,10 @@ from onceflow.limits import (
 )
 
 RUN_RESTART_WINDOW_S = 3600.0
-"""The period in which a worker's restarts count toward the restart limit with ``--until-end``.
+"""The time window for counting a worker's restarts in a bounded run (``--until-end``).
 
-`RESTART_WINDOW_S` would be too short, because a stalled worker exits only after five minutes.
+The number of restarts per window is limited. The usual `RESTART_WINDOW_S` would be too short,
+because a stalled worker exits only after five minutes.
 """
 
 EXIT_FAILURE = 1
@@ -227,11 +228,14 @@ class RestartPolicy:
         self._restarts: defaultdict[int, deque[float]] = defaultdict(deque)
 
     def start(self) -> list[SupervisorEffect]:
-        """Return the effects that start all workers. Call this once, before ``handle``."""
+        """Return the instructions for the supervisor to start all workers.
+
+        Call this once, before ``handle``.
+        """
         return [StartWorker(part) for part in sorted(self.alive)]
 
     def handle(self, event: SupervisorEvent) -> list[SupervisorEffect]:
-        """Process one event, and return the effects to perform, in order."""
+        """Process one event, and return the instructions for the supervisor, in order."""
         match TRANSITIONS[self.phase, type(event)], event:
             case RestartPolicyAction.RESTART_OR_STOP, WorkerExited():
                 return self._restart_or_stop(event)

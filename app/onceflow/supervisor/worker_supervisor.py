@@ -151,7 +151,7 @@ class _WorkerProcessSupervisor:
     def __init__(self, config: WorkerPoolConfig) -> None:
         environ = dict(config.environ)
         self._crash_point = environ.pop(_CRASH_POINT, None)
-        """The point at which a test makes a worker crash.
+        """The name of the step at which a worker must crash for a test, or None.
 
         It applies only to the first start of worker 0, so that the restart succeeds.
         """

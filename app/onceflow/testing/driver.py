@@ -462,7 +462,8 @@ class TopologyDriver:
     async def _propagate_watermarks(self) -> None:
         """Commit repeatedly until the watermarks stop advancing.
 
-        Each commit passes the watermarks through one more internal topic.
+        The app may read topics that it writes itself. A watermark crosses only one such topic per
+        commit.
         """
         before = list[WatermarkState]()
         while self._app_consumes_own_output and self._get_watermarks() != before:
@@ -473,7 +474,10 @@ class TopologyDriver:
         return [task.watermarks for _, task in sorted(self._runtime.tasks.open.items())]
 
     async def _commit_epoch_with_retries(self) -> None:
-        """Process and commit all pending records, then commit once more to advance watermarks."""
+        """Process and commit all pending records, then commit once more to advance watermarks.
+
+        Both steps are repeated if that last transaction is aborted.
+        """
         machine = self._runtime.inbox.machine
         while True:
             await self.settle()
@@ -593,7 +597,7 @@ class TopologyDriver:
 
 
 def _replace_sinks_with_topics(app: Any) -> None:
-    """Redirect the rows that agents yield from the sinks to in-memory topics."""
+    """Replace the agents' sinks with in-memory topics, which receive the yielded rows."""
     rows = DisplayRowCodec()
     for agent in app.agents.values():
         sinks = [*agent.participants, *agent.outbox_sinks]

@@ -19,8 +19,9 @@ if TYPE_CHECKING:
 def backdate_idle_partitions(watermarks: TaskWatermarks, graph: DataflowGraph) -> None:
     """Make each idle partition count as idle since the timestamp of its last record.
 
-    A test feeds all records at once, so no real time passes between them. This function assumes
-    that the newest record of the related topics has just arrived.
+    A test feeds all records at once, so record timestamps stand in for real time. The newest
+    timestamp in a group of related input topics counts as "now". A partition whose last record is 5
+    s older has then been idle for 5 s.
     """
     latest_ms: dict[str, int] = {}
     for feeds in {

@@ -100,7 +100,7 @@ class MemoryLog:
         self._configs: dict[str, dict[str, str]] = {}
         self._records: dict[Partition, list[Record]] = {}
         self._starts: dict[Partition, int] = {}
-        """The start offsets of the partitions that do not begin at 0."""
+        """Maps a partition to its start offset. A partition that is missing starts at 0."""
         self._offsets: dict[Partition, OffsetAndMetadata] = {}
         self._keyless = 0
 
@@ -189,7 +189,8 @@ class MemoryLog:
     ) -> RecordRun | None:
         """Return up to ``records_max`` records from ``offset`` on, or None if there are none.
 
-        ``fetch`` is copied into the result, so that the consumer can recognize stale records.
+        ``fetch`` is a number that changes each time the consumer restarts the partition. The result
+        carries this number, so that the consumer can recognize records from before a restart.
         """
         first = max(0, offset - self._starts.get(partition, 0))
         records = self._records[partition][first : first + records_max]
@@ -390,7 +391,11 @@ class MemoryOffsetReader:
         """Do nothing: there is no coordinator to find."""
 
     async def replace_invalid_probe(self, *_witness: object) -> None:
-        """Do nothing: the in-memory log has no test offset (probe) to repair."""
+        """Do nothing. This method exists only to match the real offset reader.
+
+        The real reader repairs the probe: a test offset that workers commit to check Kafka's group
+        coordinator. The in-memory log has no probe.
+        """
 
     def close(self) -> None:
         """Do nothing: there are no threads to stop."""
@@ -460,8 +465,8 @@ class MemoryTransactionalProducer:
     def savepoint(self) -> Callable[[], bool]:
         """Return a function that discards the records produced after this call.
 
-        The function is all-or-nothing, and returns whether it succeeded. It cannot discard a record
-        with headers, an explicit partition or a delivery callback.
+        The function returns whether it succeeded. It fails and discards nothing if any of these
+        records has headers, an explicit partition or a delivery callback.
         """
         records, reports = len(self._entries), len(self._reports)
 
@@ -649,7 +654,10 @@ class MemoryConsumer:
         """
 
     async def subscribe(self, topics: Iterable[str]) -> None:
-        """Assign all partitions of these topics, except for partitions that a test revoked."""
+        """Assign all partitions of ``topics`` to this consumer.
+
+        Partitions that a test has revoked are not assigned again.
+        """
         subscribed = frozenset(each for topic in topics for each in self._log.partitions(topic))
         added = subscribed - self._subscribed
         if not added:
@@ -662,7 +670,8 @@ class MemoryConsumer:
     def start_at(self, offsets: Mapping[Partition, int]) -> Coroutine[object, object, int]:
         """Start delivering the records of partitions from the given offsets.
 
-        The coroutine returns the new fetch generation. Records of earlier generations are stale.
+        The coroutine returns a new generation number, which the delivered records carry. Records of
+        these partitions with an older number are stale.
         """
         generation = next(self._generations)
         for partition, offset in offsets.items():
@@ -699,7 +708,7 @@ class MemoryConsumer:
         return started is not None and started[1] == run.fetch
 
     def mark_finished(self, partition: Partition, records: int, size_bytes: int) -> None:
-        """Record that delivered records were processed or dropped."""
+        """Stop counting delivered records as in flight, because they were processed or dropped."""
         self.flight.count_finished_records(partition, records, size_bytes)
         self._schedule_record_delivery()
 

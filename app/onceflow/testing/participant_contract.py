@@ -46,9 +46,9 @@ _PAUSE_S: Final = 0.05
 """The pause between retries while the system is unavailable."""
 
 _BREAK_DELAYS_MS: Final = (0, 1, 2, 3, 5, 8, 13, 21)
-"""The delays after which a test breaks the connections, in milliseconds.
+"""How long a test waits before it breaks a sink's connections, in milliseconds.
 
-They are chosen so that the break comes before, during or after a prepare call.
+The delays vary, so that the break comes before, during or after the sink's prepare call.
 """
 
 
@@ -366,7 +366,7 @@ class _ConnectionFailureTests:
 
 
 class _FencingTests:
-    """Tests that a fenced worker instance cannot prepare sink transactions."""
+    """Tests that a worker cannot prepare sink transactions once it has been fenced."""
 
     def test_a_raised_incarnation_prepares_nothing_more(self, system: ForeignSystem) -> None:
         with (

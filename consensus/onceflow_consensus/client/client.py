@@ -64,7 +64,7 @@ _TIMEOUT_CHECK_S = 0.05
 _PAUSE_MIN_S, _PAUSE_MAX_S = 0.005, 0.1
 """The shortest (``_PAUSE_MIN_S``) and longest (``_PAUSE_MAX_S``) delay before a reconnect.
 
-Both delays are short, because the cluster may elect a leader at any time.
+Both delays are short, so that the client quickly finds a newly elected leader.
 """
 
 _NODE_TIMEOUT_FACTOR_MAX = 8
@@ -117,9 +117,10 @@ class ClientOptions:
 
 @dataclass(slots=True)
 class _PendingRequest:
-    """A query, registration or administrative request that waits for its response.
+    """A request that the client has made and that has no response yet.
 
-    State machine commands are tracked separately, in ``PendingCommands``.
+    It is a query, a session registration or an administrative request. State machine commands are
+    tracked separately, in ``PendingCommands``.
     """
 
     make: Callable[[int], Request]

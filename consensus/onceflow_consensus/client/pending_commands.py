@@ -20,9 +20,10 @@ from onceflow_consensus.sessions import CommandStatus
 from onceflow_consensus.transport.codec import SubmitRequest
 
 _FRAME_BYTES = 128 * 1024
-"""The size limit of the commands in one frame. A single larger command is still sent.
+"""The maximum total size of the commands that are sent in one network message (frame).
 
-Splitting a burst lets the cluster process one frame while the client handles earlier responses.
+A single larger command is still sent. The limit splits a burst of commands into several frames, so
+the cluster can process one frame while the client handles earlier responses.
 """
 
 _OK = int(CommandStatus.OK)
@@ -31,8 +32,8 @@ _SESSION_LOST_STATUSES = frozenset({CommandStatus.SESSION_EXPIRED, CommandStatus
 _WINDOW = MAX_UNANSWERED_COMMANDS // 2
 """The maximum number of commands that a client has in flight.
 
-It is half of the cluster's limit, because the cluster also stores results that the client has
-received but not yet acknowledged.
+The value is half of the cluster's limit per client. The other half leaves room for finished
+commands, because the cluster keeps each result until the client acknowledges it.
 """
 
 
@@ -113,9 +114,10 @@ class PendingCommands:
         return SubmitRequest(request_id, self.session, self.first_unanswered, first, commands)
 
     def resolve_outcomes(self, first_sequence: int, outcomes: list[bytes]) -> bool:
-        """Complete consecutive commands, from ``first_sequence`` on, with their outcomes.
+        """Pass the cluster's results (``outcomes``) to the callers that wait for them.
 
-        Return False if a command was rejected temporarily. The caller must then resend the pending
+        The results belong to consecutive commands, starting at sequence number ``first_sequence``.
+        Return False if a command was rejected temporarily. The client must then resend the pending
         commands.
         """
         in_flight = self._in_flight

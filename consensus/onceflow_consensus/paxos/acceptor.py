@@ -14,7 +14,10 @@ from onceflow_consensus.raft.messages import Entry, EntryId, LogIndex, RaftSnaps
 
 
 def reject_ballot(state: PaxosState, message: PaxosMessage) -> None:
-    """Reject a message's ballot, and reply with the ballot that this replica promised."""
+    """Reject a message because its ballot is too low.
+
+    The reply contains the ballot that this replica has already promised.
+    """
     state.post(
         PaxosMessage(
             PaxosKind.REFUSE,
@@ -103,7 +106,11 @@ def handle_accept(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def _reject_accept(state: PaxosState, message: PaxosMessage) -> None:
-    """Reject entries that do not continue the local log, with a hint where the logs may match."""
+    """Reject an ACCEPT message because its entries do not continue the local log.
+
+    The reply includes a hint: the highest index at which the proposer's log may match the local
+    log.
+    """
     nearest = min(message.index, state.log.last_index)
     hint = find_conflict_by_term(state.log, nearest, message.log_term)
     state.post(
@@ -121,9 +128,10 @@ def _reject_accept(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def handle_snapshot(state: PaxosState, message: PaxosMessage) -> None:
-    """Install a snapshot if it is newer than the log, and acknowledge it.
+    """Install the leader's snapshot if it is newer than the local log, and send a reply.
 
-    The acknowledgement carries the log index that this replica has then reached.
+    The reply is ACCEPTED. It carries the snapshot's index, or the local commit index if the
+    snapshot was not installed.
     """
     state.leader_id = message.sender
     received = message.raft_snapshot

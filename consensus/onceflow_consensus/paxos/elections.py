@@ -26,7 +26,7 @@ from onceflow_consensus.quorum.majority import JointVoters, PeerId, VoteResult
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReply:
-    """A peer's last heartbeat reply, with the tick in which the request was sent."""
+    """A peer's last reply to a heartbeat, with the logical time (tick) of that heartbeat."""
 
     ballot: Ballot
     elected: Ballot
@@ -58,9 +58,9 @@ class BallotElection:
         self._elected_at = -window_ticks
 
     def observe(self, ballot: Ballot) -> None:
-        """Record a ballot as elected if it is the highest ballot seen so far.
+        """Treat ``ballot`` as the elected ballot if it is the highest one seen so far.
 
-        A ballot with the number zero is ignored.
+        A ballot with the number zero means "no ballot" and is ignored.
         """
         if ballot.number > 0 and ballot > self.elected:
             self.elected = ballot
@@ -127,9 +127,9 @@ class BallotElection:
         )
 
     def has_leaderless_higher_ballot(self) -> bool:
-        """Return whether a peer follows a higher ballot than our own, with no working leader.
+        """Return whether this replica is blocked by a higher ballot that has no working leader.
 
-        Such a peer rejects everything that this replica sends.
+        A peer that has elected a higher ballot rejects everything that this replica sends.
         """
         higher = [reply for reply in self.get_recent_replies().values() if reply.elected > self.own]
         return bool(higher) and not any(reply.is_content for reply in higher)

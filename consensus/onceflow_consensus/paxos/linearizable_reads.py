@@ -21,7 +21,11 @@ from onceflow_consensus.raft.state import ConfirmedRead, PendingRead
 
 
 def handle_read_request(state: PaxosState, message: PaxosMessage) -> None:
-    """Queue a read for confirmation, or forward it to the leader."""
+    """Handle a request for a linearizable read.
+
+    The leader queues the read until a quorum confirms its leadership. A follower forwards the read
+    to the leader.
+    """
     if state.phase is not ProposerPhase.ACCEPT:
         if state.leader_id == NO_PEER:
             raise ReadDropped(RequestDropReason.NO_LEADER)
@@ -35,7 +39,10 @@ def handle_read_request(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def release_early_reads(state: PaxosState) -> None:
-    """Ask a quorum to confirm this leader, so that the queued reads can be served."""
+    """Ask a quorum to confirm this leader, so that the queued reads can be served.
+
+    The reads stay queued until the leader has committed an entry of its own ballot.
+    """
     index = state.log.commit_index
     # The commit index may be stale until the leader has committed an entry of its own ballot.
     if not state.early_reads or state.log.term_at(index) != state.promised.number:
@@ -105,5 +112,9 @@ def _release_confirmed_reads(state: PaxosState) -> None:
 
 
 def handle_read_index_response(state: PaxosState, message: PaxosMessage) -> None:
-    """Store the read index that the leader returned for a forwarded read."""
+    """Store the leader's response to a read that this replica forwarded.
+
+    The response carries a log index. The read can be served once the log is applied up to that
+    index.
+    """
     state.read_states.append(ConfirmedRead(message.index, message.context))

@@ -46,7 +46,7 @@ def advance_decided_index(state: PaxosState) -> bool:
 
 
 def handle_accepted_response(state: PaxosState, message: PaxosMessage) -> None:
-    """Update an acceptor's progress from its response, and send it further entries."""
+    """Record how much of the log an acceptor has accepted, and send it further entries."""
     progress = state.tracker.progress.get(message.sender)
     if progress is None or state.phase is not ProposerPhase.ACCEPT:
         return
@@ -131,7 +131,11 @@ def _retransmit_to_peer(state: PaxosState, peer_id: PeerId) -> None:
 
 
 def handle_unreachable_acceptor(state: PaxosState, peer_id: PeerId) -> None:
-    """Switch an acceptor from pipelining to probing, after a message to it was probably lost."""
+    """Stop streaming entries to an acceptor, because a message to it was probably lost.
+
+    The leader switches to probing: it sends one message at a time until it knows where the two logs
+    match.
+    """
     progress = state.tracker.progress.get(peer_id)
     is_running = progress is not None and progress.state is FollowerReplicationMode.REPLICATE
     if progress is not None and is_running and state.phase is ProposerPhase.ACCEPT:
@@ -139,9 +143,10 @@ def handle_unreachable_acceptor(state: PaxosState, peer_id: PeerId) -> None:
 
 
 def handle_leadership_transfer(state: PaxosState, message: PaxosMessage) -> None:
-    """Handle a request to transfer the leadership to the message's ``sender``.
+    """Handle a request to make another replica the leader.
 
-    A request that names the leader itself cancels the current transfer.
+    ``message.sender`` holds the id of the desired leader. If that is the current leader, the
+    transfer in progress is cancelled.
     """
     transferee = message.sender
     if state.phase is not ProposerPhase.ACCEPT:

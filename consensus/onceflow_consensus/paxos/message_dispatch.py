@@ -32,7 +32,10 @@ from onceflow_consensus.paxos.state import PaxosState, PhaseChangeCause, Propose
 from onceflow_consensus.raft.messages import NO_PEER
 
 Handler = Callable[[PaxosState, PaxosMessage], None]
-"""Handles one message. May raise the errors that ``step`` documents."""
+"""The type of a function that handles one Paxos message.
+
+A handler may raise the same errors as ``step``.
+"""
 
 
 def _handle_heartbeat(state: PaxosState, message: PaxosMessage) -> None:
@@ -86,8 +89,8 @@ HANDLERS: dict[PaxosKind, Handler] = {
 }
 """Maps each message kind to its handler.
 
-Requests to write or apply entries have no handler here, because the caller of the engine executes
-them.
+Requests to write or apply log entries are not listed. The engine only emits these requests, and its
+caller executes them.
 """
 
 

@@ -98,7 +98,7 @@ MEMBER_ONLY_KINDS = ACCEPTOR_RESPONSE_KINDS | {
 }
 """The kinds of messages that are accepted only from current cluster members.
 
-The response of a removed peer must not count toward any decision.
+A peer that was removed from the cluster must not count toward any decision.
 """
 
 LOCAL_KINDS = frozenset(
@@ -109,10 +109,13 @@ LOCAL_KINDS = frozenset(
         PaxosKind.STORAGE_APPLY_RESP,
     }
 )
-"""Messages between a replica and its own threads. They are rejected from the network."""
+"""The kinds of messages that a replica exchanges only with its own threads.
+
+Such a message is rejected if it arrives over the network.
+"""
 
 AFTER_PERSIST_KINDS = frozenset({PaxosKind.PROMISE, PaxosKind.ACCEPTED})
-"""Responses that are sent only after the state that they depend on is durable."""
+"""The kinds of responses that are held back until the replica's state is on disk."""
 
 
 class PaxosMessage(msgspec.Struct, frozen=True, gc=False):

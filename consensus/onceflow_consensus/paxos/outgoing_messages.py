@@ -72,7 +72,10 @@ def probe_acceptor(state: PaxosState, to: PeerId) -> None:
 
 
 def send_decide(state: PaxosState, to: PeerId) -> None:
-    """Send the decided (commit) index to an acceptor that is in the REPLICATE state."""
+    """Send the decided (commit) index to an acceptor.
+
+    Do nothing unless the leader is streaming entries to that acceptor (REPLICATE mode).
+    """
     progress = state.tracker.progress[to]
     if to not in state.proposal.promises or progress.state is not FollowerReplicationMode.REPLICATE:
         return

@@ -64,11 +64,11 @@ def append_entries(state: PaxosState, entries: tuple[Entry, ...]) -> None:
 
 
 def handle_proposal(state: PaxosState, message: PaxosMessage) -> None:
-    """Append proposed entries and send them, or forward them to the leader.
+    """Append and replicate proposed entries. On a follower, forward them to the leader.
 
     Raises:
-        ProposalDropped: the proposal was neither appended nor forwarded. The reason shows whether a
-            retry can help.
+        ProposalDropped: the proposal was neither appended nor forwarded. The error's ``reason``
+            shows whether a retry can help.
     """
     invariant(message.entries, "INV-PAXOS-8: a proposal proposes something")
     if state.phase is not ProposerPhase.ACCEPT:
@@ -121,7 +121,8 @@ def _forward_proposal_to_leader(state: PaxosState, message: PaxosMessage) -> Non
 def start_new_ballot(state: PaxosState) -> None:
     """Start the prepare phase with a ballot above all known ballots.
 
-    Do nothing if this replica is not a voter, or has a decided membership change left to apply.
+    Do nothing if this replica is not a voter, or if it must first apply a committed membership
+    change.
     """
     if not state.is_voter or state.has_unapplied_change:
         return
@@ -172,7 +173,10 @@ def handle_promise(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def handle_ballot_refusal(state: PaxosState, message: PaxosMessage) -> None:
-    """Handle an acceptor's rejection of this ballot, which may end or replace the ballot."""
+    """Handle an acceptor's rejection of this replica's ballot.
+
+    As a result, this replica may step down or start a higher ballot.
+    """
     other = Ballot(message.term, message.vote)
     state.elections.observe(other)
     if state.phase is ProposerPhase.FOLLOW or message.index != state.promised.number:
@@ -252,9 +256,10 @@ def handle_fetched_snapshot(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def _adopt_promised_entries(state: PaxosState, message: PaxosMessage) -> None:
-    """Append the entries from the promise of the acceptor whose log is being copied.
+    """Append the log entries in an acceptor's PROMISE message to the local log.
 
-    Entries that would leave a gap are ignored.
+    This is how a proposer copies the most up-to-date log. Entries that would leave a gap are
+    ignored.
     """
     proposal = state.proposal
     entries = tuple(item for item in message.entries if item.index > state.log.commit_index)

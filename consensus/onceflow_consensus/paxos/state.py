@@ -87,7 +87,10 @@ def next_phase(phase: ProposerPhase, cause: PhaseChangeCause) -> ProposerPhase:
 
 @dataclass(frozen=True, slots=True)
 class AcceptorPromise:
-    """An acceptor's promise: the id of its last entry, and its decided index."""
+    """What an acceptor reported about its log when it promised a ballot.
+
+    It holds the term and index of the acceptor's last entry, and its decided (commit) index.
+    """
 
     last: EntryId
     commit_index: LogIndex
@@ -233,7 +236,7 @@ class PaxosState:
         return [peer_id for peer_id in self.tracker.progress if peer_id != self.peer_id]
 
     def tally_promises(self) -> VoteResult:
-        """Count the promises for this replica's ballot, and return won, lost or pending."""
+        """Return whether this replica's ballot has won a quorum, has lost, or is still pending."""
         proposal = self.proposal
         votes = dict.fromkeys(proposal.refusals, False) | dict.fromkeys(proposal.promises, True)
         result = self.tracker.configuration.voters.vote_result(votes)
@@ -326,9 +329,9 @@ class PaxosState:
 
     @property
     def has_unapplied_change(self) -> bool:
-        """Whether a membership change is decided but not yet applied.
+        """Whether a membership change is decided (committed) but not yet applied.
 
-        The change may remove this replica or alter the quorum, so it must be applied before
-        proposing.
+        The replica must apply the change before it proposes anything, because the change may remove
+        this replica or alter the quorum.
         """
         return bool(self.find_last_conf_change(self.cursor.applied_index, self.log.commit_index))

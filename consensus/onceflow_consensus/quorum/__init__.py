@@ -1,1 +1,1 @@
-"""Quorum calculations that both engines share, without state or I/O."""
+"""Quorum calculations for both Raft and Paxos. They keep no state and do no I/O."""

@@ -20,9 +20,10 @@ PeerId = int
 """The id of a node: a positive number below 2**64 - 2 that is never reused."""
 
 EVERY_INDEX = 2**64 - 1
-"""The value that `committed_index` returns for an empty set of voters.
+"""A stand-in for an infinite log index: an empty set of voters has acknowledged everything.
 
-It exceeds every real index, so that an empty set does not affect a joint quorum's minimum.
+`committed_index` returns it for an empty set. A joint quorum takes the minimum over two sets of
+voters, so an empty set has no effect on the result.
 """
 
 
@@ -71,8 +72,8 @@ def vote_result(voters: AbstractSet[PeerId], votes: Mapping[PeerId, bool]) -> Vo
 class JointVoters:
     """The voters of a cluster, including the old voters during a membership change.
 
-    ``outgoing`` has the old voters, and is otherwise empty. A decision needs a majority of each
-    non-empty set.
+    ``outgoing`` holds the old voters during a change, and is empty at other times. A decision needs
+    a majority of the current voters and, during a change, also a majority of the old voters.
     """
 
     incoming: frozenset[PeerId] = frozenset()
@@ -88,16 +89,19 @@ class JointVoters:
         return self.incoming | self.outgoing
 
     def committed_index(self, acked: Mapping[PeerId, int]) -> int:
-        """Return the largest index that a quorum has acknowledged.
+        """Return the largest log index that a quorum has acknowledged.
 
-        A quorum is a majority of the incoming voters together with a majority of the outgoing
-        voters.
+        During a membership change, a quorum needs both a majority of the new voters and a majority
+        of the old voters.
         """
         index = committed_index(self.incoming, acked)
         return min(index, committed_index(self.outgoing, acked)) if self.outgoing else index
 
     def vote_result(self, votes: Mapping[PeerId, bool]) -> VoteResult:
-        """Count the votes. Winning needs a majority of both the incoming and outgoing voters."""
+        """Count the votes, and return whether the vote is won, lost or pending.
+
+        During a membership change, winning needs a majority of both the old and the new voters.
+        """
         results = {vote_result(self.incoming, votes), vote_result(self.outgoing, votes)}
         if VoteResult.LOST in results:
             return VoteResult.LOST

@@ -102,11 +102,12 @@ class MembershipChangeOp(Enum):
 
 
 class ConfChangeTransition(Enum):
-    """How a membership change uses a joint configuration (old and new voters together).
+    """Specifies how a membership change moves from the old voters to the new voters.
 
-    IMPLICIT enters a joint configuration, and the leader leaves it automatically. EXPLICIT enters a
-    joint configuration, which lasts until an empty change is proposed. AUTO applies a single
-    operation directly, and behaves like IMPLICIT for several operations.
+    In a joint configuration, the old and new voters decide together. IMPLICIT enters one, and the
+    leader leaves it automatically. EXPLICIT enters one and stays in it until an empty change is
+    proposed. AUTO applies a single operation directly, and behaves like IMPLICIT for several
+    operations.
     """
 
     AUTO = 0
@@ -127,9 +128,10 @@ class SinglePeerChange:
 
 @dataclass(frozen=True, slots=True)
 class ConfChange:
-    """A proposed membership change.
+    """A proposed membership change: a list of operations, such as adding or removing a peer.
 
-    A change without any operations ends the current joint configuration.
+    An empty change has a special meaning. It ends the joint configuration, in which old and new
+    voters decide together.
     """
 
     changes: tuple[SinglePeerChange, ...] = ()
@@ -142,7 +144,7 @@ class ConfChange:
 
     @property
     def enters_joint_configuration(self) -> bool:
-        """Whether the change must go through a joint configuration."""
+        """Whether the change needs a phase in which the old and new voters decide together."""
         return self.transition is not ConfChangeTransition.AUTO or len(self.changes) > 1
 
 
@@ -153,7 +155,10 @@ _OPS = tuple(MembershipChangeOp)
 
 
 def encode_conf_change(change: ConfChange) -> bytes:
-    """Encode a change as entry data. ``LEAVE_JOINT`` is encoded as empty data."""
+    """Encode a membership change as the data of a log entry.
+
+    The special change ``LEAVE_JOINT`` is encoded as ``b""``.
+    """
     if change == LEAVE_JOINT:
         return b""
     parts = [_HEADER.pack(_FORMAT, change.transition.value, len(change.changes))]
@@ -187,8 +192,9 @@ def decode_conf_change(data: bytes) -> ConfChange:
 class ConfChangeResult:
     """The configuration that results from a membership change.
 
-    ``fresh`` holds the added members, whose replication progress must be reset. A peer that is
-    removed and added again in the same change counts as added, because it may have lost its log.
+    ``fresh`` holds the added members. The leader must reset its record of how much of the log they
+    have. A peer that is removed and added again in the same change counts as added, because it may
+    have lost its log.
     """
 
     configuration: MembershipConfiguration

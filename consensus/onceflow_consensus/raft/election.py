@@ -164,8 +164,9 @@ def handle_vote_response(state: RaftState, message: Message) -> None:
 
 
 def _adopt_commit_index_from_rejection(state: RaftState, committed: EntryId) -> bool:
-    """Commit up to ``committed``, a peer's last committed entry, if the local log contains it.
+    """Advance the commit index using information from a peer's vote rejection.
 
+    ``committed`` is the peer's last committed entry. It is used only if the local log contains it.
     Return True if the commit index advanced and a membership change now waits to be applied.
     """
     if committed.index <= state.log.commit_index or not state.log.matches(committed):
@@ -182,9 +183,10 @@ def handle_check_quorum(state: RaftState, _message: Message) -> None:
 
 
 def is_leader_lease_active(state: RaftState) -> bool:
-    """Return whether a leader was active recently.
+    """Return whether this replica has heard from a leader within the election timeout.
 
-    While that is so, this replica ignores vote requests (Raft thesis, 6.2).
+    If so, it ignores vote requests (Raft thesis, 6.2). The result is always False if the
+    ``check_quorum`` option is off.
     """
     return (
         state.options.check_quorum

@@ -61,9 +61,10 @@ class StableLog(Protocol):
         ...
 
     def initial_state(self) -> tuple[HardState, MembershipConfiguration]:
-        """Return the hard state and the configuration with which a replica restarts.
+        """Return the stored state with which a replica restarts.
 
-        The configuration comes from the snapshot.
+        The first value holds the term, vote and commit index. The second value is the cluster
+        membership as of the snapshot.
         """
         ...
 
@@ -98,7 +99,7 @@ class InMemoryEntries:
 
     @property
     def base(self) -> EntryId:
-        """The index and term of the dropped entry that precedes the first stored entry."""
+        """The index and term of the last dropped entry. The stored entries start after it."""
         return self._base
 
     @property
@@ -209,11 +210,11 @@ class UnstableLog:
         return tuple(self.entries[self.in_progress_offset - self.offset :])
 
     def next_snapshot_to_write(self) -> RaftSnapshot | None:
-        """Return the received snapshot, unless it was already passed to the log writer."""
+        """Return the buffered snapshot if it still needs to be passed to the log writer."""
         return None if self.is_snapshot_in_progress else self.raft_snapshot
 
     def mark_write_in_progress(self) -> None:
-        """Mark all unstable entries and the snapshot as passed to the writer."""
+        """Mark all buffered entries, and any buffered snapshot, as passed to the log writer."""
         self.in_progress_offset = self.offset + len(self.entries)
         self.is_snapshot_in_progress = self.raft_snapshot is not None
 
@@ -239,7 +240,7 @@ class UnstableLog:
             self.is_snapshot_in_progress = False
 
     def restore(self, received: RaftSnapshot) -> None:
-        """Discard all unstable entries, and store a snapshot in their place."""
+        """Discard all buffered entries, and buffer the snapshot ``received`` in their place."""
         self.offset = received.index + 1
         self.in_progress_offset = self.offset
         self.entries = []
@@ -447,9 +448,10 @@ def append_from_leader(
 
 
 def find_conflict(log: RaftLog, entries: tuple[Entry, ...]) -> LogIndex:
-    """Return the index of the first entry that is not in the log with the same term.
+    """Return the log index of the first of ``entries`` that ``log`` does not contain.
 
-    Return 0 if the log contains all of the entries.
+    The log contains an entry if it has the same term at the same index. Return 0 if the log
+    contains all of the entries.
     """
     for entry in entries:
         if log.term_at(entry.index) != entry.term:
@@ -458,10 +460,11 @@ def find_conflict(log: RaftLog, entries: tuple[Entry, ...]) -> LogIndex:
 
 
 def find_conflict_by_term(log: RaftLog, index: LogIndex, term: Term) -> EntryId:
-    """Return the highest position at or below ``index`` whose term does not exceed ``term``.
+    """Search backward from ``index`` for the first entry whose term is at most ``term``.
 
-    After a rejected append, this skips all entries of a conflicting term in one step. The returned
-    term is 0 if the log no longer knows it.
+    Return that entry's term and index. After a rejected append, this search skips all entries of a
+    conflicting term in one step. If the search reaches an index that is not in the log, it returns
+    that index with term 0.
     """
     while index > 0:
         own_term = log.term_at(index)
@@ -519,8 +522,8 @@ class AppliedIndexTracker:
     def mark_applying(self, index: LogIndex, entry_bytes: int, *, allow_unstable: bool) -> None:
         """Record that the entries up to ``index`` were passed to the state machine.
 
-        Their size, ``entry_bytes``, counts toward the byte limit until they are applied.
-        ``allow_unstable`` lets entries be applied before they are on the local disk.
+        ``entry_bytes`` is their size. The tracker limits how many bytes are passed on but not yet
+        applied. ``allow_unstable`` lets entries be applied before they are on the local disk.
         """
         invariant(
             self.applying_index <= index <= self._log.commit_index,
@@ -535,7 +538,10 @@ class AppliedIndexTracker:
         self._is_paused = self._applying_bytes >= self._max_bytes or index < appliable
 
     def applied_to(self, index: LogIndex, entry_bytes: int) -> None:
-        """Record that entries up to ``index`` are applied, freeing ``entry_bytes`` of the limit."""
+        """Record that the state machine has applied the entries up to ``index``.
+
+        ``entry_bytes`` is their size, which no longer counts toward the limit on unapplied bytes.
+        """
         invariant(
             self.applied_index <= index <= self._log.commit_index,
             "INV-RAFT-4: what is applied is committed, and never taken back",

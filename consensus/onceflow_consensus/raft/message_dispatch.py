@@ -15,7 +15,10 @@ from onceflow_consensus.raft.outgoing_messages import broadcast_heartbeat
 from onceflow_consensus.raft.state import RaftState, Role, RoleChangeCause
 
 Handler = Callable[[RaftState, Message], None]
-"""Handles one message. May raise the errors that ``step`` documents."""
+"""The type of a function that handles one Raft message.
+
+A handler may raise the same errors as ``step``.
+"""
 
 
 _COMMON_HANDLERS: dict[MessageKind, Handler] = {
@@ -94,7 +97,8 @@ def step(state: RaftState, message: Message) -> None:
 def _admit_term(state: RaftState, message: Message) -> bool:
     """Check a message's term, and return whether the message should be handled.
 
-    A higher term usually makes this replica a follower. A lower term may get a response.
+    A term above this replica's own usually makes the replica a follower. A message with a lower
+    term is not handled, although its sender may get a response.
     """
     if message.term > state.term:
         return _admit_higher_term(state, message)

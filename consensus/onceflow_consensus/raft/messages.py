@@ -30,21 +30,22 @@ The index of a snapshot is the index of the last entry that it covers.
 """
 
 NO_PEER: PeerId = 0
-"""The peer id that means "no peer", for example when no leader is known.
+"""The peer id that means "no peer".
 
-It also stands for no vote, and for no target of a leadership transfer.
+It is used when no leader is known, when a replica has not voted, and when no leadership transfer is
+in progress.
 """
 
 APPEND_THREAD: PeerId = 2**64 - 1
-"""The reserved peer id under which a replica sends messages to its own log writer.
+"""The reserved peer id that addresses a replica's own log writer.
 
-It is used when storage writes are asynchronous.
+When storage writes are asynchronous, the replica sends its write requests to this id.
 """
 
 APPLY_THREAD: PeerId = 2**64 - 2
-"""The reserved peer id under which a replica sends messages to its own state machine.
+"""The reserved peer id that addresses a replica's own state machine.
 
-It is used when storage writes are asynchronous.
+When storage writes are asynchronous, the replica sends its committed entries to this id.
 """
 
 LOCAL_THREADS = frozenset({APPEND_THREAD, APPLY_THREAD})
@@ -67,7 +68,10 @@ def _varint_size(number: int) -> int:
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
-    """A log entry. ``data`` is opaque unless ``kind`` is a configuration change."""
+    """A Raft log entry.
+
+    The engine interprets ``data`` only if ``kind`` marks the entry as a membership change.
+    """
 
     term: Term = 0
     index: LogIndex = 0
@@ -76,7 +80,10 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def encoded_bytes(self) -> int:
-        """The entry's size in etcd-raft's encoding, so that byte limits mean the same as there."""
+        """The size that the entry would have in etcd's Raft library.
+
+        Byte limits use this size, so that they behave the same in both implementations.
+        """
         size = 2 + _varint_size(self.term) + _varint_size(self.index)
         if self.kind is not EntryKind.NORMAL:
             size += 2
@@ -91,7 +98,10 @@ def encoded_bytes(entries: tuple[Entry, ...]) -> int:
 
 
 def payload_bytes(entries: tuple[Entry, ...]) -> int:
-    """Return the total size of the entries' data, which counts against the proposal limits."""
+    """Return the total size of the entries' ``data`` fields.
+
+    A leader uses this size to limit how much uncommitted data it accepts.
+    """
     return sum([len(entry.data) for entry in entries])
 
 
@@ -205,19 +215,22 @@ RESPONSE_KINDS = frozenset(
 )
 """The kinds of messages that are responses.
 
-Responses are accepted only from current cluster members. The response of a removed peer must not
-count toward any decision.
+Responses are accepted only from current cluster members. A peer that was removed from the cluster
+must not count toward any decision.
 """
 
 AFTER_PERSIST_KINDS = frozenset(
     {MessageKind.APP_RESP, MessageKind.VOTE_RESP, MessageKind.PRE_VOTE_RESP}
 )
-"""Responses that are sent only after the state that they depend on is durable (thesis, 3.8)."""
+"""The kinds of responses that are held back until the replica's state is on disk.
+
+Otherwise a replica could forget a vote or an acknowledged entry in a crash (Raft thesis, 3.8).
+"""
 
 TRANSFER_CONTEXT = b"CampaignTransfer"
-"""The ``context`` value that marks the vote requests of a leadership transfer.
+"""The ``context`` value that marks a vote request as part of a leadership transfer.
 
-Such requests are granted even though a leader is active.
+Replicas normally ignore vote requests while a leader is active. This value overrides that rule.
 """
 
 

@@ -70,11 +70,13 @@ class RaftNode(ConsensusEngine[RaftState, Message]):
     def propose_conf_change(self, change: ConfChange, *, as_v1: bool = False) -> None:
         """Propose a membership change; see ``ConsensusEngine.propose_conf_change``.
 
-        If another change is still pending, the leader appends an empty entry instead.
+        If another change is still pending, the leader ignores this change and appends an empty
+        entry.
 
         Args:
             change: the membership change.
-            as_v1: write the entry in the older form, which holds one operation and is never joint.
+            as_v1: write the log entry in the older format. That format holds only one operation,
+                and does not support joint configurations.
         """
         invariant(
             not as_v1
@@ -109,7 +111,10 @@ class RaftNode(ConsensusEngine[RaftState, Message]):
         step(self.state, request)
 
     def forget_leader(self) -> None:
-        """Make a follower forget its leader, so that it can grant a pre-vote immediately."""
+        """Make a follower forget its leader, so that it can support a new candidate immediately.
+
+        The follower then grants pre-votes (trial votes) without waiting for the election timeout.
+        """
         step(self.state, Message(MessageKind.FORGET_LEADER))
 
     def report(self, peer_id: PeerId, report: PeerSendResult) -> None:

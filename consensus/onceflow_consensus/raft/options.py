@@ -27,11 +27,11 @@ class StorageMode(Enum):
 
 
 class ReadMode(Enum):
-    """The way in which a leader confirms its leadership before it serves a read.
+    """How a leader confirms that it is still the leader before it serves a read.
 
-    SAFE uses a round of heartbeats. LEASE assumes that no other leader can exist within an election
-    timeout of the last quorum check. That holds only if all clocks run at the same rate: a paused
-    or slow clock allows stale reads.
+    SAFE asks a quorum with a round of heartbeats. LEASE relies on time: after a quorum has
+    confirmed the leader, no other leader can be elected for one election timeout. That holds only
+    if all clocks run at the same rate. A paused or slow clock allows stale reads.
     """
 
     SAFE = "safe"

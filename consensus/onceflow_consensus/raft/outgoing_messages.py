@@ -95,7 +95,10 @@ def broadcast_pending_entries(state: RaftState) -> None:
 
 
 def broadcast_heartbeat(state: RaftState) -> None:
-    """Send every other member a heartbeat, which also asks it to confirm the pending reads."""
+    """Send a heartbeat to every other member.
+
+    The responses also confirm the leadership for any pending linearizable reads.
+    """
     context = state.reads.build_confirm_context()
     for peer_id, progress in state.tracker.progress.items():
         if peer_id == state.peer_id:

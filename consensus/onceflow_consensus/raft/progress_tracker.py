@@ -55,9 +55,10 @@ class InflightAppends:
         return len(self._window) >= self._max_messages or self.inflight_bytes >= self._max_bytes
 
     def add(self, last_index: LogIndex, message_bytes: int) -> None:
-        """Record a sent append message by the index of its last entry and its size.
+        """Start tracking an append message that was sent to the follower.
 
-        ``last_index`` must be higher than for all earlier in-flight messages.
+        ``last_index`` is the index of the message's last entry. It must be higher than that of
+        every earlier in-flight message.
         """
         invariant(
             not self.is_full,
@@ -147,15 +148,19 @@ class FollowerProgress:
         self.sent_commit_index = snapshot_index
 
     def abandon_snapshot(self) -> None:
-        """Switch back to the PROBE state, because the snapshot transfer failed.
+        """Give up a failed snapshot transfer, and switch back to the PROBE state.
 
-        The leader then searches for the follower's log position, starting after ``match_index``.
+        In that state, the leader finds out how much of the follower's log matches its own log. It
+        starts after ``match_index``, the last index that the follower acknowledged.
         """
         self.pending_snapshot_index = 0
         self.become_probe()
 
     def handle_snapshot_report(self, *, is_delivered: bool) -> None:
-        """Switch from the SNAPSHOT to the PROBE state, because a snapshot transfer has ended."""
+        """Stop waiting for a snapshot transfer, because it has succeeded or failed.
+
+        The leader then probes the follower to find out how much of its log matches.
+        """
         if self.state is FollowerReplicationMode.SNAPSHOT:
             if is_delivered:
                 self.become_probe()
@@ -167,7 +172,8 @@ class FollowerProgress:
     def resume(self, first_index: LogIndex) -> None:
         """Resume replication after the follower has acknowledged entries.
 
-        ``first_index`` is the first index of the leader's log.
+        ``first_index`` is the first index of the leader's log. A follower that waits for a snapshot
+        keeps waiting if it needs entries before that index.
         """
         if self.state is FollowerReplicationMode.REPLICATE:
             self.inflights.drop_acknowledged_messages(self.match_index)
@@ -212,11 +218,11 @@ class FollowerProgress:
         return True
 
     def rejected(self, index: LogIndex, match_hint: LogIndex) -> bool:
-        """Lower ``next_index`` after the follower has rejected an append.
+        """Go back to earlier entries (lower ``next_index``) after the follower rejected an append.
 
         Args:
-            index: the entry before the rejected append.
-            match_hint: the highest index at which the logs may agree.
+            index: the index just before the first entry of the rejected append.
+            match_hint: the highest index at which the two logs may agree.
 
         Returns:
             False if the rejection is stale and was ignored.
@@ -262,13 +268,14 @@ class ProgressTracker:
 
     @property
     def is_singleton(self) -> bool:
-        """Whether the configuration has a single voter and is not joint."""
+        """Whether the cluster has a single voter and is not changing to a new set of voters."""
         return len(self.voters) == 1 and not self.configuration.is_joint
 
     def install(self, outcome: ConfChangeResult, last_index: LogIndex) -> None:
-        """Switch to a new cluster membership, keeping the progress of the remaining members.
+        """Switch to the cluster membership in ``outcome``.
 
-        ``last_index`` is the end of the local log.
+        Existing members keep their replication progress. ``last_index`` is the end of the local
+        log, where replication to new members starts.
         """
         known = self.progress
         self.configuration = outcome.configuration
@@ -319,7 +326,10 @@ class ProgressTracker:
         return self.configuration.voters.vote_result(heard) is VoteResult.WON
 
     def clear_activity(self, own_id: PeerId) -> None:
-        """Mark all other members as inactive, which starts the next check-quorum interval."""
+        """Mark all other members as inactive until they respond again.
+
+        The leader's next quorum check then counts only members that responded after this call.
+        """
         for peer_id, item in self.progress.items():
             if peer_id != own_id:
                 item.is_recently_active = False

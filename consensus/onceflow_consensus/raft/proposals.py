@@ -46,7 +46,10 @@ from onceflow_consensus.raft.state import RaftState, Role, RoleChangeCause
 
 
 def append_entries(state: RaftState, entries: tuple[Entry, ...]) -> bool:
-    """Append entries to the leader's log, or return False if too much is uncommitted."""
+    """Append entries to the leader's log, and return whether they were appended.
+
+    Nothing is appended if the entries would exceed the limit on uncommitted bytes.
+    """
     proposed_bytes = payload_bytes(entries)
     total_bytes = state.uncommitted_bytes + proposed_bytes
     # A lone proposal is exempt, or a large one could never succeed. Entries without data are
@@ -69,7 +72,7 @@ def append_entries(state: RaftState, entries: tuple[Entry, ...]) -> bool:
 def release_uncommitted_bytes(state: RaftState, entries: tuple[Entry, ...]) -> None:
     """Subtract the size of applied entries from the leader's count of uncommitted bytes.
 
-    The count stops at zero, because entries of older terms were never added to it.
+    The result is clamped to zero, because entries from earlier terms were never counted.
     """
     state.uncommitted_bytes = max(0, state.uncommitted_bytes - payload_bytes(entries))
 
@@ -176,7 +179,8 @@ def _adjust_leader_to_config(state: RaftState) -> None:
 def applied_to(state: RaftState, index: LogIndex, entry_bytes: int) -> None:
     """Record that the state machine has applied all entries up to ``index``.
 
-    With ``auto_leave``, a leader then proposes to end the joint configuration.
+    This may complete the first phase of a membership change, in which old and new voters decide
+    together. If the change has ``auto_leave`` set, a leader then proposes to end that phase.
     """
     state.cursor.applied_to(max(index, state.cursor.applied_index), entry_bytes)
     is_due = (

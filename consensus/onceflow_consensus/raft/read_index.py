@@ -21,9 +21,9 @@ from onceflow_consensus.raft.state import ConfirmedRead, PendingRead, RaftState
 
 
 def read_as_leader(state: RaftState, message: Message) -> None:
-    """Start confirming with a quorum that this leader may serve a read.
+    """Handle a linearizable read on the leader, by asking a quorum to confirm its leadership.
 
-    The read is queued instead if the leader has not yet committed an entry of its term.
+    If the leader has not yet committed an entry in its current term, the read is queued until then.
     """
     if len(state.early_reads) + len(state.reads) >= state.options.max_pending_reads:
         raise ReadDropped(RequestDropReason.READ_BOUND)
@@ -34,9 +34,9 @@ def read_as_leader(state: RaftState, message: Message) -> None:
 
 
 def release_early_reads(state: RaftState) -> None:
-    """Resume the reads that arrived before the leader had committed an entry of its term.
+    """Resume queued reads, once the leader has committed an entry in its current term.
 
-    Do nothing if the leader still has not committed such an entry.
+    Reads that arrive before that commit must wait. Do nothing if the commit has not happened yet.
     """
     if not state.early_reads or not _has_committed_in_term(state):
         return
@@ -46,7 +46,10 @@ def release_early_reads(state: RaftState) -> None:
 
 
 def handle_read_ack(state: RaftState, message: Message) -> None:
-    """Count a heartbeat response toward the quorum that confirms the pending reads."""
+    """Count a heartbeat response as confirmation that this replica is still the leader.
+
+    Pending linearizable reads wait for such confirmations from a quorum.
+    """
     if state.options.read_mode is ReadMode.LEASE or not message.context:
         return
     state.reads.acknowledge(message.sender, message.context)
@@ -104,6 +107,10 @@ def drop_read_during_election(_state: RaftState, _message: Message) -> None:
 
 
 def handle_read_index_response(state: RaftState, message: Message) -> None:
-    """Store the read index that the leader returned for a forwarded read."""
+    """Store the leader's response to a read that this replica forwarded.
+
+    The response carries a log index. The read can be served once the log is applied up to that
+    index.
+    """
     if len(message.entries) == 1:
         state.read_states.append(ConfirmedRead(message.index, message.entries[0].data))

@@ -44,10 +44,10 @@ class SoftState(msgspec.Struct, frozen=True, gc=False):
 
 
 class PeerSendResult(Enum):
-    """The result of sending a message to a peer, as the engine's caller reports it.
+    """The result of sending a message to a peer, which the transport reports to the engine.
 
-    The caller must report the result of every snapshot transfer. Otherwise the leader would wait
-    forever if the snapshot's acknowledgement is lost. Reporting UNREACHABLE is optional.
+    The result of every snapshot transfer must be reported. Otherwise a lost acknowledgement would
+    make the leader wait forever. Reporting UNREACHABLE is optional.
     """
 
     UNREACHABLE = "unreachable"
@@ -355,10 +355,11 @@ class ConsensusEngine(ABC, Generic[S, M]):
         received: RaftSnapshot | None,
         committed: tuple[Entry, ...],
     ) -> tuple[M, ...]:
-        """Hold back this replica's messages to itself, and return the ``promises`` for peers.
+        """Return the messages in ``promises`` that go to peers, and hold back the rest.
 
-        ``promises`` has the votes and acknowledgements that wait for a disk write. ``advance``
-        delivers the held messages once the writes are durable.
+        ``promises`` contains votes and acknowledgements that wait for a disk write. The held
+        messages are those that this replica addressed to itself. ``advance`` delivers them once the
+        writes are durable.
         """
         own_id = self.state.peer_id
         reports = (
@@ -370,9 +371,9 @@ class ConsensusEngine(ABC, Generic[S, M]):
         return tuple(item for item in promises if item.to != own_id)
 
     def _build_storage_append_response(self, received: RaftSnapshot | None) -> M | None:
-        """Build the message that later tells the engine that its pending write is durable.
+        """Build the completion message for the pending log write, or None if none is pending.
 
-        Return None if no write is pending.
+        The message is delivered back to the engine once the write is durable.
         """
         last = self.state.log.unstable.last_id
         if not last.index and received is None:
@@ -409,9 +410,10 @@ class ConsensusEngine(ABC, Generic[S, M]):
         received: RaftSnapshot | None,
         promises: tuple[M, ...],
     ) -> M | None:
-        """Build the message that asks the log writer to persist data, or None if there is none.
+        """Build the message that asks the log writer to persist data.
 
-        ``promises`` has the votes and acknowledgements to deliver once the data is durable.
+        ``promises`` contains the votes and acknowledgements to deliver once the data is durable.
+        Return None if there is nothing to write or deliver.
         """
         if not entries and hard_state is None and received is None and not promises:
             return None

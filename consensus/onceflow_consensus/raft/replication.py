@@ -108,9 +108,10 @@ def handle_heartbeat_response(state: RaftState, message: Message) -> None:
 
 
 def handle_snapshot_report(state: RaftState, message: Message) -> None:
-    """Update a follower's progress after a snapshot transfer to it has ended.
+    """Update a follower's progress after a snapshot transfer to that follower has ended.
 
-    The message comes from the driver. Its ``rejected`` field is true if the transfer failed.
+    ``message`` is a local report from the engine's caller. Its ``rejected`` field is true if the
+    transfer failed.
     """
     progress = state.tracker.progress.get(message.sender)
     if progress is not None:
@@ -118,16 +119,21 @@ def handle_snapshot_report(state: RaftState, message: Message) -> None:
 
 
 def handle_unreachable_follower(state: RaftState, message: Message) -> None:
-    """Switch a follower from pipelining to probing, after a message to it was probably lost."""
+    """Stop streaming entries to a follower, because a message to it was probably lost.
+
+    The leader switches to probing: it sends one message at a time until it knows where the two logs
+    match.
+    """
     progress = state.tracker.progress.get(message.sender)
     if progress is not None and progress.state is FollowerReplicationMode.REPLICATE:
         progress.become_probe()
 
 
 def start_leadership_transfer(state: RaftState, message: Message) -> None:
-    """Start transferring leadership to the message's ``sender``, replacing any other transfer.
+    """Start handing the leadership to another replica, replacing any transfer in progress.
 
-    A request that names the leader itself only cancels the running transfer.
+    ``message.sender`` holds the id of the desired leader. If that is the current leader, the
+    transfer in progress is only cancelled.
     """
     transferee = message.sender
     progress = state.tracker.progress.get(transferee)
@@ -149,7 +155,8 @@ def start_leadership_transfer(state: RaftState, message: Message) -> None:
 def forward_transfer_to_leader(state: RaftState, message: Message) -> None:
     """Forward a leadership transfer request to the leader, if the leader is known.
 
-    The message's ``sender`` field is not changed, because it names the transfer's target.
+    ``message.sender`` is left unchanged, because in this message it holds the id of the desired
+    leader.
     """
     if state.raft_leader != NO_PEER:
         state.post(replace(message, to=state.raft_leader, term=state.term))

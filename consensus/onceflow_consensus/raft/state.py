@@ -82,14 +82,23 @@ class ReadQueue(Generic[M]):
         self._unconfirmed.append(read)
 
     def build_confirm_context(self) -> bytes:
-        """Encode the newest pending read's number as a message ``context``, or return ``b""``."""
+        """Return the number of the newest pending read as bytes, or ``b""`` if none is pending.
+
+        Reads are numbered in order of arrival. The leader sends the number in a message's
+        ``context`` field. A peer echoes it to confirm the leadership for all reads up to that
+        number.
+        """
         if not self._unconfirmed:
             return b""
         number = self._confirmed_count + len(self._unconfirmed)
         return number.to_bytes(_NUMBER_BYTES, "big")
 
     def acknowledge(self, peer_id: PeerId, context: bytes) -> None:
-        """Record that a peer confirms the leadership for all reads up to the one in ``context``."""
+        """Record that a peer has confirmed this replica's leadership.
+
+        ``context`` encodes the number of a pending read. The confirmation counts for that read and
+        all earlier reads.
+        """
         number = int.from_bytes(context, "big")
         self._acked[peer_id] = max(self._acked.get(peer_id, 0), number)
 
@@ -182,9 +191,10 @@ _FOR_ANOTHER_TERM = frozenset(
         MessageKind.PRE_VOTE_RESP,
     }
 )
-"""The message kinds whose term may differ from the sender's current term.
+"""The kinds of messages that may carry a term other than the sender's current term.
 
-These are the vote requests and vote responses. For example, a pre-vote carries the next term.
+These are the vote requests and vote responses. For example, a pre-vote (a trial election) carries
+the next term.
 """
 
 

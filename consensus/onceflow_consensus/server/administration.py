@@ -56,9 +56,10 @@ It allows for a slow disk on the target, which must write its missing entries an
 """
 
 _TRANSFER_RETRY_TIMEOUTS = 2
-"""Number of election timeouts between two attempts to transfer leadership.
+"""The interval between attempts to transfer leadership, in election timeouts.
 
-An attempt blocks writes until the engine aborts it, which happens after one election timeout.
+The leader accepts no writes during an attempt. An unsuccessful attempt is aborted after one
+election timeout.
 """
 
 
@@ -99,7 +100,7 @@ class AdminRequestHandler:
         connection: ClientConnection,
         request: StatusRequest | TransferLeadershipRequest | ChangeMemberRequest | BackupRequest,
     ) -> None:
-        """Execute an administrative request, or start it if it completes later."""
+        """Start executing an administrative request. The response may be sent later."""
         if isinstance(request, StatusRequest):
             body = json.dumps(self.build_status()).encode()
             connection.send_response(AdminResponse(request.request_id, body))
@@ -235,7 +236,10 @@ class AdminRequestHandler:
         return ""
 
     def on_entry_applied(self, entry: Entry) -> None:
-        """Respond to the pending membership request if ``entry`` is at its log index or later."""
+        """Respond to the client that waits for a membership change, once its outcome is known.
+
+        The outcome is known when ``entry`` reaches the log index at which the change was proposed.
+        """
         change = self._pending_change
         if change is None or entry.index < change.index:
             return
@@ -248,7 +252,10 @@ class AdminRequestHandler:
             change.conversation.send_response(AdminResponse(change.request_id))
 
     def _reject_dropped_member_change(self, change: _PendingMemberChange) -> None:
-        """Tell the client why the engine replaced its membership change with an empty entry."""
+        """Tell the client that the engine dropped its membership change, and why.
+
+        The engine drops a change by appending an empty log entry in its place.
+        """
         try:
             change_configuration(self._member.replica.status.configuration, change.change)
         except ConfChangeRefused as refused:

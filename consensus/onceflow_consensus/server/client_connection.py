@@ -34,7 +34,10 @@ DURATION_BOUNDS_S = (
     2.5,
     10.0,
 )
-"""The upper bounds of the histogram buckets for disk writes, from a fast sync to a disk stall."""
+"""The upper bounds of the buckets in the histogram of disk write durations, in seconds.
+
+They range from a fast sync to a disk stall.
+"""
 
 
 @dataclass(slots=True)
@@ -42,11 +45,11 @@ class NodeCounters:
     """Event counters of a node, since its start."""
 
     commands_total: int = 0
-    """Client commands that this node has proposed and applied."""
+    """The number of client commands that this node has proposed and applied."""
     entries_applied_total: int = 0
     queries_total: int = 0
     read_rounds_total: int = 0
-    """The number of leadership confirmations for linearizable reads.
+    """How often the leadership was confirmed in order to serve linearizable reads.
 
     A single confirmation can serve many reads.
     """

@@ -36,7 +36,7 @@ from onceflow_consensus.transport.codec import (
 
 _COMMAND = int(CommandKind.COMMAND)
 _OVERHEAD_BYTES = 32
-"""Approximate size of a command in an entry, excluding its payload."""
+"""The approximate bytes that a command takes in a log entry in addition to its payload."""
 
 _OVERLOAD = frozenset({RequestDropReason.UNCOMMITTED_BOUND, RequestDropReason.TRANSFERRING})
 
@@ -141,9 +141,10 @@ class ProposalQueue:
         return taken
 
     def on_entry_applied(self, index: int, term: int, outcomes: list[bytes]) -> None:
-        """Respond to the clients whose commands this node proposed at ``index``, if any.
+        """Send clients the results of their commands, after the entry at ``index`` was applied.
 
-        ``outcomes`` has one result per command of the applied entry.
+        ``outcomes`` has one result per command in the entry. Do nothing if this node proposed no
+        commands at that index.
         """
         in_flight = self._in_flight.pop(index, None)
         if in_flight is None:
@@ -203,10 +204,10 @@ class _WaitingRead:
 
 @dataclass(order=True, slots=True)
 class _ReadsAwaitingApply:
-    """Reads that wait until the state machine has applied the entry at ``index``.
+    """Reads that wait until the state machine has applied the log entry at ``index``.
 
-    ``round_began_s`` is the time at which the node requested the read index for these reads. It is
-    negative infinity if the reads needed no read index.
+    ``round_began_s`` is the time at which the node asked the leader for that index. It is negative
+    infinity if the client supplied the index.
     """
 
     index: int
@@ -216,11 +217,11 @@ class _ReadsAwaitingApply:
 
 
 class QueryScheduler:
-    """Delays client queries until the state meets their consistency level, then serves them.
+    """Delays client queries until the local state is recent enough, then serves them.
 
     To catch up, the node asks the leader for its commit index (the *read index*), and waits until
-    that index is applied. ``_fresh_s`` is the event loop time at which the last applied read index
-    was requested.
+    that index is applied. The state is then at least as recent as that request. ``_fresh_s`` stores
+    the event loop time of the request.
     """
 
     def __init__(
@@ -280,7 +281,11 @@ class QueryScheduler:
             self._reject_reads(reads)
 
     def on_read_index_confirmed(self, context: bytes, index: int) -> None:
-        """Record the log index that must be applied before the reads of ``context`` are served."""
+        """Make a batch of reads wait until the log is applied up to ``index``.
+
+        This handles the engine's response to `request_read_index`. ``context`` identifies the
+        batch.
+        """
         current = self._round
         if current is None or int.from_bytes(context, "big") != current.number:
             return

@@ -73,9 +73,9 @@ class StateFileHeader(msgspec.Struct, array_like=True, frozen=True):
 
 
 class StateFileSizeAndChecksum(msgspec.Struct, array_like=True, frozen=True):
-    """The size and checksum of a state file.
+    """The size and checksum of a state file, which holds a snapshot of the state machine.
 
-    A snapshot in the log stores these values in place of the state itself.
+    The log stores only these two values, and not the file's content.
     """
 
     size_bytes: int
@@ -83,7 +83,10 @@ class StateFileSizeAndChecksum(msgspec.Struct, array_like=True, frozen=True):
 
 
 encode_reference = msgspec.msgpack.Encoder().encode
-"""Encode a ``StateFileSizeAndChecksum`` for ``RaftSnapshot.data``."""
+"""Encode a snapshot file's size and checksum as bytes.
+
+``RaftSnapshot.data`` stores this ``StateFileSizeAndChecksum`` in place of the file's content.
+"""
 
 _decode_header = msgspec.msgpack.Decoder(StateFileHeader).decode
 _decode_reference = msgspec.msgpack.Decoder(StateFileSizeAndChecksum).decode
@@ -112,7 +115,7 @@ def decode_state_reference(data: bytes) -> StateFileSizeAndChecksum:
 
 @dataclass(slots=True)
 class PartialStateFile:
-    """A state file that is being written under a temporary name."""
+    """A snapshot file that is still being written, under a temporary name."""
 
     path: Path
     file: BinaryIO
@@ -187,7 +190,11 @@ class StateFileStore:
         return self._directory / f"state-{index:020d}-{term:020d}.bin"
 
     def delete_old_files(self, newest_index: int) -> None:
-        """Delete the snapshot files below ``newest_index``, except for the most recent of them."""
+        """Delete old snapshot files.
+
+        Files at or after the log index ``newest_index`` are kept, and so is the last file before
+        that index.
+        """
         names = sorted(path.name for path in self._directory.iterdir())
         found = [match for match in map(_NAME.fullmatch, names) if match is not None]
         # Newer files are about to be recorded in the log.
@@ -307,11 +314,11 @@ class NodeStorage:
         self.removed = set(header.members.removed)
 
     def encode_members(self) -> StoredMembership:
-        """Return the address book and the removed ids, for the header of a state file."""
+        """Return the members' addresses and the ids of removed nodes, to store in a snapshot."""
         return StoredMembership(encode_address_book(self.book), sorted(self.removed))
 
     def apply_membership_change(self, change: ConfChange) -> None:
-        """Update the address book and the removed ids after a membership change."""
+        """Update the members' addresses and the ids of removed nodes after a membership change."""
         self.book.update(decode_address_book(change.context))
         for each in change.changes:
             if each.op is MembershipChangeOp.REMOVE:
@@ -340,7 +347,10 @@ def open_member_directory(options: ServerOptions, state: StateMachineWithSession
 
 
 def bootstrap_cluster(data: NodeStorage, options: ServerOptions, index: int = FIRST_INDEX) -> None:
-    """Write the initial snapshot of a new cluster from the current state."""
+    """Initialize a node of a new cluster by writing its first snapshot.
+
+    The snapshot holds the initial members and the state machine's current state.
+    """
     members = StoredMembership(encode_address_book(options.members), [])
     header = create_state_header(options.cluster_id, index, FIRST_TERM, members)
     reference = data.files.write(header, data.state.take_snapshot())

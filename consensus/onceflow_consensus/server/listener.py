@@ -59,9 +59,9 @@ _HANDSHAKE_TIMEOUT_S = 5.0
 """A connection that has not completed its handshake within this time is closed."""
 
 _ACCEPT_PASSES = 3
-"""The number of event loop iterations to wait before the listening socket is closed.
+"""How many event loop iterations a listener waits at shutdown before it closes its socket.
 
-CPython 3.11 leaks a just-accepted connection if the server closes sooner.
+CPython 3.11 leaks a just-accepted connection if the socket is closed sooner.
 """
 
 
@@ -331,7 +331,8 @@ class PeerListener(ConnectionListener):
     def _abort_earlier_snapshot_transfer(self, sender: PeerId) -> None:
         """Abort a peer's unfinished snapshot transfer, because that peer is sending a new one.
 
-        Raise ``FrameRefused`` if the earlier snapshot is already complete.
+        If the earlier snapshot has fully arrived and is being installed, raise ``FrameRefused`` to
+        reject the new one.
         """
         for link, receiving in [*self._receiving.items()]:
             if receiving.sender == sender:

@@ -31,12 +31,13 @@ if TYPE_CHECKING:
 
 
 _AVERAGE_WINDOW = 8
-"""The approximate number of writes in the moving average of the write duration."""
+"""Roughly how many recent log writes the moving average of write durations covers."""
 
 _AVERAGE_AFTER_SLOW_S = 0.9 * SLOW_WRITE_MS / 1000
-"""The value to which the moving average of write durations is reset after slow writes.
+"""The reset value of the average write duration, used after the disk was found to be slow.
 
-It is just below ``SLOW_WRITE_MS``, so that one or two writes reveal a disk that is still slow.
+A disk counts as slow when the average exceeds ``SLOW_WRITE_MS``. The reset value is just below that
+limit, so that one or two writes reveal a disk that is still slow.
 """
 
 
@@ -53,8 +54,8 @@ class WriteQueue:
     Args:
         log: the log to write to.
         on_durable: called with the messages that may now be delivered, in order.
-        run: called on the event loop after each sync of the writer thread. It must call its
-            argument, a function that completes the synced writes.
+        run: called as ``run(finish)`` on the event loop after the writer thread has synced. It must
+            call ``finish()``, which completes the synced writes.
         on_failed: called once with the disk error. The node then stops.
 
     Attributes:

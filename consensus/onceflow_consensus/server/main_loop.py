@@ -50,7 +50,10 @@ The event loop's clock has a resolution of one millisecond.
 
 
 class NodeDriver:
-    """Drives the engine of one node: ticks, messages, disk writes and applying entries."""
+    """Runs one node's consensus engine: feeds it ticks and messages, and does its I/O.
+
+    The driver sends the engine's messages, writes its log, and applies committed entries.
+    """
 
     def __init__(
         self,
@@ -85,7 +88,7 @@ class NodeDriver:
                 timer.cancel()
 
     def handle_peer_messages(self, messages: list[PeerMessage]) -> None:
-        """Pass a peer's messages to the engine, and immediately do the resulting work."""
+        """Pass a peer's messages to the engine, and immediately do the work that it returns."""
         self._member.run_or_stop_node_on_error(partial(self._pass_messages_to_engine, messages))
 
     def _pass_messages_to_engine(self, messages: list[PeerMessage]) -> None:
@@ -116,8 +119,8 @@ class NodeDriver:
     def on_batch_written(self, deliver: Callable[[], None]) -> None:
         """Handle a completed disk write.
 
-        Call ``deliver``, which releases the messages that waited for the write. Then immediately do
-        the resulting work.
+        Call ``deliver``, which releases the messages that waited for the write. Then immediately
+        execute any work that the consensus engine has pending.
         """
         self._member.run_or_stop_node_on_error(deliver)
         self._member.run_or_stop_node_on_error(self._process_work_unless_scheduled)
@@ -125,7 +128,8 @@ class NodeDriver:
     def process_requests_now(self) -> None:
         """Process pending requests without waiting for the next event loop iteration.
 
-        Use this when only one client is connected, so that waiting could not enlarge the batch.
+        Waiting normally batches the requests of several clients. Use this method when only one
+        client is connected.
         """
         self._member.run_or_stop_node_on_error(self._process_work_unless_scheduled)
 
@@ -161,7 +165,10 @@ class NodeDriver:
 
     @property
     def _election_timeout_spread(self) -> int:
-        """The random range of the election timeout, as a multiple of the base timeout."""
+        """The upper limit of the election timeout's random part, in base timeouts.
+
+        For example, 2 means that a random delay of up to twice the base timeout is added.
+        """
         if self._member.raft_leader:
             return 1
         # Grow with each failed election. On a slow disk, an election's two syncs can outlast the
@@ -185,7 +192,10 @@ class NodeDriver:
             self._schedule_commit_index_send()
 
     def _schedule_commit_index_send(self) -> None:
-        """Set a timer to send followers the delayed updates of the commit index."""
+        """Set a timer that sends the new commit index to the followers.
+
+        The leader delays this update briefly, in case it can be sent along with new entries.
+        """
         oldest_s = self._member.links.oldest_deferred_append_s
         if oldest_s is not None:
             due_s = oldest_s + COMMIT_NOTICE_MS / _MS

@@ -20,7 +20,7 @@ from onceflow_consensus.transport.addresses import MemberAddresses, TlsFiles
 
 
 class Start(Enum):
-    """Whether a node with an empty data directory creates a new cluster or joins a cluster.
+    """Selects how a node with an empty data directory starts: by founding or joining a cluster.
 
     FOUND creates a new cluster together with the other ``members``. JOIN waits to be added to an
     existing cluster. A node that already has data ignores this option and resumes.

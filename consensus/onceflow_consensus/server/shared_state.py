@@ -130,7 +130,7 @@ class SharedNodeState:
         self.links.set_addresses(addresses)
 
     def set_leader_hint(self, raft_leader: PeerId) -> None:
-        """Redirect rejected clients to the address of ``raft_leader`` from now on."""
+        """Set the leader's address that this node sends to clients when it rejects a request."""
         known = self.known_addresses.get(raft_leader)
         self.outbox.leader_address = "" if known is None else str(known.client)
 

@@ -29,9 +29,11 @@ from onceflow_consensus.transport.connection import FramedConnection
 from onceflow_consensus.transport.peer_connections import open_framed_connection
 
 _SAMPLES_PER_TAIL = 16
-"""How many times the log's size is sampled within the recent entries that compaction keeps.
+"""The number of size samples that are taken per tail of the log.
 
-Compaction uses the samples to convert its byte limit to a log index.
+The tail is the recent entries that compaction keeps, and its limit is given in bytes. Each sample
+pairs a log index with the bytes applied so far. Compaction uses the samples to find the index at
+which the tail begins.
 """
 
 _RECEIVER_TIMEOUT_S = 60.0
@@ -53,7 +55,7 @@ class SnapshotManager:
         self._sending: dict[PeerId, asyncio.Task[None]] = {}
 
     def on_entries_applied(self, entries: tuple[Entry, ...]) -> None:
-        """Count entries that were applied, and take a snapshot if one is due."""
+        """Add up the size of applied entries, and take a snapshot if the log has grown enough."""
         applied_bytes = payload_bytes(entries)
         self._log_bytes += applied_bytes
         self._total_bytes += applied_bytes

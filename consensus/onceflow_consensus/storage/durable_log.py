@@ -140,17 +140,18 @@ class LogFiles:
         self._run_unless_failed(lambda: self._write(records))
 
     def drop_segments(self, base: LogBase) -> None:
-        """Delete the segment files whose entries are all at or before ``base``.
+        """Delete the segment files that hold only compacted entries.
 
-        The caller must first write ``base`` to the log durably.
+        ``base`` is the log record that gives the index of the last compacted entry. The caller must
+        first write this record durably.
         """
         self._run_unless_failed(lambda: self._drop_segments(base))
 
     def close(self) -> None:
-        """Write a record that marks a clean shutdown.
+        """Write a log record that marks a clean shutdown.
 
-        The record tells recovery that no write was interrupted. Damage at the end of the log is
-        then detected as corruption.
+        The record tells recovery that no write was interrupted. If recovery then finds damaged data
+        at the end of the log, it reports corruption instead of assuming an interrupted write.
         """
         self.write((CleanCloseRecord(),))
 
@@ -223,9 +224,10 @@ class LogFiles:
         self._write_head()
 
     def _write_head(self) -> None:
-        """Write a new segment's first batch: the log's start, its end and the hard state.
+        """Begin a new segment file with the log's start and end positions and the hard state.
 
-        Recovery needs these values after the older segments have been deleted.
+        The hard state is the term, vote and commit index. Recovery needs all these values after the
+        older segments have been deleted.
         """
         head = (
             LogBase(self._base.index, self._base.term),

@@ -68,12 +68,14 @@ BATCH_HEADER_BYTES = _BATCH.size
 
 
 class LogBaseKind(Enum):
-    """How a ``LogBase`` record affects the earlier entries when the log is recovered.
+    """What recovery does with earlier log entries when it reads a ``LogBase`` record.
 
-    - DROPPED: the entries up to the record's position were compacted, and are dropped.
-    - RESET: all entries are dropped, because a snapshot has replaced the log.
-    - FLOOR: no entries are dropped. The record stores where the log ended when its segment was
-      started. Recovery needs that position if the earlier segments have been deleted.
+    A ``LogBase`` record stores a position in the log.
+
+    - DROPPED: drop the entries up to that position, because they were compacted.
+    - RESET: drop all entries, because a snapshot has replaced the log.
+    - FLOOR: drop nothing. The position is where the log ended when the record's segment file was
+      started. Recovery needs it if the earlier segments have been deleted.
     """
 
     DROPPED = 0
@@ -106,7 +108,8 @@ Record = Entry | HardState | LogBase | CleanCloseRecord
 class CorruptDataError(Exception):
     """Stored bytes are truncated or corrupt.
 
-    The caller decides whether the cause is a write that a crash interrupted.
+    The code that catches this error decides whether it is real corruption, or only a write that was
+    interrupted by a crash.
     """
 
 
@@ -129,7 +132,8 @@ def encode_record(record: Record) -> bytes:
 def encode_batch(salt: bytes, sequence: int, payload: bytes) -> bytes:
     """Encode a batch of log records, which is written to disk with a single sync.
 
-    The checksum includes this log's ``salt``.
+    ``salt`` is specific to one log. It is mixed into the checksum, so that foreign bytes never pass
+    as a valid batch.
     """
     checked = _CHECKED_OF_BATCH.pack(len(payload), 0, sequence)
     checksum = crc32c(salt, checked, payload).to_bytes(4, "little")
@@ -137,9 +141,10 @@ def encode_batch(salt: bytes, sequence: int, payload: bytes) -> bytes:
 
 
 def read_record_batch(salt: bytes, data: bytes, offset: int) -> tuple[int, bytes]:
-    """Return the sequence number and the payload of the batch at ``offset``.
+    """Return the sequence number and the payload of the record batch at ``offset``.
 
-    Raise ``CorruptDataError`` if no intact batch with this log's ``salt`` begins there.
+    Raise ``CorruptDataError`` if no intact batch begins there. ``salt`` is a per-log value that is
+    mixed into the checksum.
     """
     if offset + _BATCH.size > len(data):
         raise CorruptDataError("a batch's header is truncated")

@@ -99,10 +99,10 @@ def decode_segment_header(data: bytes) -> SegmentHeader | None:
 
 @dataclass(slots=True)
 class ParsedSegment:
-    """The content of one segment file, and the position at which to append to it.
+    """The content of one segment file, and the offset at which its valid data ends.
 
-    ``torn_bytes`` is the length of an interrupted write after ``end_offset``. That write was never
-    acknowledged.
+    A crash may have left an incomplete, unacknowledged write after ``end_offset``. ``torn_bytes``
+    is its length.
     """
 
     name: str
@@ -180,9 +180,10 @@ def _parse_segment_batches(name: str, header: SegmentHeader, data: bytes) -> Par
 def _measure_torn_tail(
     name: str, header: SegmentHeader, data: bytes, offset: int, damage: CorruptDataError
 ) -> int:
-    """Return the length of the interrupted write that begins at ``offset``.
+    """Return the length of the interrupted write that begins at ``offset`` in a segment.
 
-    Raise ``StorageCorrupt`` if an intact batch follows.
+    Raise ``StorageCorrupt`` if an intact batch of records follows, because only the last write can
+    have been interrupted.
     """
     written = len(data[offset:].rstrip(b"\0"))
     candidate = data.find(BATCH_MAGIC, offset + 1)

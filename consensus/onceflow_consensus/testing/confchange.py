@@ -44,7 +44,7 @@ REFUSALS = {
         "more than one voter changed without entering joint config"
     ),
 }
-"""etcd-raft's error message for each reason to reject a change."""
+"""Maps each reason for rejecting a membership change to etcd-raft's error message."""
 
 _BOOLEANS = {"true": True, "false": False}
 _MAX_INFLIGHT = 10
@@ -106,7 +106,10 @@ def parse_membership_changes(directive: CaseDirective) -> tuple[SinglePeerChange
 
 
 KIND = CaseFileType("confchange", ConfChangeCaseRunner)
-"""The test case format for membership changes. Output must match exactly."""
+"""Describes how to run etcd-raft's test case files for membership changes.
+
+The actual output must match the file's expected output exactly.
+"""
 
 
 if __name__ == "__main__":

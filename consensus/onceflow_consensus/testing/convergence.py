@@ -67,9 +67,10 @@ def find_reads_after_last_write(
 
 
 def find_diverging_reads(operations: Sequence[ClientOperation]) -> list[ClientOperation]:
-    """Return final reads of one key which show that the replicas did not converge, or ``[]``.
+    """Return reads that prove that the replicas did not converge, or ``[]`` if they did.
 
-    Agreeing on a value that was never written also counts as not converging.
+    Only each replica's last read after the final write counts. The result is either reads of one
+    key that disagree, or one read of a value that was never written.
     """
     of_key = group_operations_by_key(operations)
     for key, reads in sorted(find_reads_after_last_write(operations).items()):

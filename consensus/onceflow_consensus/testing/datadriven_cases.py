@@ -164,8 +164,8 @@ def normalize_whitespace(output: str) -> str:
 class CaseFileType:
     """A kind of test case file, and how to run it.
 
-    ``new_runner`` creates a runner for each file. ``project`` normalizes both the expected and the
-    actual output before they are compared.
+    ``new_runner`` creates the function that executes one file's steps. ``project`` is a function
+    that normalizes the expected and the actual output before they are compared.
     """
 
     name: str

@@ -96,7 +96,10 @@ class CaseOutputRecorder:
 
 @dataclass(slots=True)
 class ScriptedReplica:
-    """One replica in a scripted test, with its log, queued storage work and past states."""
+    """One replica in a scripted test.
+
+    It holds the replica's log, its queued storage work, and a snapshot of each past state.
+    """
 
     node: RaftNode
     log: MemoryLog
@@ -113,7 +116,10 @@ class ScriptedReplica:
     def persist(
         self, hard_state: HardState, entries: tuple[Entry, ...], received: RaftSnapshot | None
     ) -> None:
-        """Persist the hard state, snapshot and entries of a ``Ready`` or a storage message."""
+        """Write the term and vote (hard state), entries and snapshot to the in-memory log.
+
+        The data comes from the engine, in a ``Ready`` or in a storage message.
+        """
         if hard_state != EMPTY_HARD_STATE:
             self.log.hard_state = hard_state
         if received is not None:
@@ -223,9 +229,9 @@ class ScriptedCluster:
         return len(taken)
 
     def drop_messages(self, peer_id: PeerId, kind: MessageKind | None = None) -> int:
-        """Drop the in-flight messages from peers to a replica, and return their number.
+        """Drop the messages that peers have in flight to ``peer_id``, and return how many.
 
-        A ``kind`` of None matches every message.
+        If ``kind`` is given, only messages of that kind are dropped.
         """
         taken = self._take_messages(
             lambda message: (

@@ -454,9 +454,10 @@ _MESSAGE_LINE = re.compile(r"(?P<indent> *)(dropped: )?\w+->\w+ Msg\w+ ")
 
 
 def normalize_case_output(output: str) -> str:
-    """Reduce a directive's output to the part that test cases compare.
+    """Normalize a test step's output, so that expected and actual output can be compared.
 
-    Log lines and ``MustSync`` are removed, and consecutive messages are sorted.
+    Logging lines and the ``MustSync`` flag are removed. Consecutive Raft messages are sorted, so
+    that their order does not matter.
     """
     if output.strip() == "ok":
         return ""
@@ -482,9 +483,10 @@ def normalize_case_output(output: str) -> str:
 
 
 def _find_message_end(lines: list[str], start: int) -> int:
-    """Return the index of the line after the message that begins at line ``start``.
+    """Find where a Raft message ends in the printed output of a test step.
 
-    Return ``start`` if no message begins at that line.
+    The message begins at ``lines[start]``. Return the index just past its last line, or ``start``
+    if no message begins there.
     """
     match = _MESSAGE_LINE.match(lines[start])
     if match is None:
@@ -497,7 +499,10 @@ def _find_message_end(lines: list[str], start: int) -> int:
 
 
 KIND = CaseFileType("interaction", InteractionCaseRunner, normalize_case_output)
-"""The test case format for scenarios of a whole cluster. Each file gets a new cluster."""
+"""Describes how to run etcd-raft's test case files for whole-cluster scenarios.
+
+Each file gets a new cluster.
+"""
 
 
 if __name__ == "__main__":

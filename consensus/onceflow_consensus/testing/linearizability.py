@@ -48,9 +48,10 @@ from onceflow_consensus.testing.operation_history import (
 )
 
 MAX_CONFIGURATIONS = 2_000_000
-"""The maximum number of search states per key. That many states take about 1 GB.
+"""The maximum number of search states that the linearizability check visits per key.
 
-The check is NP-complete, so many concurrent writes of few values can exceed any limit.
+That many states take about 1 GB. The check is NP-complete, so no limit is always enough. The hard
+cases have many concurrent writes but few distinct values.
 """
 
 _UNSEEN = "(a value that nobody sees)"
@@ -61,9 +62,10 @@ It is not valid JSON, so it cannot equal a real value.
 
 
 class _PartialLinearization(NamedTuple):
-    """A state of the linearizability search: the operations ordered so far, and the value.
+    """One state in the search for a valid sequential order of a key's operations.
 
-    Completed operations must all appear in the order. Operations of unknown outcome are optional.
+    It records which operations are in the order so far. Completed operations must all appear in the
+    order. Operations of unknown outcome are optional.
 
     Fields:
         base: all completed operations below this index are in the order.
@@ -86,7 +88,11 @@ def is_linearizable(operations: Sequence[ClientOperation]) -> bool:
 def _select_relevant_operations(
     operations: Sequence[ClientOperation],
 ) -> tuple[list[ClientOperation], list[ClientOperation]]:
-    """Return the completed operations, and the updates of unknown outcome that were observed."""
+    """Return the operations that matter to the linearizability check, as two lists.
+
+    The first list has the completed operations. The second has the writes of unknown outcome, but
+    only if some operation read or expected the written value.
+    """
     required = [item for item in operations if item.outcome is OperationOutcome.OK]
     optional = [
         item for item in operations if item.outcome is OperationOutcome.UNKNOWN and item.is_update
@@ -157,7 +163,10 @@ class _LinearizationSearch:
         return first.base == len(self._required)
 
     def _visit_and_check_redundant(self, at: _PartialLinearization) -> bool:
-        """Return True if a visited state makes ``at`` redundant. Otherwise mark it as visited."""
+        """Return True if the search state ``at`` can be skipped. Otherwise mark it as visited.
+
+        A state can be skipped if the search has already visited an equivalent or better state.
+        """
         met = self._visited.setdefault((at.base, at.taken, at.value), [])
         # An otherwise equal state that used only a subset of these optional operations covers this
         # one.
@@ -167,9 +176,10 @@ class _LinearizationSearch:
         return False
 
     def _find_possible_next_operations(self, at: _PartialLinearization) -> tuple[list[int], int]:
-        """Return the indices of completed operations that can come next, and their earliest end.
+        """Find the completed operations that can come next in the sequential order.
 
-        An operation can come next unless another remaining operation ended before it began.
+        An operation can come next unless another remaining operation ended before it began. Return
+        the indices of these candidates, and the earliest time at which one of them ended.
         """
         enabled: list[int] = []
         first_end = -1
@@ -185,7 +195,7 @@ class _LinearizationSearch:
             left ^= bit
 
     def _linearize_matching_reads(self, at: _PartialLinearization) -> _PartialLinearization:
-        """Extend the order with all possible next reads that returned the key's current value."""
+        """Append to the order every read that can come next and saw the key's current value."""
         while True:
             enabled, _ = self._find_possible_next_operations(at)
             fitting = [
@@ -225,7 +235,11 @@ class _LinearizationSearch:
             yield self._linearize_matching_reads(at._replace(optional_taken=taken, value=value))
 
     def _find_operations_needing_current_value(self, at: _PartialLinearization) -> set[int]:
-        """Return up to two operations that would become impossible if the key were overwritten."""
+        """Return up to two remaining operations that must still see the key's current value.
+
+        Overwriting the key would make these operations impossible. The result is empty if a
+        remaining write can set the same value again.
+        """
         if self._find_unlinearized_operations(at, self._writers.get(at.value, ()), 1):
             return set()
         for index in self._optional_writers.get(at.value, ()):
@@ -251,9 +265,11 @@ class _LinearizationSearch:
     def _iter_useful_unconfirmed_writes(
         self, at: _PartialLinearization, enabled: list[int], first_end: int
     ) -> Iterator[int]:
-        """Yield the writes of unknown outcome whose value a possible next operation needs.
+        """Yield the writes of unknown outcome that are worth trying next in the order.
 
-        ``enabled`` and ``first_end`` come from `_find_possible_next_operations`.
+        Such a write is useful only if another operation needs to see its value. ``enabled`` lists
+        the completed operations that can come next, and ``first_end`` is their earliest end time;
+        see `_find_possible_next_operations`.
         """
         count = bisect_left(self._optional_invoked, first_end)
         open_ones = [index for index in range(count) if not at.optional_taken >> index & 1]
@@ -291,19 +307,24 @@ def _linearize_operations(
 _T = TypeVar("_T")
 
 MAX_EXPLAINED_KEYS = 8
-"""The maximum number of failing keys for which the counterexample is minimized.
+"""The maximum number of non-linearizable keys that the checker examines in detail.
 
-The checker reports the smallest of these counterexamples.
+It builds a minimal counterexample for each of these keys, and reports the smallest.
 """
 
 SHRUNK_OPERATIONS_MAX = 300_000
-"""How many operations may be examined to minimize one counterexample: about ten seconds of work.
+"""The work limit for minimizing one counterexample, as a number of operations checked.
 
-The limit does not affect the verdict.
+That is about ten seconds of work. The limit does not affect whether a history counts as
+linearizable.
 """
 
 RELAXED = ", whatever it found"
-"""The text printed after a compare-and-set that a counterexample simplified to a plain write."""
+"""A note that is appended to a compare-and-set operation in a printed counterexample.
+
+It means that the comparison is irrelevant: the history is invalid even if the operation is treated
+as a plain write.
+"""
 
 
 def find_linearizability_violation(operations: Sequence[ClientOperation]) -> list[ClientOperation]:
@@ -384,10 +405,10 @@ class _CounterexampleShrinker:
         candidates: AbstractSet[_T],
         without: Callable[[Sequence[ClientOperation], AbstractSet[_T]], list[ClientOperation]],
     ) -> None:
-        """Remove as many ``candidates`` as possible while the history stays non-linearizable.
+        """Shrink the history by removing ``candidates``, as long as it stays non-linearizable.
 
-        ``without(operations, group)`` returns the operations that remain without a group of
-        candidates.
+        Candidates are tried in groups. The callback ``without(operations, group)`` returns the
+        history with one group removed.
         """
         left = sorted(candidates, key=str)
         size = max(1, len(left) // 2)

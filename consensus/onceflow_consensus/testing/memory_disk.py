@@ -56,7 +56,7 @@ class MemoryLog(InMemoryEntries):
             self.reset_to(EntryId(received.term, received.index))
 
     def compact(self, index: LogIndex) -> None:
-        """Drop the entries up to ``index``, which must be stored."""
+        """Drop the entries up to ``index``. The log must contain an entry at that index."""
         term = self.term_at(index)
         invariant(
             term is not None and index >= self.first_index,

@@ -36,7 +36,10 @@ INITIAL_VALUE = "null"
 
 
 class UncheckableHistoryError(Exception):
-    """A history cannot be checked. Reaction: correct the file, or the program that recorded it."""
+    """A recorded history of client operations cannot be checked.
+
+    Correct the history file, or the program that recorded it.
+    """
 
 
 class OperationKind(Enum):
@@ -48,7 +51,7 @@ class OperationKind(Enum):
 
 
 class OperationOutcome(Enum):
-    """Whether an operation succeeded or its outcome is unknown.
+    """The outcome of a recorded client operation: successful or unknown.
 
     There is no value for failure, because failed operations had no effect and are discarded.
     """

@@ -92,9 +92,9 @@ def _run_vote_directive(
 
 
 def render_acked_indices(voters: frozenset[PeerId], acked: dict[PeerId, int]) -> str:
-    """Draw a text bar chart of the index that each voter has acknowledged.
+    """Draw a text bar chart of the log index that each voter has acknowledged.
 
-    The length of a voter's bar is the number of voters with a lower index.
+    The bars show rank, not size. A bar of length 2 means that two voters have a lower index.
     """
     if not voters:
         return "<empty majority quorum>"
@@ -136,7 +136,10 @@ def _parse_number(directive: CaseDirective, value: str) -> int:
 
 
 KIND = CaseFileType("quorum", lambda: run_quorum_directive)
-"""The test case format for quorum calculations. Output must match exactly."""
+"""Describes how to run etcd-raft's test case files for quorum calculations.
+
+The actual output must match the file's expected output exactly.
+"""
 
 
 if __name__ == "__main__":

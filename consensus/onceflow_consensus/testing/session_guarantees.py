@@ -44,7 +44,8 @@ from onceflow_consensus.testing.operation_history import (
 class SessionGuarantee(Enum):
     """The consistency rules that the session checker enforces, such as read-your-writes.
 
-    Each ordering constraint names the rule from which it follows.
+    When the checker concludes that one value must be older than another, it cites one of these
+    rules.
     """
 
     READ_YOUR_WRITES = "read your writes"
@@ -75,9 +76,10 @@ class OrderConstraint:
 
 
 _Author = tuple[str, int]
-"""The id of a write: the session that made it, and its number within that session.
+"""The id of a write: the client session that made it, and its number in that session.
 
-A write of unknown outcome could take effect at any time, so it gets a separate, made-up session.
+A write of unknown outcome could take effect at any time, even after the client's later writes. It
+is therefore assigned to a made-up session of its own.
 """
 
 
@@ -85,7 +87,8 @@ A write of unknown outcome could take effect at any time, so it gets a separate,
 class _WritesSeenBySession:
     """The writes that one client session has observed.
 
-    In ``known``, ``{"a": 3}`` means the first three writes of session "a".
+    ``known`` counts them per writing session. For example, ``{"a": 3}`` means that this session has
+    observed the first three writes of session "a".
     """
 
     writes: int = 0
@@ -98,9 +101,9 @@ class _WritesSeenBySession:
 
 
 class _OrderConstraintCollector:
-    """Derives from a history which values of each key must be older than which other values.
+    """Collects constraints of the form "value A is older than value B" for each key.
 
-    Operations must be added in time order.
+    The constraints follow from a history of client operations. Add the operations in time order.
     """
 
     def __init__(self) -> None:
@@ -110,9 +113,10 @@ class _OrderConstraintCollector:
         self._written: dict[str, dict[str, tuple[list[int], list[str]]]] = {}
 
     def add_write(self, item: ClientOperation) -> None:
-        """Record a write, and require its value to be newer than what its session has seen.
+        """Record a write, and add the ordering constraints that follow from it.
 
-        Call this at the position in the history where the write began.
+        The written value must be newer than every value of the key that the writer's session has
+        seen. Call this when the write begins in the history, not when it ends.
         """
         session = self._sessions.setdefault(item.process, _WritesSeenBySession())
         name = (item.key, item.value)
@@ -183,7 +187,10 @@ class _OrderConstraintCollector:
     def _iter_newest_observed_values(
         self, session: _WritesSeenBySession, key: str
     ) -> Iterator[tuple[str, str]]:
-        """Yield each writer of ``key``, with the last of its values that ``session`` has seen."""
+        """Yield the newest value of ``key`` that ``session`` has seen from each writer.
+
+        The items are ``(writer, value)`` pairs. A writer is a client session that wrote the key.
+        """
         for author, (numbers, values) in self._written.get(key, {}).items():
             count = bisect_right(numbers, session.known.get(author, 0))
             if count:
@@ -230,9 +237,10 @@ def _find_shortest_cycle(constraints: Sequence[OrderConstraint]) -> list[OrderCo
 
 
 def _find_cycle_candidates(following: dict[str, dict[str, OrderConstraint]]) -> set[str]:
-    """Return a superset of the values on cycles of ordering constraints; empty without cycles.
+    """Return the values that may lie on a cycle of "is older than" constraints.
 
-    ``following[a][b]`` is the constraint that the value ``a`` is older than the value ``b``.
+    ``following[a][b]`` is the constraint that the value ``a`` is older than the value ``b``. The
+    result includes every value on a cycle, and possibly others. It is empty if there is no cycle.
     """
     forwards = {older: set(edges) for older, edges in following.items()}
     backwards: dict[str, set[str]] = {}
@@ -266,7 +274,11 @@ def _prune_nodes_without_predecessor(
 def _find_cycle_through(
     start: str, following: dict[str, dict[str, OrderConstraint]]
 ) -> list[OrderConstraint]:
-    """Return the shortest cycle of ordering constraints through ``start``, or an empty list."""
+    """Return the shortest cycle that leads from the value ``start`` back to itself, or ``[]``.
+
+    ``following[a][b]`` is an edge: the constraint that the value ``a`` is older than the value
+    ``b``.
+    """
     came_by: dict[str, OrderConstraint] = {}
     frontier = deque([start])
     while frontier and start not in came_by:

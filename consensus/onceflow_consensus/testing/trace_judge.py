@@ -85,7 +85,8 @@ class TracedLog:
 class ExpectedReplicaState:
     """The state that a replica should have, as derived from its trace lines.
 
-    Each start of the replica gets a new instance, beginning with its ``InitState`` line.
+    A new object is created whenever the replica starts, which the trace shows as an ``InitState``
+    line.
 
     Attributes:
         last_received: the last received message. Its effect on the log appears in the next trace
@@ -250,7 +251,10 @@ class ExpectedReplicaState:
         self._proposed = proposed + 1
 
     def apply_configuration(self, event: TracedEvent) -> None:
-        """Replay an ``ApplyConfChange`` trace line. Its new voters apply from the next line on."""
+        """Replay an ``ApplyConfChange`` trace line, which records a membership change.
+
+        The new set of voters takes effect with the next trace line.
+        """
         taken = self.last_received
         self._apply_received_message()
         self._check_reported_state(event)
@@ -298,7 +302,11 @@ class ExpectedReplicaState:
             check(self, event, message)
 
     def check_append_message(self, event: TracedEvent, message: TracedMessage) -> None:
-        """Check that an append comes from the leader and matches its log and commit index."""
+        """Check an append message that this replica sent.
+
+        The replica must be the leader, and the message must be consistent with the replica's log
+        and commit index.
+        """
         self.check_leader_message(event, message)
         if self.log.term_at(message.index) not in {None, message.log_term}:
             event.reject(f"it holds another entry at {message.index}")
@@ -317,7 +325,11 @@ class ExpectedReplicaState:
             event.reject(f"tells {message.commit_index}, has committed {self.commit_index}")
 
     def check_acknowledgement(self, event: TracedEvent, message: TracedMessage) -> None:
-        """Check that an acknowledgement has the replica's term, and lies within its log."""
+        """Check an acknowledgement of log entries that this replica sent.
+
+        The message must carry the replica's current term. It must not acknowledge an index beyond
+        the end of the replica's log.
+        """
         if message.term != self.term:
             event.reject("acknowledges in another term")
         if not message.rejected and message.index > self.log.last_index:
@@ -348,7 +360,11 @@ def is_quorum(voters: JointVoters, agreeing: Collection[int]) -> bool:
 
 
 def _check_conf_transition(event: TracedEvent, before: JointVoters) -> None:
-    """Check that a change of more than one voter goes through a joint configuration."""
+    """Check that a traced membership change is a legal step from the voters ``before``.
+
+    A change of more than one voter must go through a joint configuration, in which the old and new
+    voters decide together.
+    """
     after = event.voters
     if after.is_joint or before.is_joint:
         is_step = after.outgoing == (frozenset() if before.is_joint else before.incoming)
@@ -492,7 +508,8 @@ def main(arguments: Sequence[str]) -> int:
     """Check the trace files in ``arguments`` together and print the verdict.
 
     Returns:
-        0 if all lines are possible, 1 if one is not, 2 if a file is unreadable or holds no trace.
+        The exit code: 0 if the trace is valid, 1 if a line shows illegal Raft behaviour, and 2 if a
+        file is unreadable or holds no trace.
     """
     if not arguments:
         sys.stderr.write("usage: python -m onceflow_consensus.testing.trace_judge FILE...\n")

@@ -35,7 +35,8 @@ _Number = Annotated[int, Meta(ge=0)]
 class TracedMessage(msgspec.Struct, frozen=True):
     """A consensus message, as it appears in a trace line.
 
-    If the message carries a snapshot, ``entries`` holds the snapshot's index.
+    The ``entries`` field is reused for snapshots: in a snapshot message, it holds the snapshot's
+    log index.
     """
 
     kind: str = field(name="type")

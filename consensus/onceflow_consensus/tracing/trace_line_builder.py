@@ -38,7 +38,7 @@ TAG = "trace"
 """The tag of the trace lines that etcd-raft also writes."""
 
 MORE_TAG = "trace-more"
-"""The tag of the additional Raft trace lines that etcd-raft does not write."""
+"""The tag of Raft trace lines for events that etcd's Raft library does not trace."""
 
 PAXOS_TAG = "trace-paxos"
 """The tag of the trace lines that the Paxos engine writes."""
@@ -50,7 +50,10 @@ _ACTIONS = {
     MembershipChangeOp.ADD_LEARNER: "AddLearner",
     MembershipChangeOp.REMOVE: "RemoveServer",
 }
-"""etcd-raft's names of membership changes. A change that only updates a member is not traced."""
+"""Maps each membership operation to the name that etcd-raft's traces use for it.
+
+The UPDATE operation is not listed, so it does not appear in traces.
+"""
 
 
 class TraceWriter:
@@ -96,7 +99,10 @@ class StateTracer(Generic[_Message]):
         raise NotImplementedError
 
     def can_propose(self) -> bool:
-        """Return whether this replica is the leader, so that new log entries are its proposals."""
+        """Return whether this replica is the leader.
+
+        On a leader, new log entries are traced as proposals.
+        """
         raise NotImplementedError
 
     def trace_receive(self, message: _Message) -> None:
@@ -132,7 +138,7 @@ class StateTracer(Generic[_Message]):
             self.trace_commit()
 
     def trace_ready(self) -> None:
-        """Write the trace line that says that the engine returned a batch of work (``Ready``)."""
+        """Write a trace line to show that the engine has returned a batch of work (``Ready``)."""
         self.trace_pending_changes()
         self.trace_event(self.tag, "Ready")
 
@@ -159,10 +165,11 @@ class StateTracer(Generic[_Message]):
         prop: dict[str, object] | None = None,
         last: EntryId | None = None,
     ) -> None:
-        """Write one trace line with the event ``name`` and the replica's last traced state.
+        """Write one trace line for the event ``name``.
 
-        ``tag`` is the line's category, and ``prop`` has event details. ``last`` overrides the log
-        position.
+        ``tag`` is the line's category, and ``prop`` holds details of the event. The line also shows
+        the replica's state. Its log position is the last one that was traced, unless ``last`` is
+        given.
         """
         last = self._traced_last if last is None else last
         term, vote, role = self.get_term_vote_role()
@@ -247,10 +254,13 @@ def build_message_fields(message: Message | PaxosMessage) -> dict[str, object]:
 
 
 class TracedEngine(ConsensusEngine[S, _Message]):
-    """Mixin that traces an engine's inputs and outputs. List it before the engine's class."""
+    """A mixin that adds tracing to a consensus engine class.
+
+    In the list of base classes, it must come before the engine class.
+    """
 
     _traced_state: ClassVar[Callable[..., Any]]
-    """The factory for the engine's state object, which traces every change."""
+    """Creates the engine's state object, in a variant that traces every change."""
 
     def __init__(
         self,
@@ -284,7 +294,11 @@ class TracedEngine(ConsensusEngine[S, _Message]):
         return ready
 
     def advance(self) -> None:
-        """Run ``ConsensusEngine.advance``, with one trace line per self-addressed message."""
+        """Report that the last batch of work is done, as ``ConsensusEngine.advance`` does.
+
+        The engine then processes the messages that it sent to itself. This override traces each of
+        these messages separately.
+        """
         reports, self._on_advance = self._on_advance, []
         super().advance()
         for report in reports:

@@ -97,7 +97,10 @@ def create_server_tls_context(files: TlsFiles) -> ssl.SSLContext:
 
 
 def create_client_tls_context(files: TlsFiles) -> ssl.SSLContext:
-    """Create the outgoing TLS context, which verifies the listener's name or address."""
+    """Create the TLS context for outgoing connections.
+
+    The context checks the server's certificate against its host name or IP address.
+    """
     return _load_tls_files(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), files)
 
 
@@ -116,9 +119,10 @@ def _load_tls_files(context: ssl.SSLContext, files: TlsFiles) -> ssl.SSLContext:
 
 
 def _reject_encrypted_key() -> str:
-    """Raise an error because the TLS key is encrypted. This is OpenSSL's password callback.
+    """Raise an error to reject a TLS key that is protected by a password.
 
-    Without the callback, OpenSSL would prompt for a password and block the service.
+    OpenSSL calls this function when it needs a key's password. Without the callback, OpenSSL would
+    prompt for the password and block the service.
     """
     raise InvalidOptions(
         "the TLS private key is encrypted, which is not supported; nothing was started. Decrypt "

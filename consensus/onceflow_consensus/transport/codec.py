@@ -53,7 +53,7 @@ class RefusalReason(IntEnum):
     The request may or may not have taken effect.
     """
     OVERLOADED = 2
-    """The request had no effect because too much is in flight: wait, then retry."""
+    """The node has too many requests in flight. This request had no effect; wait and retry."""
     SHUTTING_DOWN = 3
     """The node is shutting down: resend the request to another node."""
     WRONG_CLUSTER = 4
@@ -63,7 +63,7 @@ class RefusalReason(IntEnum):
     BAD_REQUEST = 6
     """The request is invalid, so a retry will not help."""
     TOO_STALE = 7
-    """The node lags more than the read allows: retry on another node."""
+    """The node's data is older than the query permits. Retry on another node."""
     WRONG_VERSION = 8
     """The node and the caller use different protocol versions."""
     NOT_TAKEN_OVER = 9
@@ -150,9 +150,10 @@ NodeResponse = HandshakeAccepted | RefusalResponse | SubmitResponse | ReadRespon
 
 
 class SubmitRequest(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """A request to apply commands of one session, numbered from ``first_sequence``.
+    """A client's request to apply a list of commands.
 
-    Each command is applied once, however often it is sent.
+    The commands have consecutive sequence numbers within the client's session, starting at
+    ``first_sequence``. Each command is applied once, however often it is sent.
     """
 
     request_id: Number
@@ -292,9 +293,9 @@ _Kind = MessageKind | PaxosKind
 class PeerMessageCodec:
     """Encodes and decodes the messages between peers, for either Raft or Paxos.
 
-    Two arguments identify the messages that may be delayed or merged. ``appends`` lists the message
-    kinds that carry log entries and the commit index. ``acknowledges`` is the message kind that
-    acknowledges entries.
+    ``appends`` is the set of message kinds that carry log entries and the commit index. Such a
+    message may be delayed if it has no entries. ``acknowledges`` is the message kind that
+    acknowledges entries. Consecutive messages of that kind may be merged.
     """
 
     def __init__(
@@ -373,12 +374,18 @@ class PeerMessageCodec:
         )
 
     def is_deferrable_empty_append(self, message: PeerMessage) -> bool:
-        """Return whether a message is an append without entries, which may be delayed."""
+        """Return whether a message is an append that carries no log entries.
+
+        Such a message usually only updates the commit index, so sending it may be delayed.
+        """
         # Most empty appends only carry the commit index, which the next append carries too.
         return not message.entries and message.kind in self._appends
 
     def coalesce_acks(self, messages: Sequence[PeerMessage]) -> list[PeerMessage]:
-        """Merge consecutive acknowledgements, keeping the highest, which covers the others."""
+        """Return ``messages`` without redundant acknowledgements of log entries.
+
+        Of several consecutive acknowledgements, only the one with the highest index is needed.
+        """
         kept: list[PeerMessage] = []
         for message in messages:
             if kept and self._supersedes_ack(message, kept[-1]):

@@ -53,7 +53,10 @@ class FrameReader:
         self._needed_bytes = HEADER_BYTES
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Consume received bytes, and return the bodies of the frames they complete, in order."""
+        """Add received bytes, and return the bodies of all frames that are now complete.
+
+        The bodies are returned in order of arrival.
+        """
         if self._held:
             self._held.append(data)
             self._held_bytes += len(data)

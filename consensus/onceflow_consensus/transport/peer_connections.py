@@ -47,8 +47,8 @@ It is long enough for any network that is fast enough to run a cluster.
 _RETRY_MIN_S, _RETRY_MAX_S = 0.02, 0.5
 """The shortest (``_RETRY_MIN_S``) and longest (``_RETRY_MAX_S``) delay before a reconnect.
 
-The first delay is short, because a peer that restarts is soon available again. The delay is capped
-because the cluster needs the peer.
+The first delay is short, because a peer that restarts is soon available again. Later delays grow,
+but are capped so that a recovered peer rejoins the cluster quickly.
 """
 
 
@@ -203,12 +203,20 @@ class PeerConnectionPool:
 
     @property
     def oldest_deferred_append_s(self) -> float | None:
-        """The time at which the oldest delayed commit index update was queued, or None."""
+        """The time since which the oldest deferred message has been waiting, or None.
+
+        A message is deferred if it is an append without entries, which only updates a peer's commit
+        index.
+        """
         waiting_s = [each.deferred_s for each in self._peers.values() if each.deferred is not None]
         return min(waiting_s) if waiting_s else None
 
     def queue_deferred_appends(self, until_s: float) -> None:
-        """Queue for sending the commit index updates that were delayed at or before ``until_s``."""
+        """Move deferred messages to the send queue if they have waited since ``until_s``.
+
+        A message is deferred if it is an append without entries, which only updates a peer's commit
+        index. Messages deferred after the time ``until_s`` keep waiting.
+        """
         for peer in self._peers.values():
             if peer.deferred is not None and peer.deferred_s <= until_s:
                 peer.queued.append(peer.deferred)

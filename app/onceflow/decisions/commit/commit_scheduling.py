@@ -44,15 +44,15 @@ Transactions stay short soon after an abort, so that another abort discards litt
 """
 
 ROWS_MAX: Final = 15_000
-"""The number of modified table entries at which a busy worker stops postponing its commit.
+"""A busy worker stops postponing its commit once it has modified this many table entries.
 
 The commit must write every modified entry, and this many take about 0.1 s.
 """
 
 _OPEN_PER_CLOSED_MIN: Final = 2
-"""The minimum ratio of processing time to commit time for a busy worker.
+"""A busy worker processes records for at least this many times as long as a commit takes.
 
-It takes precedence over `ROWS_MAX`.
+This rule holds even if the worker has already modified `ROWS_MAX` table entries.
 """
 
 _HISTORY_SIZE: Final = 7
@@ -62,9 +62,10 @@ _HISTORY_SIZE: Final = 7
 """
 
 _EARLY_MAX: Final = 10
-"""The maximum burst of commits that an idle worker makes before the commit interval is over.
+"""The maximum number of early commits in a row.
 
-Such a burst lets one record pass through a chain of agents without delay.
+An idle worker commits early, without waiting for the commit interval. One record can then pass
+through a chain of agents without delay.
 """
 
 

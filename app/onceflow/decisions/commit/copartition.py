@@ -33,7 +33,7 @@ from onceflow.ids import Partition, TaskId
 def find_fully_assigned_tasks(
     assignment: AbstractSet[Partition], partition_counts: Mapping[str, int]
 ) -> dict[TaskId, set[Partition]]:
-    """Return the tasks whose partitions are all assigned to this worker, with those partitions.
+    """Map each task to its partitions, omitting tasks not fully assigned to this worker.
 
     A task consists of the partitions with the same number in co-partitioned topics.
     """
@@ -45,7 +45,9 @@ def find_fully_assigned_tasks(
 def find_missing_partitions(
     assignment: AbstractSet[Partition], partition_counts: Mapping[str, int]
 ) -> dict[TaskId, set[Partition]]:
-    """Return the missing partitions of each task that is only partly assigned to this worker.
+    """Find the tasks that are only partly assigned to this worker, and their missing partitions.
+
+    A task consists of the partitions with the same number in co-partitioned topics.
 
     With ``group.protocol=consumer``, an assignment arrives in several steps, so partitions may be
     missing for a while. With the classic protocol, no partition may be missing.

@@ -55,7 +55,7 @@ class CrashPoint(StrEnum):
     BEFORE_CLAIM = "before_claim"
     """The worker has restored the state of newly assigned partitions.
 
-    It has not yet made its first commit on these partitions (the claim).
+    It has not yet made its first commit on them, which marks it as their owner.
     """
     AFTER_CLAIM = "after_claim"
     BEFORE_RELEASE = "before_release"

@@ -30,9 +30,9 @@ class EpochState(Enum):
     This output consists of the changelog records and the results that are emitted once per commit.
     """
     AWAITING_BRANCH = auto()
-    """The worker waits for its previous transaction in the two-phase sinks to end.
+    """The worker waits for the two-phase sinks to commit or roll back its previous transaction.
 
-    Only then can it prepare the current transaction, which also has rows for the sinks.
+    The current transaction also writes to the sinks, and can be prepared only afterwards.
     """
     PREPARING = auto()
     """The two-phase-commit sinks are preparing the current transaction."""
@@ -64,9 +64,9 @@ BETWEEN_EPOCHS: Final = (EpochState.UNASSIGNED, EpochState.TAKING_OVER, EpochSta
 In these states, a rebalance or stop request is carried out immediately.
 """
 SEALED: Final = (EpochState.AWAITING_BRANCH, EpochState.PREPARING)
-"""The states in which a transaction has all its output, but the sinks have yet to prepare.
+"""The states in which a transaction's output is complete, but the Kafka commit must wait.
 
-In these states, the Kafka commit waits for the two-phase-commit sinks.
+The commit waits until the two-phase-commit sinks have prepared the transaction.
 """
 UNDECIDED: Final = (EpochState.DRAINING, EpochState.SEALING, *SEALED)
 """The states in which a commit has started, but the transaction can still be aborted."""

@@ -43,10 +43,11 @@ An older onceflow refuses to start if it finds a newer format.
 """
 
 PROBATION_ATTEMPTS: Final = 2
-"""The number of crashes at one offset after which the record there is processed alone.
+"""After this many crashes at the same offset, the worker processes that record alone.
 
-One crash is ordinary, but two without progress suggest a poison pill. Further attempts are counted
-in advance, so a higher count is exact and refers to that one record.
+One crash is ordinary, but two without progress suggest a poison pill. Each further attempt is
+counted before it starts. A count above this number is therefore exact, and refers to that one
+record.
 """
 
 
@@ -62,14 +63,15 @@ This time is in the year 2223.
 _WATERMARK_BASE: Final = 10**12
 _EPOCH_MODULUS: Final = 500_000
 _PACKED_EPOCH_MIN: Final = _WATERMARK_BASE * 2 * _EPOCH_MODULUS
-"""The lowest value at which the offset metadata's transaction number also holds a watermark.
+"""The threshold that tells a plain transaction number (epoch) from a packed one.
 
-Such a value has 19 digits. A lower value is a plain transaction number (epoch).
+One integer in the offset metadata holds either the transaction number alone, or that number packed
+together with a watermark. Packed values have 19 digits and start at this threshold.
 """
 
 
 class PartitionReleaseState(StrEnum):
-    """Whether a partition's last owner has released it, or may still write to it."""
+    """Shows if a partition's last owner gave it up cleanly, or may still write to it."""
 
     HELD = "h"
     """The partition's owner has not released it, and may still write to it.
@@ -87,10 +89,10 @@ class PartitionReleaseState(StrEnum):
 
 
 class MarkerWatermark(NamedTuple):
-    """The watermark of a partition, as stored in its commit marker.
+    """A partition's watermark, as stored in the metadata of its committed offset.
 
     Fields:
-        clock_ms: milliseconds since 1970.
+        clock_ms: the watermark, in milliseconds since 1970.
         has_due_left: whether some windows or timers were due at this watermark, but had not fired
             yet.
     """
@@ -122,16 +124,17 @@ class CommitMarker:
     attempts: int = 0
     """The number of unsuccessful attempts at this offset, used to detect poison pills.
 
-    Up to ``PROBATION_ATTEMPTS``, it counts crashes in a row. Beyond that, each attempt to process
-    the record alone is counted in advance.
+    At first, the number counts crashes in a row. Once it reaches ``PROBATION_ATTEMPTS``, the record
+    is processed alone. Each such attempt is counted before it starts.
 
     Invariant: the count returns to 0 when the offset advances.
     """
     participants: tuple[str, ...] = ()
-    """The names of the sinks that took part in the transaction ``with_participants``.
+    """The names of the sinks in the worker's last committed two-phase transaction.
 
-    Recovery uses the list to distinguish a sink that lost data from a sink that was added later. It
-    also shows which sinks were removed.
+    The field ``with_participants`` holds that transaction's number. Recovery uses the names to
+    distinguish a sink that lost data from a sink that was added later. They also show which sinks
+    were removed.
     """
     clock: MarkerWatermark | None = None
     """The partition's watermark; None if it is not known or not needed."""
@@ -139,8 +142,9 @@ class CommitMarker:
     def is_written_by(self, incarnation: Incarnation, commit_epoch: CommitEpoch) -> bool:
         """Return whether the given worker instance and transaction committed this metadata.
 
-        Ask only about the current or the last committed transaction. Metadata with a watermark
-        stores the transaction number only modulo 500,000.
+        ``commit_epoch`` must be the number of the current or the last committed transaction. An
+        older number could match by accident: if the metadata includes a watermark, it stores the
+        number only modulo 500,000.
         """
         own = self.commit_epoch
         if self.clock is not None:
@@ -247,9 +251,10 @@ def parse_marker(metadata: str | None) -> CommitMarker | None:
 def compute_attempt_count_on_takeover(
     previous: CommitMarker | None, own: Collection[Incarnation]
 ) -> int:
-    """Return the number of failed attempts at a partition's offset, when this worker takes over.
+    """Return the poison-pill attempt count for a partition that this worker is taking over.
 
-    A crash of the previous owner adds one attempt, up to ``PROBATION_ATTEMPTS``.
+    The count is the number of failed attempts at the committed offset. A crash of the previous
+    owner adds one attempt, up to ``PROBATION_ATTEMPTS``.
 
     Args:
         previous: the offset metadata that the previous owner committed.
@@ -282,7 +287,11 @@ def compute_attempt_count_on_commit(present: int, *, moved: bool, is_isolating: 
 
 
 def count_single_record_attempts(attempts: int) -> int:
-    """Return how many of the total ``attempts`` processed a possible poison pill alone."""
+    """Return how often a suspected poison pill was processed alone.
+
+    ``attempts`` is the total attempt count. The record is processed alone only after the first
+    ``PROBATION_ATTEMPTS`` attempts.
+    """
     return max(0, attempts - PROBATION_ATTEMPTS)
 
 

@@ -50,8 +50,9 @@ class OwnedPartitionPosition:
     survived_attempts: int = 0
     """The number of attempts at this offset that were aborted without crashing this process.
 
-    They are left out of the committed count. Otherwise the next owner would mistake them for
-    crashes, and withhold the record even from agents that never failed on it.
+    They are subtracted from the attempt count in the offset metadata. Otherwise the partition's
+    next owner would mistake them for crashes. It would then withhold the record even from agents
+    that never failed on it.
     """
     backup: OffsetBackupState = NO_BACKUP
     """The last offset backup record that this worker wrote for the partition."""
@@ -95,10 +96,10 @@ class PendingTransaction:
     The field ``with_participants`` holds that transaction's number.
     """
     released: PartitionReleaseState = PartitionReleaseState.RELEASED
-    """The release state to commit for any partitions that this transaction gives up.
+    """The value that marks a partition as given up, in this transaction's offset metadata.
 
-    It is written to their offset metadata. The state is UNFINISHED if the two-phase sinks still
-    have to commit, and RELEASED otherwise.
+    The value is UNFINISHED if the two-phase sinks still have to commit, and RELEASED otherwise. It
+    is not used for partitions that the worker keeps.
     """
 
     def check_includes_partitions(self, claimed: AbstractSet[Partition]) -> None:
@@ -150,13 +151,13 @@ def advance_positions(
     *,
     was_aborted: bool = False,
 ) -> dict[Partition, OwnedPartitionPosition]:
-    """Return each partition's offset and metadata for the commit of the processed records.
+    """Return the offset and metadata to commit for each partition, after processing records.
 
     Args:
         committed: the offsets and metadata of the previous commit.
         drained: the event with the offsets that processing has reached.
-        isolating: the partitions whose next record is a possible poison pill, and will be processed
-            alone after this commit.
+        isolating: the partitions whose next record is a possible poison pill. That record will be
+            processed alone after this commit.
         was_aborted: whether a transaction was aborted since the last commit. The worker survived
             that attempt, so the attempt must not count as a crash.
     """
@@ -235,10 +236,10 @@ def build_commit_offsets(
     own: Incarnation,
     committed: Mapping[Partition, OwnedPartitionPosition],
 ) -> dict[Partition, PositionToCommit]:
-    """Return the offset and encoded metadata that ``pending`` commits for each partition.
+    """Return the offset and encoded metadata to commit for each partition of ``pending``.
 
-    ``committed`` holds the positions of the previous commit. An entry also has an offset backup if
-    one must be written.
+    ``committed`` holds the offsets and metadata of the previous commit. If a partition needs a
+    write to the offset backup topic, its entry also includes that backup.
     """
     invariant(
         pending.positions and all(at.offset >= 0 for at in pending.positions.values()),

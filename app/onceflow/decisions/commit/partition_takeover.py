@@ -120,7 +120,10 @@ TakeoverEvent = (
 
 
 class ReadUnstableCommitMarkers(Struct, frozen=True):
-    """Read committed offsets and their metadata, without waiting for open transactions."""
+    """Asks the engine to read committed offsets and their metadata immediately.
+
+    The read does not wait for open transactions.
+    """
 
     partitions: frozenset[Partition]
 
@@ -162,14 +165,18 @@ class RestoreStateStores(Struct, frozen=True):
 class TakeoverReadyToCommit(Struct, frozen=True):
     """Reports that a partition takeover is complete, except for the first commit.
 
-    The engine passes ``starts`` to the commit state machine in a ``TakeoverCompleted`` event.
+    ``starts`` holds the start position of each partition. The engine passes it to the commit state
+    machine in a ``TakeoverCompleted`` event.
     """
 
     starts: Mapping[Partition, PartitionStartPosition]
     settled: Mapping[Incarnation, CommitEpoch] = field(
         default_factory=dict["Incarnation", "CommitEpoch"]
     )
-    """Maps each fenced previous owner to the number of its last committed sink transaction."""
+    """Maps each fenced previous owner to the last transaction that it committed in the sinks.
+
+    The values are transaction numbers (epochs).
+    """
 
 
 class TakeoverFailed(Struct, frozen=True):
@@ -194,7 +201,7 @@ TakeoverEffect = (
 T = TypeVar("T")
 
 TakeoverSteps: TypeAlias = Generator[TakeoverEffect, object, T]
-"""A generator that carries out a takeover: it yields requests, and is sent the responses."""
+"""A generator that takes over partitions. It yields requests, and the engine sends responses."""
 
 
 class TakeoverOptions(Struct, frozen=True):

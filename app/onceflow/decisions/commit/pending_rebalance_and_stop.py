@@ -17,7 +17,7 @@ from onceflow.ids import Partition
 
 
 class CleanHandoverPossibility(Enum):
-    """Whether the worker can still give up its partitions cleanly in a revocation or shutdown.
+    """Shows if a clean handover of partitions is still possible, in a revocation or shutdown.
 
     A clean handover is a last commit that marks the partitions as released.
     """
@@ -36,9 +36,10 @@ class PendingAssignmentChanges:
         A partition is removed after the worker's first commit on it, or when it is lost or revoked.
         """
         self.membership: int | None = None
-        """The sequence number of a new assignment's consumer group metadata.
+        """A number that identifies the consumer group metadata of a new partition assignment.
 
-        It returns to None when the commit state machine starts to use that metadata.
+        The engine saves the group metadata at each assignment, under a sequence number. This field
+        returns to None when the commit state machine starts to use that metadata.
         """
         self.leaving: frozenset[Partition] | None = None
         """The partitions that the group is revoking, or None if no revocation is pending."""
@@ -51,10 +52,10 @@ class PendingAssignmentChanges:
         self.stopping = False
         """Whether the worker was asked to stop (``StopRequested``). The flag is never reset."""
         self.release_chance = CleanHandoverPossibility.POSSIBLE
-        """Whether the worker can still make a last commit that marks its partitions as released.
+        """Shows if the worker can still make a last commit that marks its partitions as released.
 
-        It becomes ABANDONED if that commit fails or time runs out. It is reset when the revocation
-        ends.
+        The value is POSSIBLE at first, and becomes ABANDONED if that commit fails or time runs out.
+        It is reset when the revocation ends.
         """
 
     def on_assigned(

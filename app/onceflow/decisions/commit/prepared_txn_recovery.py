@@ -149,7 +149,7 @@ class FenceIncarnationsInSinks(Struct, frozen=True):
 
 
 class ReadLastSinkCommits(Struct, frozen=True):
-    """Asks the engine which transaction each of these worker instances last committed in each sink.
+    """Asks the engine to read each given worker instance's last commit from every sink.
 
     The response is ``LastSinkCommitsRead``.
     """
@@ -158,10 +158,12 @@ class ReadLastSinkCommits(Struct, frozen=True):
 
 
 class PreviousSinkTxnsResolved(Struct, frozen=True):
-    """Reports that no prepared sink transaction affects the newly assigned partitions anymore.
+    """Reports that the sink transactions of the new partitions' previous owners are resolved.
 
-    ``settled`` lists the previous owners that did not release their partitions, and are now fenced
-    in the sinks. It maps each owner to the number of its last committed sink transaction, or to 0.
+    No prepared transaction affects these partitions anymore.
+
+    ``settled`` has an entry for each previous owner that did not release its partitions, and is now
+    fenced in the sinks. The value is the number of its last committed sink transaction, or 0.
     """
 
     settled: Mapping[Incarnation, CommitEpoch] = field(
@@ -170,7 +172,7 @@ class PreviousSinkTxnsResolved(Struct, frozen=True):
 
 
 class SinkKafkaMismatchKind(Enum):
-    """Whether a sink is behind or ahead of Kafka in the transactions that it has committed."""
+    """The ways in which a sink's commits can differ from Kafka's: it is behind, or it is ahead."""
 
     BEHIND = auto()
     """The sink lacks the rows of a transaction that Kafka has committed."""
@@ -302,9 +304,10 @@ BranchEvent = (
 def collect_committed_epochs(
     markers: Mapping[Partition, CommittedOffset],
 ) -> dict[Incarnation, frozenset[CommitEpoch]]:
-    """Return the sink transaction numbers that the offset metadata shows as committed.
+    """Map each worker instance to its transactions that Kafka is known to have committed.
 
-    The result is keyed by worker instance.
+    The transaction numbers (epochs) come from the offset metadata in ``markers``. Only transactions
+    that wrote to two-phase sinks are included.
     """
     named: dict[Incarnation, frozenset[CommitEpoch]] = {}
     for committed in markers.values():
@@ -492,8 +495,8 @@ def explain_missing_sinks(
 ) -> str | None:
     """Return an error message if a removed sink may hold a prepared transaction, else None.
 
-    After an error, this worker must not commit. A commit would overwrite ``markers``, the only
-    evidence of whether the prepared transaction must commit.
+    If there is an error, this worker must not commit. A commit would overwrite the offset metadata
+    (``markers``), and only that metadata shows whether the prepared transaction must commit.
     """
     for marker in sorted(markers, key=lambda each: each.incarnation):
         gone = sorted(frozenset(marker.participants) - configured)

@@ -11,7 +11,10 @@ from typing import Final
 from onceflow.limits import PARTICIPANT_RETRY_S, PARTICIPANT_RETRY_S_MAX, REFUSED_BACKOFF_S
 
 _DOUBLINGS_MAX: Final = 10
-"""The cap on the back-off's exponent. The delay reaches its own maximum sooner."""
+"""The maximum number of times that the retry delay is doubled.
+
+This only bounds the exponent. The delay has a separate limit, which is reached first.
+"""
 
 
 class RetryBackoff:

@@ -89,11 +89,12 @@ class SinkTxnTracker:
 
     @property
     def commit_marker_fields(self) -> tuple[CommitEpoch, tuple[str, ...], PartitionReleaseState]:
-        """The fields about two-phase sinks that the next commit stores in its offset metadata.
+        """The values that describe two-phase sinks in the next commit's offset metadata.
 
         Returns:
-            The number of the last sink transaction, the names of its sinks, and the state for
-            partitions that the worker releases.
+            A tuple of three items. The first two are the last sink transaction's number and the
+            names of its sinks. The third is the state to store for any partition that the worker
+            releases: UNFINISHED if the sinks still have to commit, and RELEASED otherwise.
         """
         last = self.number if self.phase is SinkTxnPhase.PREPARE_SENT else self.last_committed
         unfinished = self.phase in (SinkTxnPhase.PREPARE_SENT, SinkTxnPhase.FINISHING)
@@ -107,8 +108,8 @@ class SinkTxnTracker:
     def dropped(self) -> frozenset[CommitEpoch]:
         """The numbers of this worker's aborted sink transactions, which it may safely roll back.
 
-        Any other transaction may have committed, and look prepared only because the sink was
-        restored from a backup.
+        Rolling back any other transaction is unsafe. It may have committed, and appear as prepared
+        only because the sink was restored from a backup.
         """
         return frozenset(self._dropped)
 
@@ -140,7 +141,11 @@ class SinkTxnTracker:
         return [fx.CommitSinkTxn(commit_epoch)]
 
     def on_partition_handed_over(self, released: PartitionReleaseState) -> None:
-        """Record that this worker no longer owns a partition, and whether it was released."""
+        """Record that this worker no longer owns a partition.
+
+        ``released`` shows if the worker gave it up cleanly. If not, the next owner will fence this
+        worker in the sinks.
+        """
         if released is PartitionReleaseState.HELD:
             # The next owner will fence this worker in the sinks.
             self.left_unreleased = True

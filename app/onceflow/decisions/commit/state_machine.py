@@ -124,9 +124,10 @@ class CommitStateMachine:
         self._committed_epoch = CommitEpoch(0)
         """The number of the last committed epoch. It is updated together with ``_claimed``."""
         self._membership = 0
-        """The sequence number of the consumer group metadata that commits send.
+        """Identifies the consumer group metadata that the worker sends with its offset commits.
 
-        It changes only between transactions (INV-EPOCH-4).
+        The engine saves the group metadata at each assignment, under a sequence number. This value
+        is such a number. It changes only between transactions (INV-EPOCH-4).
         """
         self._is_txn_open = False
         """Whether a transaction is open on the producer. Invariant: False while RESOLVING."""
@@ -194,9 +195,10 @@ class CommitStateMachine:
 
     @property
     def membership(self) -> int:
-        """The sequence number of the consumer group metadata that commits currently send.
+        """Identifies the consumer group metadata that the worker sends with its offset commits.
 
-        Saved metadata with a lower number is obsolete.
+        The engine saves the group metadata at each assignment, under a sequence number. Metadata
+        with a number below this value is obsolete.
         """
         return self._membership
 
@@ -364,7 +366,7 @@ class CommitStateMachine:
         return self._apply_pending_requests()
 
     def _on_fenced(self) -> None:
-        """Schedule a delayed new takeover of all this worker's partitions, after it was fenced."""
+        """Make a fenced worker drop all its partitions, and take them over again after a delay."""
         self._requests.schedule_repeated_takeover(self._claimed.keys())
         self._backoff.on_stale_membership()
 
@@ -643,7 +645,7 @@ class CommitStateMachine:
         return [*self._drop_attempt(), *self._replace_producer()]
 
     def _on_send_failed_between_epochs(self, _: ev.SendFailed) -> list[EpochEffect]:
-        """Cancel any takeover and replace the producer, which failed with no records in flight."""
+        """Replace a producer that failed between transactions, and cancel any takeover."""
         self._outcome_check.reason = CommitOutcomeCheckReason.ABORTED
         return [*self._cancel_takeover(), *self._replace_producer()]
 
@@ -678,8 +680,9 @@ class CommitStateMachine:
     ) -> list[EpochEffect]:
         """Discard the uncommitted work of the current transaction.
 
-        The caller must still end the transaction in Kafka. ``sends`` says what happens to messages
-        that no input record caused, such as those from timers. By default, they are sent again.
+        The caller must still end the transaction in Kafka. ``sends`` applies to output that was not
+        caused by an input record, such as a send from a timer. By default, that output is sent
+        again.
         """
         kind = TransactionPurpose.RECORDS if self._pending is None else self._pending.kind
         self._pending = None
@@ -729,7 +732,10 @@ class CommitStateMachine:
         return [*effects, *self._apply_pending_requests()]
 
     def _on_commit_marker_read_blocked(self, _: ev.CommitMarkerReadBlocked) -> list[EpochEffect]:
-        """Retry a blocked read of the committed offsets, unless the commit is known to be done."""
+        """Retry reading the committed offsets, after an open transaction blocked the read.
+
+        Skip the retry if the worker already knows that its last commit succeeded.
+        """
         if self._outcome_check.reason is not CommitOutcomeCheckReason.COMMITTED:
             return self._read_commit_markers()
         # Retrying could hang: Kafka 4.4 may never write a commit's end marker to a partition whose

@@ -77,8 +77,9 @@ class PauseAndDrainRecords(Struct, frozen=True):
 
 
 class ProduceEpochOutputs(EpochScopedEffect, frozen=True):
-    """Asks the engine to produce the changelog records and the once-per-commit results.
+    """Asks the engine to send a transaction's remaining output to Kafka, before the commit.
 
+    This output consists of the changelog records and the results that are emitted once per commit.
     The engine then reports ``EpochOutputsProduced``.
     """
 
@@ -96,7 +97,7 @@ class PrepareSinkTxn(EpochScopedEffect, frozen=True):
 
 
 class AwaitEarlierSinkTxns(EpochScopedEffect, frozen=True):
-    """Asks the engine to start a timeout, while the worker waits for earlier sink transactions.
+    """Asks the engine to limit how long the worker waits for its earlier sink transactions.
 
     The current transaction cannot be prepared until the earlier transactions have ended. After
     ``AWAIT_BRANCHES_S_MAX`` seconds, the engine raises an alert and reports
@@ -176,9 +177,12 @@ class AbortedSendAction(StrEnum):
     """
 
     REPEAT = "repeat"
-    """The aborted messages were not committed, so they are sent again in the next transaction."""
+    """Repeat the sends in the next transaction, because they were not committed.
+
+    This concerns only sends that were not caused by an input record, such as those from timers.
+    """
     UNKNOWN = "unknown"
-    """It is unknown whether the messages were committed, so their futures fail.
+    """Fail the futures of the sends, because it is unknown whether they were committed.
 
     The worker cannot find out, because it has lost all its partitions.
     """

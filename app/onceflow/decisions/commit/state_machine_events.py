@@ -49,7 +49,7 @@ class SendFailureKind(StrEnum):
 
 
 class SinkRowPresence(StrEnum):
-    """Whether an epoch has written rows to two-phase-commit sinks."""
+    """Shows if a transaction has written any rows to two-phase-commit sinks: NONE or SOME."""
 
     NONE = "none"
     SOME = "some"
@@ -104,8 +104,8 @@ class EpochScopedEvent(Struct, frozen=True):
 class PartitionsAssigned(Struct, frozen=True):
     """The consumer group has assigned additional partitions, possibly none, to this worker.
 
-    ``membership`` is the sequence number of the group metadata that the engine saved for this
-    assignment.
+    The engine saves the consumer group metadata at each assignment, under a sequence number.
+    ``membership`` is the number for this assignment.
     """
 
     partitions: frozenset[Partition]
@@ -172,7 +172,7 @@ class PartitionStartPosition(Struct, frozen=True):
     """Whether onceflow has never committed an offset for the partition.
 
     Commits by other consumers, such as plain Faust, do not count. A new partition starts with the
-    watermark of its task.
+    watermark of its task (the co-partitioned partitions that are processed together).
     """
     last_owner: Incarnation | None = None
     """The worker instance that last committed an offset for the partition.
@@ -207,9 +207,10 @@ class CommitDue(Struct, frozen=True):
 
 
 class SingleRecordAttemptDue(Struct, frozen=True):
-    """The first uncommitted record of ``partition`` is a possible poison pill, and is due next.
+    """The worker is about to process a possible poison pill alone.
 
-    The worker must first commit an increased attempt count, so that a crash is counted too.
+    That record is the first uncommitted one in ``partition``. The worker must first commit an
+    increased attempt count, so that the attempt is counted even if it crashes the process.
     """
 
     partition: Partition
@@ -263,8 +264,9 @@ class RecordFailed(Struct, frozen=True):
 
 
 class EpochOutputsProduced(EpochScopedEvent, frozen=True):
-    """The changelog records and the once-per-commit results were passed to the Kafka producer.
+    """The transaction's remaining output was passed to the Kafka producer.
 
+    This output consists of the changelog records and the results that are emitted once per commit.
     ``watermarks`` holds the current watermark of each partition that has one.
     """
 

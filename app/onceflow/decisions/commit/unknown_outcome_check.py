@@ -58,12 +58,12 @@ class CommitOutcomeCheck:
     def finish_commit_marker_read(
         self, markers: Mapping[Partition, CommittedOffset], lost: AbstractSet[Partition]
     ) -> dict[Partition, CommittedOffset]:
-        """Finish reading the committed offsets, and return those of the partitions still owned.
+        """Finish reading the committed offsets, and return them without the lost partitions.
 
         Args:
             markers: The committed offsets that were read, with their metadata. They must cover
                 exactly the partitions that were passed to `start_commit_marker_read`.
-            lost: The partitions that this worker has lost. They are left out of the result.
+            lost: The partitions that this worker no longer owns.
         """
         invariant(
             self._requested == frozenset(markers),

@@ -103,16 +103,17 @@ It is used for sessions, timers and joins, which can end at any time.
 
 @dataclass(slots=True)
 class WindowClosingTargetWatermark:
-    """The next watermark to advance to, when an ``--until-end`` worker closes remaining windows.
+    """The target of one step in closing the windows that are open at the end of the input.
 
-    The watermark advances in steps, because one window can feed another through a topic. Each step
-    stops before the downstream window would close.
+    A worker that was started with ``--until-end`` advances its watermark in steps, because one
+    window can feed another through a topic. Each step stops before the downstream window would
+    close.
 
     Attributes:
         until_ms: the watermark at which this step ends.
-        awaited: maps each topic to the times at which the windows that read it can close.
-        limits_ms: the highest watermark that each table may reach, keyed by the table's input
-            topics. The limit exists while an upstream table can still emit later results.
+        awaited: for each topic, the closing times of the windows that read the topic.
+        limits_ms: upper limits for the watermarks of tables, keyed by a table's input topics. A
+            table has a limit while an upstream table can still emit later results.
     """
 
     until_ms: int
@@ -124,9 +125,10 @@ class WindowClosingTargetWatermark:
         return min(self.until_ms, self.limits_ms.get(feeds, self.until_ms))
 
     def limit_after_callback(self, due_ms: int, sent_to: Iterable[str]) -> None:
-        """Lower the target watermark, after a callback due at ``due_ms`` has sent a result.
+        """Lower the target watermark, so that downstream windows stay open for a new result.
 
-        Windows that read the topics in ``sent_to`` must stay open until the result arrives.
+        A window or timer callback was due at ``due_ms``, and has sent its result to the topics in
+        ``sent_to``. Windows that read these topics must not close before the result arrives.
         """
         for topic in self.awaited.keys() & sent_to:
             watermarks_ms = [

@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 
 
 NOTHING_CLOSED = -(1 << 63)
-"""The lowest possible timestamp, used to say that no session window is closed yet.
+"""The lowest possible timestamp. As a cutoff time, it means that no session is closed.
 
-It is the cutoff time for closed sessions while the watermark is unknown.
+Session windows use this cutoff while the watermark is unknown.
 """
 
 
@@ -98,16 +98,17 @@ The timestamps of each session take up to 40 bytes.
 """
 
 BYTES_MAX: Final = 320_000
-"""The maximum total size of the session window values that share one state store row.
+"""The size limit for all session window values in one state store row, in bytes.
 
-A row must fit in a 1 MB Kafka record, and the size check ignores timestamps and small values. A
-session that alone exceeds the limit soon gets a separate row.
+A row must fit in a 1 MB Kafka record. The limit is lower, because the size check ignores timestamps
+and skips small values. A single session above the limit soon gets its own row.
 """
 
 _SMALL_BYTES: Final = BYTES_MAX // ENTRIES_MAX
-"""The largest value that a session window can add to a stored row without a size check.
+"""Session values up to this size are stored without checking the total size of their row.
 
-With values this small, a row reaches ``ENTRIES_MAX`` before ``BYTES_MAX``.
+A row of such small values reaches its entry limit (``ENTRIES_MAX``) before its size limit
+(``BYTES_MAX``).
 """
 
 HEAD_PAGE: Final = 1 << 62
@@ -172,7 +173,8 @@ class PagedSessionRows:
         contents of each changed page.
 
         Args:
-            removed: the sessions to remove, as `find_touched_sessions` returned them.
+            removed: the sessions to remove, as (page id, session) pairs from
+                `find_touched_sessions`.
             added: the replacement session; None to only remove sessions.
             closed_until_ms: the time up to which sessions are closed. Empty pages up to this time
                 are dropped.
@@ -208,10 +210,10 @@ def replace_newest_sessions(
     removed: Sequence[tuple[int, TimerOrSession]],
     added: TimerOrSession,
 ) -> tuple[TimerOrSession, ...] | None:
-    """Return a key's sessions, ``spans``, after ``added`` has replaced the ``removed`` sessions.
+    """Return a copy of a key's sessions (``spans``), with ``removed`` replaced by ``added``.
 
-    This is the fast path for in-order records of a key whose sessions are all in one row. None
-    means that the caller must use `PagedSessionRows.plan_session_replacement`.
+    This is a fast path. It applies when records arrive in order and the key's sessions fit in one
+    state store row. If the result is None, use `PagedSessionRows.plan_session_replacement`.
     """
     kept = len(spans) - len(removed)
     if kept <= 0:

@@ -38,7 +38,10 @@ limit needs more rows.
 """
 
 SUB_BLOCKS_MAX: Final = 32
-"""The maximum number of shorter time intervals into which a full row of values is split."""
+"""The maximum number of parts into which a full row of sliding-window values is split.
+
+Each part (sub-block) covers a shorter time interval.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,9 +62,10 @@ class SlidingWindows:
         check_grace_not_negative(self.grace_ms)
 
     def due_ms(self, start_s: float) -> int:
-        """Return the watermark at which the stored row that starts at ``start_s`` can be deleted.
+        """Return the watermark at which a stored row of sliding-window values can be deleted.
 
-        All parts of a split row are due together.
+        The row covers a time interval that begins at ``start_s``. If a row was split into shorter
+        intervals, the result is the same for all of them.
         """
         start_ms = round(start_s * 1000)
         return start_ms - start_ms % self.size_ms + 2 * self.size_ms + self.grace_ms
@@ -173,10 +177,10 @@ class SlidingBlockUpdater:
     def compute_changed_blocks(
         self, at_ms: int, change: Callable[[Any], Any]
     ) -> dict[TimeBlock, TimeBlockContent]:
-        """Apply ``change`` to the value at ``at_ms``, and return the new content of each block.
+        """Apply ``change`` to the value at ``at_ms``, and return the blocks that must be stored.
 
-        ``change`` receives None if there is no value yet. Existing blocks are not modified, so an
-        error leaves them intact.
+        A block holds a key's values for one time interval. ``change`` receives None if there is no
+        value yet. Existing blocks are not modified, so an error leaves them intact.
         """
         block = (at_ms - at_ms % self.size_ms, self.size_ms)
         content = self.read(block)
@@ -207,9 +211,10 @@ class SlidingBlockUpdater:
         change: Callable[[Any], Any],
         written: dict[TimeBlock, TimeBlockContent],
     ) -> TimeBlockContent:
-        """Apply ``change`` to the value at ``at_ms`` in an unsplit block; return the new content.
+        """Apply ``change`` to the value at ``at_ms``, and return the new content of ``block``.
 
-        The rows to store are added to ``written``.
+        ``block`` is a time interval that has not been split into shorter ones. The rows to store
+        are added to ``written``.
         """
         if content is None:
             times, values = [at_ms], [change(None)]
@@ -230,9 +235,10 @@ class SlidingBlockUpdater:
         values: list[Any],
         written: dict[TimeBlock, TimeBlockContent],
     ) -> TimeBlockContent:
-        """Return the row that stores ``values`` for ``block``, splitting the block if it is full.
+        """Build and return the state store row for ``values`` in the time interval ``block``.
 
-        The rows to store are added to ``written``.
+        If there are too many values, the interval is split into shorter ones. All rows to store are
+        added to ``written``.
         """
         if len(times) <= VALUES_MAX:
             after = TimeBlockContent(times, times, values)

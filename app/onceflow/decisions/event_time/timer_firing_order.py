@@ -35,11 +35,11 @@ _END_MS = 1 << 63
 
 
 class DueWindowOrTimerQueue(Generic[Key]):
-    """The windows or timers of one table that are due at a watermark, earliest first.
+    """A queue of one table's windows or timers that are due at a watermark, earliest first.
 
     Fields:
-        complete_until_ms: the queue holds everything that is due by this time. It is just before
-            the earliest due time that the queue skipped for being after the watermark.
+        complete_until_ms: nothing that is due by this time was left out. The queue skips entries
+            that are due after the watermark. This time is 1 ms before the earliest skipped entry.
         earliest_ms: a lower bound on the next due time.
     """
 
@@ -128,9 +128,10 @@ class DueWindowOrTimerQueue(Generic[Key]):
 
 
 class FiringOrderKey(NamedTuple):
-    """The sort key by which windows and timers fire: due time first, then ``rank``.
+    """The sort key that orders the firing of windows and timers: due time, then ``rank``.
 
-    ``rank`` is the position of their table in the task's list of tables.
+    Each window or timer belongs to a table. ``rank`` is that table's index in the task's list of
+    tables.
     """
 
     due_ms: int

@@ -54,13 +54,15 @@ def total_value_bytes(spans: Iterable[TimerOrSession]) -> int:
 
 
 def timer_due_ms(wanted_ms: int, watermark_ms: int | None, closing_ms: int | None) -> int:
-    """Return the watermark at which a timer that is set for ``wanted_ms`` fires.
+    """Return the watermark at which a timer fires: normally ``wanted_ms``.
+
+    A timer that is set in the past is moved forward, to the current watermark or later.
 
     Args:
         wanted_ms: the timer's time plus its grace period.
-        watermark_ms: the watermark that currently decides which writes are late; None if unknown.
-        closing_ms: the watermark up to which windows and timers are being fired; None outside their
-            callbacks.
+        watermark_ms: the current watermark, which decides whether a write is late; None if unknown.
+        closing_ms: during a window or timer callback, the worker is firing everything that is due
+            up to this watermark. None at other times.
     """
     if watermark_ms is None or wanted_ms > watermark_ms:
         return wanted_ms

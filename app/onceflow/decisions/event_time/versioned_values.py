@@ -31,17 +31,18 @@ A higher limit slows writes, and a lower limit needs more rows.
 """
 
 BYTES_MAX: Final = 64_000
-"""The maximum total size of the past values that share one leaf of a key's version tree.
+"""The size limit for all values in one leaf of the tree that stores a key's past values.
 
-A leaf is one Kafka record, so it must stay below the record size limit. A larger value soon gets
-its own leaf.
+A leaf is written as one Kafka record, so it must stay below Kafka's record size limit. A single
+value above ``BYTES_MAX`` soon gets its own leaf.
 """
 
 LEAF: Final = 0
 TOMBSTONE_LEVEL: Final = -1
-"""The tree level of the empty row that is written when a key is deleted.
+"""A special level number that marks a deleted key in the tree of the key's past values.
 
-When this row expires, the root of the key's version tree is removed.
+Deleting a key writes an empty node with this level. When that node expires, the root of the tree is
+removed.
 """
 
 
@@ -78,8 +79,9 @@ class HistoryRetention:
     def choose_new_leaf_end_ms(self, end_ms: int, watermark_ms: int | None) -> int:
         """Choose the end time of a new leaf in the tree that stores a key's past values.
 
-        ``end_ms`` is the time at which the leaf's first value was replaced. The result is later,
-        which delays that value's expiry by at most an eighth of its remaining retention time.
+        The leaf's first value was replaced at ``end_ms``. This time is rounded up, so that later
+        values can share the leaf. Rounding delays the first value's expiry by at most an eighth of
+        its remaining retention time.
         """
         stays_ms = self.grace_ms + max(
             0, end_ms - (end_ms if watermark_ms is None else watermark_ms)
@@ -133,7 +135,8 @@ class VersionNode:
     def split(self, at: int) -> VersionNode:
         """Remove the earlier entries from this node, and return them as a new node.
 
-        ``at`` is the index of the entry that was just written.
+        ``at`` is the index of the entry that was just written. If that entry is the last one, only
+        it stays in this node. Otherwise the node is split in half.
         """
         cut = at if at == len(self.ends_ms) - 1 else len(self.ends_ms) // 2
         earlier = VersionNode(self.ends_ms[:cut], self.versions[:cut])
@@ -169,7 +172,10 @@ class VersionTreeHead:
         return self.latest.row is None and self.get_latest_end_time_ms() <= retained_from_ms
 
     def get_latest_end_time_ms(self) -> int:
-        """Return the latest of the current value's timestamp and the nodes' end times."""
+        """Return the latest time in the key's version tree.
+
+        This is the current value's timestamp or a node's end time, whichever is later.
+        """
         return max([self.latest.since_ms, *[ends[-1] for ends in self.levels if ends]])
 
 

@@ -53,9 +53,9 @@ class SourcePartitionSnapshot(NamedTuple):
         offset: the committed offset; None before the first commit.
         watermark_ms: the watermark that was committed with the offset, or None. Offsets that were
             committed before onceflow supported event time have no watermark.
-        is_read: whether the partition is fully read: the committed offset has reached the end
-            offset, which is fetched afterwards. The flag is always False if the partition is itself
-            the output of a ``group_by`` whose inputs have a watermark.
+        is_read: whether the committed offset has reached the partition's end offset. The end offset
+            is fetched after the committed offset. The flag is always False for a ``group_by``
+            partition once its own inputs have a watermark.
         has_due_left: whether windows or timers are due at ``watermark_ms``, but have not sent their
             results yet. If so, downstream partitions keep using this partition's previous
             watermark.
@@ -173,7 +173,10 @@ class SourceWatermarks:
         )
 
     def with_failed_poll(self) -> SourceWatermarks:
-        """Return a copy in which no source counts as idle, since a failed poll may miss records."""
+        """Return a copy in which no upstream partition counts as idle.
+
+        It is used when polling these partitions has failed, because they may have new records.
+        """
         sources = {
             each: _SourcePartitionState(at.snapshot, None) for each, at in self._sources.items()
         }
@@ -191,9 +194,10 @@ class PendingWatermarks:
         self._pending: list[tuple[int, int]] = []
         """The queued (offset, watermark) pairs. Invariant: both increase along the list."""
         self._idle: tuple[int, int] | None = None
-        """This partition's last known end offset, and the time when all its sources became idle.
+        """While all upstream partitions are idle: (end offset, time when they became idle).
 
-        None if the sources are not known to be idle.
+        The offset is the last known end of the downstream partition. The value is None if the
+        upstream partitions are not known to be idle.
         """
 
     def add(self, end: int, sources: SourceWatermarks) -> None:

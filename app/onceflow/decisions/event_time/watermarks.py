@@ -156,8 +156,8 @@ class Progress(NamedTuple):
 class UpstreamWatermarkProgress(NamedTuple):
     """The combined watermark and idle state of the upstream partitions that feed a partition.
 
-    These values apply to the downstream partition only after it has processed all records that were
-    sent before them.
+    The values apply to the downstream partition only after it has caught up. It must first process
+    all records that were sent before the values were measured.
 
     Fields:
         watermark_ms: the combined watermark; None if unknown, or if no upstream partition ever had
@@ -245,7 +245,11 @@ class InputWatermark:
         )
 
     def _idle_duration_ms(self, now_ms: int, idle_timeout: PartitionIdleTimeout) -> int:
-        """Return how long the partition has been idle, possibly under its previous owner too."""
+        """Return how long the partition has been idle.
+
+        Idle time under the previous owner is added once this worker has itself seen the partition
+        idle for the minimum idle timeout.
+        """
         idle_ms = now_ms - (now_ms if self.idle_since_ms is None else self.idle_since_ms)
         # Idle time from before the takeover counts only once this worker has itself seen the
         # partition idle for the timeout.
@@ -405,9 +409,10 @@ class WatermarkState:
         return max_ignoring_none(known_ms, min_watermark(watermarks_ms))
 
     def with_final_watermarks(self, watermarks_ms: Mapping[FeedingTopics, int]) -> WatermarkState:
-        """Return a copy whose table watermarks advance to ``watermarks_ms``, at the end of input.
+        """Return a copy in which the table watermarks are raised to ``watermarks_ms``.
 
-        A watermark that is already higher is kept. Tables that are not listed lose their watermark.
+        It is used when all input has been read. A watermark that is already higher is kept. Tables
+        that are not in ``watermarks_ms`` have no watermark in the copy.
         """
         reached = {
             each: max(self.table_watermarks.get(each, at), at) for each, at in watermarks_ms.items()
@@ -442,9 +447,10 @@ class WatermarkState:
     def find_blocking_partitions(
         self, feeds: FeedingTopics, now_ms: int, idle_timeout: Callable[[str], PartitionIdleTimeout]
     ) -> set[Partition]:
-        """Return the partitions of the topics ``feeds`` that a table's watermark must wait for.
+        """Return the input partitions that a table's watermark must wait for.
 
-        Partitions that have been idle for long enough are left out.
+        ``feeds`` is the set of the table's input topics. Partitions that have been idle for long
+        enough are left out.
         """
         return {
             *_select_inputs_blocking_watermark(
@@ -453,10 +459,10 @@ class WatermarkState:
         }
 
     def with_tables_capped(self, watermark_ms: int, read: WatermarkState) -> WatermarkState:
-        """Return a copy in which table watermarks are lowered to ``watermark_ms``.
+        """Return a copy in which table watermarks above ``watermark_ms`` are lowered to that value.
 
-        No table is lowered below its watermark in ``read``, which it reached by reading input
-        records.
+        ``read`` holds the watermarks that the tables reached by reading input records. No table is
+        lowered below its watermark in ``read``.
         """
         bounds = {
             each: max(watermark_ms, read.table_watermarks.get(each, watermark_ms))

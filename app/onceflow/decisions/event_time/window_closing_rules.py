@@ -27,11 +27,11 @@ if TYPE_CHECKING:
 
 
 class LatenessCutoffs(NamedTuple):
-    """Two event times, in seconds, that decide which records are late and which windows closed.
+    """Two cutoff times, in seconds: one for late records, and one for closed windows.
 
     Fields:
-        late_before_s: a record before this time is late for at least one of its windows.
-        first_open_s: a window that starts before this time is closed.
+        late_before_s: a record before this event time is late for at least one of its windows.
+        first_open_s: a window that starts before this event time is closed.
     """
 
     late_before_s: float = float("-inf")
@@ -157,7 +157,9 @@ def _window_start_s(window: WindowRange) -> float:
 def lateness_watermark_ms(
     closed_ms: int | None, grace_ms: int, watermark_ms: int | None
 ) -> int | None:
-    """Return the watermark that decides lateness, raised so that no closed window reopens.
+    """Return the watermark to use when checking whether a record is late.
+
+    This is normally ``watermark_ms``. It is raised if it would reopen a closed window.
 
     Args:
         closed_ms: the time up to which windows have already been closed, or None.
@@ -172,7 +174,10 @@ def lateness_watermark_ms(
 
 
 LATE_TABLE_HEADER = "onceflow-late-table"
-"""The Kafka header that names the table for which a record in the late topic came too late."""
+"""The name of a Kafka header on late records. Its value is the name of a table.
+
+The record arrived too late for that table, and was sent to the topic for late records.
+"""
 
 LATE_WINDOWS_HEADER = "onceflow-late-windows"
 """The Kafka header that lists the windows that were already closed when a late record arrived.
@@ -181,10 +186,10 @@ The value is JSON. Each window has the same format as in the table's keys.
 """
 
 LISTED_WINDOWS_MAX: Final = 100
-"""The maximum number of missed windows that are listed in a late record's header.
+"""The maximum number of windows in the header that lists a late record's missed windows.
 
-That many windows take about 3 kB. A record may be in 100,000 windows, and the full list would
-exceed Kafka's record size limit.
+A list of this length takes about 3 kB. A record may belong to 100,000 windows, and the full list
+would exceed Kafka's record size limit.
 """
 
 

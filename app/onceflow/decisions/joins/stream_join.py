@@ -110,7 +110,10 @@ class JoinInterval:
 
     @property
     def _retention_ms(self) -> int:
-        """How long a block of buffered records is kept, counted from the block's start time."""
+        """How long the join keeps a block of buffered records, counted from the block's start.
+
+        A block holds the records of one fixed-length interval of event time.
+        """
         # Keep a block for as long as a new record that is not late could match one of its records.
         return max(self.block_ms, self.longest_ms) + max(self.last_ms, -self.first_ms, 0)
 
@@ -122,10 +125,10 @@ class JoinInterval:
         return round(start_s * 1000) + self._retention_ms + self.grace_ms
 
     def bounds(self, watermark_ms: int | None) -> LatenessCutoffs:
-        """Return the cutoff times for late records and for expired blocks of the join buffer.
+        """Return two cutoff times: one for late records, and one for expired buffered records.
 
-        A block has expired if it starts before the second cutoff. Nothing is late or expired if
-        ``watermark_ms`` is None.
+        The join buffers records in fixed-length time blocks. A block has expired if it starts
+        before the second cutoff. Nothing is late or expired if ``watermark_ms`` is None.
         """
         if watermark_ms is None:
             return NOTHING_LATE
@@ -139,9 +142,10 @@ def block_starts_between(first_ms: int, last_ms: int, block_ms: int) -> range:
 
 
 class BlockAlignedRange(NamedTuple):
-    """A range of event times whose records a stream-stream join can process together.
+    """A range of event times. A stream-stream join can process its records as one batch.
 
-    These records go into the same block of the join buffer, and search the same blocks for matches.
+    The join buffers records in fixed-length time blocks. All records in the range go into the same
+    block, and search the same blocks for matches.
     """
 
     since_ms: int
@@ -151,7 +155,9 @@ class BlockAlignedRange(NamedTuple):
 def find_block_aligned_range(
     at_ms: int, distances_ms: Iterable[int], lengths_ms: Iterable[int]
 ) -> BlockAlignedRange:
-    """Return the time range around ``at_ms`` whose records a join can process together.
+    """Return the time range around ``at_ms`` in which a join can process records as one batch.
+
+    The join buffers records in time blocks. All records in the range use the same blocks.
 
     Args:
         at_ms: The timestamp of one record.

@@ -58,14 +58,17 @@ class ForeignKeySubscription(NamedTuple):
 
 
 class SubscriptionResponseStatus(StrEnum):
-    """The status of a left entry's request for its right entry, in a foreign-key join."""
+    """In a foreign-key join, the status of a request to the right table.
+
+    An entry of the left table sends this request to get its matching value.
+    """
 
     FIRST = "first"
-    """The right table has not responded yet, and the left entry has no earlier join result."""
+    """In a foreign-key join, a left entry awaits its match and has no earlier result."""
     NEXT = "next"
-    """The right table has not responded yet, and the left entry has an earlier join result.
+    """In a foreign-key join, a left entry awaits its match and has an earlier result.
 
-    The earlier result stays valid until the response arrives.
+    The earlier result stays valid until the right table responds.
     """
     MISSING = "missing"
     """The response says that the right table has no entry for the key."""
@@ -79,7 +82,7 @@ class SubscriptionResponseStatus(StrEnum):
 
 
 class SubscriptionState(NamedTuple):
-    """A left entry's subscription in a foreign-key join, and the right table's response to it."""
+    """In a foreign-key join, a left entry's request for a right-table key, and the response."""
 
     subscription: ForeignKeySubscription
     status: SubscriptionResponseStatus
@@ -147,7 +150,7 @@ def plan_foreign_key_join_actions(
 
 
 STALE = JoinedPair(None, None)
-"""A stand-in for a foreign-key join result that was emitted, but whose value is now unknown."""
+"""A placeholder that means: a foreign-key join emitted a result, but no longer knows it."""
 
 
 def last_emitted_result(
@@ -174,7 +177,10 @@ KeyRange = tuple[bytes, bytes]
 def plan_subscriber_ranges_to_notify(
     pending: tuple[KeyRange, ...], all_subscribers: KeyRange
 ) -> tuple[KeyRange, ...]:
-    """Return the key ranges of the left entries to notify of a right entry's change, in order.
+    """Return the key ranges of the subscribers to notify, in notification order.
+
+    In a foreign-key join, left entries subscribe to a right entry. They are notified when it
+    changes.
 
     Args:
         pending: The subscribers that have not yet been notified of the previous change.

@@ -1,1 +1,1 @@
-"""Decides which version is active in a blue/green upgrade, and how the standby gets its state."""
+"""Decides which version is active in a blue/green upgrade, and how the other gets its state."""

@@ -117,9 +117,10 @@ class WindowClosingProgress(NamedTuple):
         return end_ms // step_ms * step_ms if step_ms else end_ms
 
     def watermark_limit_ms(self, number: int, partitions: int, windows: Windows) -> int | None:
-        """Return the watermark limit that keeps the other version from closing windows first.
+        """Return the highest watermark that the other version of a blue/green upgrade may reach.
 
-        Return None if this version's watermark is not known yet.
+        The limit keeps that version from closing a window before this version does. Return None if
+        this version's watermark is not known yet.
 
         Args:
             number: The partition of the other version's table.

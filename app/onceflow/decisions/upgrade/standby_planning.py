@@ -97,7 +97,7 @@ class UpgradeVersionPair(NamedTuple):
 
     @property
     def newer(self) -> Manifest:
-        """The manifest of the newer application version.
+        """The manifest (list of tables and topics) of the newer version in a blue/green upgrade.
 
         This manifest decides how state is transferred, both in an upgrade and in a rollback.
         """
@@ -105,11 +105,13 @@ class UpgradeVersionPair(NamedTuple):
 
 
 def match_tables_across_versions(pairing: UpgradeVersionPair) -> dict[str, StandbyTablePlan]:
-    """Decide for each table of the standby version whether it is copied, rebuilt or new.
+    """Decide for each table whether it is copied, rebuilt or new in a blue/green upgrade.
+
+    The tables are those of the standby (inactive) version.
 
     Raises:
-        ConfigError: A table of a new version cannot be copied, and ``rebuild=`` does not list it.
-            Also raised if ``renamed=`` gives two tables the same source.
+        ConfigError: A table of a new version cannot be copied, and is missing from ``rebuild=``.
+            Also raised if ``renamed=`` maps two tables to the same old name.
     """
     sources = _resolve_source_table_names(pairing)
     tables = {name: _plan_standby_table(name, source, pairing) for name, source in sources.items()}
@@ -130,9 +132,10 @@ def match_tables_across_versions(pairing: UpgradeVersionPair) -> dict[str, Stand
 
 
 def _resolve_source_table_names(pairing: UpgradeVersionPair) -> dict[str, str]:
-    """Map each table of the standby version to its name in the active version.
+    """Map the standby's table names to the active version's names, in a blue/green upgrade.
 
-    A table maps to "" if ``renamed=`` gives the state under its name to another table.
+    Example: ``renamed=`` says that table ``b`` used to be ``a``. Then ``b`` maps to ``a``. If the
+    standby also has a new table ``a``, that table maps to "".
     """
     tables = pairing.standby.tables
     sources = {
@@ -176,14 +179,14 @@ def _build_rebuild_error(
 
 
 def plan_standby(pairing: UpgradeVersionPair, flow: StandbyDataflow, period: int) -> StandbyPlan:
-    """Plan how the standby version of a blue/green upgrade builds its state.
+    """Plan how the standby (inactive) version of a blue/green upgrade builds its state.
 
-    ``period`` is the number of the cutover at which the standby last became inactive, or 0 if it
-    was never active.
+    Cutovers are numbered. ``period`` is the cutover at which the standby last became inactive, or 0
+    if it was never active.
 
     Raises:
-        ConfigError: A table of a new version must be computed from the input, but ``rebuild=`` does
-            not list it.
+        ConfigError: A table of a new version must be computed from the input, but is missing from
+            ``rebuild=``.
     """
     tables = match_tables_across_versions(pairing)
     running = list(flow.processors)
@@ -226,7 +229,8 @@ def _mark_dormant_tables(
 ) -> dict[str, StandbyTablePlan]:
     """Return the table plans, with ``DORMANT`` set on tables that stay empty until cutover.
 
-    These are new internal tables of a join or table that is copied from the active version.
+    In a blue/green upgrade, a join or table may be copied from the active version. If it has gained
+    a new internal table, that internal table is dormant.
     """
     carried = {name for name, table in tables.items() if table.treatment is TableTreatment.CARRIED}
     joined = _union_names(each.driven_by for each in flow.processors if each.driven_by & carried)
@@ -243,10 +247,10 @@ def _mark_dormant_tables(
 def _mark_required_tables_computed(
     pairing: UpgradeVersionPair, flow: StandbyDataflow, tables: dict[str, StandbyTablePlan]
 ) -> tuple[dict[str, StandbyTablePlan], list[DataflowProcessor]]:
-    """Decide which processors the standby version runs, and which tables it must recompute.
+    """Decide which code the standby of a blue/green upgrade runs, and which tables it computes.
 
-    ``tables`` is updated in place. Raise `ConfigError` if an upgrade must recompute a table that
-    ``rebuild=`` does not list.
+    ``tables`` is updated in place. Raise `ConfigError` if an upgrade must recompute a table that is
+    missing from ``rebuild=``.
 
     Returns:
         The table plans, and the agents, callbacks and joins that run.
@@ -288,7 +292,8 @@ def _find_running_processors(
 ) -> list[DataflowProcessor]:
     """Return the agents, callbacks and joins that must run to fill the ``computed`` tables.
 
-    The ``dormant`` tables stay empty until the cutover, so they trigger no callback or join.
+    In a blue/green upgrade, these tables are computed from the input instead of being copied. The
+    ``dormant`` tables stay empty until the cutover, so they trigger no callback or join.
     """
     found = [
         each
@@ -305,9 +310,10 @@ def _add_upstream_processors(
     candidates: Sequence[DataflowProcessor],
     flow: StandbyDataflow,
 ) -> list[DataflowProcessor]:
-    """Return ``found``, plus the ``candidates`` that feed it directly or indirectly.
+    """Return the processors in ``found``, plus all ``candidates`` that are upstream of them.
 
-    The search stops at topics that both versions of a blue/green upgrade read.
+    A processor is an agent, callback or join. The search stops at topics that both versions of a
+    blue/green upgrade read.
     """
     while True:
         topics = _union_names(each.reads for each in found) - flow.shared
@@ -325,9 +331,10 @@ def _add_upstream_processors(
 def _find_input_topics(
     table: str, computed: set[str], running: Sequence[DataflowProcessor], flow: StandbyDataflow
 ) -> tuple[str, ...]:
-    """Return the input topics from which the standby version computes ``table``.
+    """Return the input topics that feed ``table``, directly or indirectly.
 
-    Indirect inputs are included. Only topics that both application versions read are returned.
+    The table belongs to the standby version in a blue/green upgrade. Only topics that both versions
+    read are returned.
     """
     tables = {table}
     while True:
@@ -349,9 +356,9 @@ def _is_read_before_cutover(
     computed: set[str],
     tables: Collection[str],
 ) -> bool:
-    """Return whether the standby version reads ``topic`` before it becomes active.
+    """Return whether the standby in a blue/green upgrade reads ``topic`` before the cutover.
 
-    ``topic`` must be a topic that the active version does not read.
+    The active version must not be a reader of ``topic``.
     """
     readers = [each for each in flow.processors if topic in each.reads]
     used = _union_names(each.uses for each in readers)
@@ -366,9 +373,10 @@ def _is_read_before_cutover(
 
 
 def find_invalidated_tables(published: StandbyPlan, plan: StandbyPlan) -> list[str]:
-    """Return the tables whose state would be wrong if the standby switched to ``plan``.
+    """Return the tables whose state would be wrong if ``plan`` replaced ``published``.
 
-    ``published`` is the plan that the standby has followed so far.
+    Both plans say how the standby version in a blue/green upgrade builds its state. The standby has
+    followed ``published`` so far.
     """
     has_skipped = bool(published.skipped or published.idle_agents)
 

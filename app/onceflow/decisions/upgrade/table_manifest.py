@@ -155,16 +155,16 @@ class StandbyPlan(Struct, frozen=True):
         tables: The plan for each of the standby's tables, by name.
         dropped: The tables that only the active version has.
         idle_agents: The standby's agents that receive no records.
-        shared_reads: The copied tables that the standby's running agents or callbacks use.
+        shared_reads: The copied tables that are used by running agents or callbacks.
         skipped: The input topics that the standby does not fetch. It commits the active version's
             offsets for them.
         deferred: The topics that the standby starts to read only when it becomes active. The active
             version does not read them.
-        consumed: The topics that the standby already reads because an event-time table needs them,
-            although the resulting output is discarded. The active version does not read them.
-        unfed: The topics that one running agent sends to and another reads, but that receive no
-            records from the standby. The code does not name them directly as outputs. So they count
-            as external topics, and the standby discards what it sends to them.
+        consumed: The topics that only the standby reads, and whose output is discarded. It reads
+            them before the cutover because an event-time table needs them.
+        unfed: Topics between two running agents that get no records from the standby. The code does
+            not name such a topic directly as an output. So it is treated as external, and sends to
+            it are discarded.
     """
 
     period: int = 0
@@ -179,7 +179,10 @@ class StandbyPlan(Struct, frozen=True):
 
     @property
     def expendable_topics(self) -> frozenset[str]:
-        """The topics whose records Kafka may delete without harming the standby version."""
+        """The topics whose records the standby version in a blue/green upgrade does not need.
+
+        Kafka may delete these records without harming the standby.
+        """
         return self.skipped if self.period else self.skipped | self.deferred
 
     @property
@@ -206,10 +209,11 @@ class ActiveVersionPosition(NamedTuple):
 
 
 class ChangelogCopyPosition(Struct, frozen=True):
-    """How far a standby version has copied one partition of the active version's changelog.
+    """How far the standby in a blue/green upgrade has copied one changelog partition.
 
-    The copy may be ahead of this position, because copying a record twice is harmless. The position
-    is saved periodically, and at every commit during a cutover.
+    The standby copies the active version's changelog. It saves this position periodically, and at
+    every commit during a cutover. The copy may be ahead of the saved position. That is safe,
+    because copying a record twice is harmless.
 
     Attributes:
         period: The value of `StandbyPlan.period` when the copy was made. The position is obsolete
@@ -227,7 +231,9 @@ class ChangelogCopyPosition(Struct, frozen=True):
 
 
 class Deactivation(Struct, frozen=True):
-    """The upgrade command's record of the cutover at which a version last became inactive.
+    """Describes the blue/green cutover at which an application version last became inactive.
+
+    The upgrade command stores this value.
 
     Attributes:
         period: The number of the cutover: the value of `UpgradeRole.number` at that time.
@@ -253,8 +259,8 @@ def resolve_source_table_name(name: str, table: TableDefinition, names: Mapping[
 
 
 def is_listed_for_rebuild(name: str, table: TableDefinition, rebuild: Collection[str]) -> bool:
-    """Return whether the application's ``rebuild=`` option covers a table.
+    """Return whether a table is listed in the application's ``rebuild=`` option.
 
-    An internal table is also covered if the option lists the join or table that it belongs to.
+    An internal table also counts as listed if the join or table that it belongs to is listed.
     """
     return name in rebuild or table.owner in rebuild

@@ -73,9 +73,9 @@ _EXACTLY_ONCE_SINKS = (Participant, OutboxSink)
 
 _CANCELS = 5
 _CANCEL_S = 0.5
-"""The time between attempts to cancel the old instances of an agent.
+"""The seconds between attempts to cancel an agent's asyncio tasks.
 
-It is short because a partition revocation must finish within 5 s.
+The interval is short because a partition revocation must finish within 5 s.
 """
 _current_agent = cast("Any", faust_agent)._current_agent  # noqa: SLF001 - faust.current_agent()
 _current_actor: ContextVar[ActorRef] = ContextVar("current_actor")
@@ -204,7 +204,8 @@ class Agent(faust.Agent):
     def declare_hidden_state(self) -> None:
         """Declare the state table for the agent's ``deduplicate`` call, if it is still missing.
 
-        The code inspection that runs when the agent is declared can miss the call.
+        The call is normally found earlier, by inspecting the agent's code when the agent is
+        declared. That inspection can miss it.
         """
         if self.deduplication is None:
             declare_state(self, self.referenced_objects.deduplication)
@@ -248,7 +249,10 @@ class Agent(faust.Agent):
 
     @property
     def join_tables(self) -> tuple[Any, ...]:
-        """The state table of the join that this agent reads with ``at_once()``; otherwise empty."""
+        """The state table of a join that this agent runs itself, as a tuple; otherwise empty.
+
+        An agent runs a join itself if its input is ``app.join(...).at_once()``.
+        """
         return self.channel.join_tables if isinstance(self.channel, Topic) else ()
 
     async def _delegate_to_sinks(self, value: Any) -> None:
@@ -804,7 +808,10 @@ def _check_ask_not_in_callback() -> None:
 
 
 def _keep_subscriptions_for_new_actor(stream: Stream) -> None:
-    """Mark a stream to keep its subscriptions when it stops, for the next agent instance."""
+    """Mark a stream so that its topic subscriptions stay in place when it stops.
+
+    The next instance (actor) of the agent takes them over.
+    """
     for each in cast("Stream", stream.get_root_stream()).chain():
         each.is_replaced = True
 

@@ -81,9 +81,10 @@ The decorated function reads a stream of values of type ``V``.
 
 
 def attach_table_sinks(table: Table, sinks: Any) -> None:
-    """Route the rows that a table's callback yields to ``sinks``, which is one sink or a list.
+    """Connect a table's callback to ``sinks``, so that the rows it yields are written there.
 
-    This declares an internal topic for the rows, and an agent that writes them to the sinks.
+    ``sinks`` is one sink or a list. The function declares an internal topic for the rows, and an
+    agent that writes them to the sinks.
     """
     callback, app, name = table.callback_function, table.app, f"{table.name}-rows"
     if callback is None or inspect.iscoroutinefunction(callback):

@@ -224,9 +224,9 @@ class Consumer(FaustConsumer):
 
     @Service.task
     async def _poll_upstream_progress(self) -> None:
-        """Once a second, check the read progress of the topics that feed repartition topics.
+        """Once a second, fetch the watermarks of the topics upstream of a ``group_by``.
 
-        The watermarks of the repartition topics depend on this progress.
+        The watermark of each repartition topic is derived from them.
         """
         with _exit_on_fatal_error(self.runtime):
             while not self.should_stop and self.runtime.inbox.is_running:
@@ -251,7 +251,10 @@ class Consumer(FaustConsumer):
 
     @Service.task
     async def _scan_branches(self) -> None:
-        """Periodically resolve the sinks' orphaned prepared transactions (XA branches)."""
+        """Periodically commit or roll back the prepared transactions left orphaned in sinks.
+
+        XA calls such a prepared transaction a *branch*.
+        """
         if self.runtime.inbox.is_running and self.runtime.participants.handles:
             with _exit_on_fatal_error(self.runtime):
                 await resolve_orphaned_txns_periodically(self.runtime.branches)
@@ -371,9 +374,10 @@ class TableManager(FaustTableManager):
         self._tables_registered.set()
 
     async def add_leftover_outer_join_timers(self, admin: KafkaAdmin) -> None:
-        """Register the timer tables of former outer joins, if their changelog topics still exist.
+        """Register the leftover timer table of each join that used to be an outer join.
 
-        An outer join uses these timers to emit its unmatched records.
+        An outer join uses timers to emit its unmatched records. The table is registered only if its
+        changelog topic still exists.
         """
         joins = {
             f"{self.app.conf.id}-{each.name}-alone-changelog": each
@@ -461,10 +465,10 @@ class Conductor(FaustConductor):
             self._add_late_reader(cast("Topic", topic))
 
     def _add_late_reader(self, topic: Topic) -> None:
-        """Register a subscription that starts after its partitions were already assigned.
+        """Register a subscription to a topic whose partitions are already assigned.
 
-        It misses earlier records, except in partitions that had no other subscription. Commits wait
-        for it only after its first record.
+        The new subscription misses earlier records, except in partitions that had no other
+        subscription. Commits do not wait for this subscription until it has received a record.
         """
         unread: set[Partition] = set()
         for tp in cast("Any", self.app)._assignment or ():  # noqa: SLF001 - Faust's record of it

@@ -24,7 +24,10 @@ from onceflow.engine.api_types import (
 from onceflow.engine.execution.topic_subscription import SubscribedTopic
 
 EmptyValue: TypeAlias = list[Never] | dict[Never, Never] | set[Never] | tuple[Never, ...] | None
-"""A table default, such as ``[]`` or None, that tells a type checker no value type."""
+"""The type of an empty default value for a table, such as ``[]`` or None.
+
+A type checker cannot infer the table's value type from such a default.
+"""
 
 
 class RareTopicOptions(TypedDict, total=False):

@@ -334,7 +334,10 @@ class _DeduplicationSteps:
 
 
 def check_value_unchanged(value: Any) -> Any:
-    """Return ``value``; raise `ConfigError` if it was replaced before ``deduplicate``."""
+    """Return ``value``, after checking that it is still the current record's original value.
+
+    Raise `ConfigError` if a stream processor replaced the value before ``deduplicate``.
+    """
     event = _get_current_record()
     if value is not event.value and not isinstance(event.value, ReqRepRequest):
         raise ConfigError(
@@ -355,7 +358,11 @@ def _get_headers(event: RecordEvent) -> list[Any]:
 
 
 def _readdress_key_header(event: RecordEvent, target: str) -> list[Any]:
-    """Return a record's headers, adjusted for forwarding the record to the topic ``target``."""
+    """Return a record's headers, adjusted for forwarding the record to the topic ``target``.
+
+    One header gives the key's type, and names the topic in which it is valid. That name is changed
+    to ``target``.
+    """
     # The header that gives the key's type starts with the name of the topic in which it is valid.
     own = f"{event.batch.run.topic} ".encode()
     return [

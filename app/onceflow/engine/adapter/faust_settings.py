@@ -123,7 +123,7 @@ IGNORED_SETTINGS: Mapping[str, str] = {
     "changelog",
     "tabledir": "state stores are always below datadir; Faust's own stores are left untouched",
 }
-"""Maps each Faust setting that onceflow accepts but ignores to the reason for ignoring it."""
+"""The Faust settings that onceflow accepts but ignores, as ``{name: reason}``."""
 
 STORE = "rocksdb://"
 """The state store URL that Faust shows in its startup banner."""
@@ -232,7 +232,11 @@ def translate_faust_settings(app: AppT) -> dict[str, object]:
 
 
 def format_setting_origins(app: AppT, message: str) -> str:
-    """Return a hint that names the Faust settings behind the settings in ``message``, or ""."""
+    """Return a hint for the error ``message`` that says where its settings came from.
+
+    The message may mention onceflow settings that were translated from the user's Faust settings.
+    The hint names those Faust settings. Return "" if there are none.
+    """
     found = [
         f"{becomes.name} comes from the app's Faust setting {name}."
         for name, becomes in TRANSLATIONS.items()

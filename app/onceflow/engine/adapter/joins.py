@@ -214,11 +214,12 @@ class Pairs(Topic[K, V]):
         )
 
     def at_once(self) -> Topic[K, V]:
-        """Return an input that delivers the pairs to one agent without an intermediate topic.
+        """Return an input that delivers the join's pairs to an agent with no topic in between.
 
         This is faster, with three restrictions. Only one agent may read the join. That agent must
-        use `Stream.batches`. If the agent fails on a pair, the error policy applies to the input
-        record that arrived last, and a dead-lettered or skipped record loses all its pairs.
+        use `Stream.batches`. If the agent fails on a pair, the error policy applies to the pair's
+        input record that arrived last. If that record is dead-lettered or skipped, all its pairs
+        are lost.
         """
         # The agent that would send the pairs to their topic.
         self.app.agents.pop(f"{self.inputs.waiting.name}-join", None)
@@ -233,10 +234,10 @@ class Pairs(Topic[K, V]):
 
 
 class DirectJoinInput(JoinInputTopics):
-    """The input of an agent that reads a join with ``at_once()``, and so runs the join itself.
+    """The input of an agent that runs a stream-stream join itself; see ``at_once()``.
 
-    The agent reads both input topics. It also reads the join's result topic, for unmatched records
-    and for pairs from before ``at_once()`` was used.
+    The agent reads both input topics. It also reads the join's result topic. That topic holds
+    unmatched records, and any pairs that were written before the app switched to ``at_once()``.
     """
 
     def __init__(
@@ -272,9 +273,10 @@ class DirectJoinInput(JoinInputTopics):
         )
 
     def columns(self, event: RecordEvent, stop: int) -> tuple[int, RecordBatch]:
-        """Join the records from ``event`` to before the batch index ``stop`` with the other input.
+        """Join a slice of a polled batch with the join's other input, and return the pairs.
 
-        Return (index after the last processed record, batch of pairs). The batch may be empty.
+        The slice starts at ``event``, and ends before the batch index ``stop``. The result is
+        (index after the last processed record, batch of pairs). That batch may be empty.
         """
         run = event.batch.run
         if run.topic in self.pairs.topics:

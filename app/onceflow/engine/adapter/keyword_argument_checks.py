@@ -17,9 +17,10 @@ from onceflow.settings import PREFERRED_NAMES, SIMILAR
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 _KNOWN_PACKAGES = frozenset({"onceflow", "faust", "mode", "abc", "builtins", "typing"})
-"""The packages whose classes use no keyword arguments beyond their signatures.
+"""The packages whose classes are known to declare every keyword argument that they use.
 
-Only for these classes is it safe to reject an unknown argument.
+A class from another package might take extra arguments through ``**kwargs``. So for such a class,
+an unknown argument cannot safely be rejected.
 """
 
 
@@ -56,7 +57,10 @@ def _build_error(call: str, name: str, known: Collection[str]) -> UnknownArgumen
 
 
 def has_custom_method(classes: Iterable[type], name: str) -> bool:
-    """Return whether any of ``classes`` outside `_KNOWN_PACKAGES` itself defines ``name``."""
+    """Return whether a user's or third-party class in ``classes`` defines the method ``name``.
+
+    Inherited methods do not count. Classes from `_KNOWN_PACKAGES`, such as Faust's, are ignored.
+    """
     return any(
         name in vars(each) and each.__module__.partition(".")[0] not in _KNOWN_PACKAGES
         for each in classes
@@ -103,16 +107,17 @@ def with_checked_arguments(
 def _check_unknown_options(
     app: Any, method: Callable[..., Any], names: list[str], known: set[str], creates: str | None
 ) -> None:
-    """Raise `UnknownArgumentError` for options that an `App` method does not know.
+    """Raise `UnknownArgumentError` if an `App` method was called with unknown options.
 
-    Nothing is raised if the class that the method creates might accept them.
+    The method may pass its options on to an object that it creates, such as a table. Nothing is
+    raised if that object's class might accept them.
 
     Args:
         app: The app on which the method was called.
         method: The called method.
         names: The passed options that are not in ``known``.
         known: The options that the method declares.
-        creates: The name of the Faust setting that holds the created class, or None.
+        creates: The name of the Faust setting that holds that object's class, or None.
     """
     call = f"onceflow.{method.__qualname__}"
     if creates is None:
@@ -150,7 +155,8 @@ def _add_named_options(
 ) -> inspect.Signature:
     """Return an `App` method's ``signature`` with its ``**options`` listed as parameters.
 
-    The options are the keys of the ``TypedDict`` ``named``, except the keys of ``rare``.
+    ``named`` and ``rare`` are ``TypedDict`` classes. Each key of ``named`` becomes a parameter,
+    unless it is also in ``rare``.
     """
     *own, options = signature.parameters.values()
     inherited = {

@@ -46,13 +46,16 @@ from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import WATCHED_KEYS_MAX
 
 _RAW_KEY_TYPES = (None, str, bytes, int, float, Decimal)
-"""The values of a topic's ``key_type`` for which Faust uses no default key serializer.
+"""If a topic's ``key_type`` is one of these, Faust applies no default key serializer.
 
-If such a topic has no explicit serializer either, Faust accepts only str and bytes keys.
+Unless the topic has an explicit serializer, Faust then accepts only str and bytes keys.
 """
 
 _TEXT_KEY_TYPES = (None, str, bytes)
-"""The ``key_type`` values of a repartition topic whose string keys need no type header."""
+"""If a repartition topic's ``key_type`` is one of these, string keys need no extra header.
+
+``group_by`` otherwise may add a header that gives the key's type, so that the key can be decoded.
+"""
 
 _RECORDS_PER_TURN = 512
 """The number of records that ``group_by`` handles before it yields to the event loop.
@@ -299,9 +302,10 @@ class Repartitioner:
         return new_keys.encode_without_header, _EncodedKeyCache(new_keys.string_encoder)
 
     def _discard_key_result(self, key: Any) -> None:
-        """Discard a result of the key function, because the key will be computed again.
+        """Discard ``key``, a result of the user's key function that will be computed again.
 
-        If the result is awaitable, the key function is async. Bulk forwarding is then turned off.
+        If ``key`` is awaitable, the function is async. From then on, records are forwarded one by
+        one instead of in bulk.
         """
         if isawaitable(key):
             self._is_one_by_one = True
@@ -310,7 +314,10 @@ class Repartitioner:
 
 
 _NEEDS_SLOW_PATH: Any = object()
-"""A sentinel key that marks a record that cannot be repartitioned in bulk."""
+"""A sentinel used in place of a new key: ``group_by`` must forward this record alone.
+
+Other records are forwarded in bulk.
+"""
 
 _NEEDS_HEADER: Any = object()
 """A sentinel that replaces a new key if that key needs a header to describe its type.

@@ -36,7 +36,10 @@ _POLL_RECORDS = 1000
 _POLL_S = 0.05
 _RETRY_S = 1.0
 _NO_ATTEMPT = AttemptId(-1, -1)
-"""The dummy attempt id of ``ask`` replies, which are read outside transactions."""
+"""A placeholder `AttemptId` for replies to ``ask``, which are read outside transactions.
+
+A real id identifies a worker's current attempt to process its uncommitted records.
+"""
 
 
 class ReplyConsumer(FaustReplyConsumer):

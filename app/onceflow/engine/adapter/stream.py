@@ -74,7 +74,10 @@ The limit gives all agents equal time, and keeps timers and commits from waiting
 """
 
 _RECORDS_PER_TIME_CHECK = 8
-"""How many records an agent processes between two checks of `TURN_S`. A power of two."""
+"""After this many records, an agent checks whether it is time to yield to the event loop.
+
+`TURN_S` is the time limit. The number is a power of two.
+"""
 
 _UNWRAP = cast("Any", faust.Agent)._maybe_unwrap_reply_request  # noqa: SLF001
 """The stream processor that Faust adds to every agent, to unwrap requests sent by ``ask``."""
@@ -167,9 +170,10 @@ class Stream(faust.Stream[V_co]):
         return self._copy_reader_state_to(cast("Stream", super().clone(**options)))
 
     def get_active_stream(self) -> StreamT:
-        """Return the last stream derived from this one by ``group_by`` or ``through``, or itself.
+        """Return the last stream in the chain that ``group_by`` or ``through`` calls have built.
 
-        Faust's version is slower, because it allocates lists and sets.
+        Without such calls, return this stream. Faust's implementation is slower, because it
+        allocates lists and sets.
         """
         stream: Any = self
         while (following := stream._next) is not None:  # noqa: SLF001 - all are of this class
@@ -891,10 +895,10 @@ class Stream(faust.Stream[V_co]):
         return derived, start_forwarding
 
     async def _passive_drainer(self, channel: ChannelT, declare: bool = False) -> None:  # noqa: FBT001, FBT002 - Faust's signature
-        """Consume this stream in the background, so that its processors forward the records.
+        """Consume this stream in the background, to forward its records to another topic.
 
-        ``group_by`` and ``through`` rely on this task. An exception counts as a failure of the
-        record that is being forwarded.
+        ``group_by`` and ``through`` add a stream processor that does the forwarding, and this task
+        drives it. An exception counts as a failure of the record that is being forwarded.
         """
         try:
             if declare:

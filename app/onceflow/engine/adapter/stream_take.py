@@ -34,10 +34,9 @@ class TakeBuffer:
     """Collects the records for one stream's ``take()``, in one list per partition.
 
     Fields:
-        held: Maps each partition to its list of collected records. Each list is also registered
-            with the subscription's read position, in ``self.cursor.collected``. A list that is no
-            longer registered there is stale: its transaction was aborted, or its partition was
-            lost.
+        held: Maps each partition to its list of collected records. A list is valid only while it is
+            also in ``self.cursor.collected``. (The cursor is the subscription's read position.) The
+            list is removed from there if its transaction is aborted, or its partition is lost.
     """
 
     stream: faust.Stream
@@ -171,10 +170,10 @@ class TakeBuffer:
             return
 
     async def _take_due_events(self, partition: Partition) -> list[RecordEvent]:
-        """Remove the next list of records of ``partition`` from the buffer, and return events.
+        """Remove the next records of ``partition`` from the buffer, and return them as events.
 
-        Each record is decoded and passed through the stream's processors. Records that are filtered
-        out or cannot be decoded are omitted.
+        The result is one list for ``take()``. Each record is decoded and passed through the
+        stream's processors. Records that are filtered out or cannot be decoded are omitted.
         """
         collected = self.held[partition]
         count = min(self._count_deliverable_records(partition), self.max_size)

@@ -314,8 +314,9 @@ class Topic(SubscribedTopic[K, V]):
         return cast("FutureMessage", loop.relay_future(send)) if loop.is_other_thread else send()
 
     def columns(self, event: RecordEvent, stop: int) -> tuple[int, RecordBatch]:
-        """Copy the records from ``event`` to before the batch index ``stop`` into a `RecordBatch`.
+        """Copy a slice of the polled records into a `RecordBatch`.
 
+        The slice starts at ``event``, and ends before the index ``stop`` of the polled batch.
         Return ``(stop, new batch)``, as `Stream.parts` expects.
         """
         run, start = event.batch.run, event.index
@@ -399,9 +400,10 @@ class Topic(SubscribedTopic[K, V]):
             raise TransactionAborted(str(error)) from error
 
     def _get_calling_app_sender(self, error: Exception) -> OutputRecordSender:
-        """Return the sender of another app whose agent sends to this topic; else raise ``error``.
+        """Return the record sender of the calling agent's app, if that is not this topic's app.
 
-        The send must join that app's transaction.
+        An agent may send to a topic that another app declared. The send must then join the
+        transaction of the agent's own app. In all other cases, raise ``error``.
         """
         record = current_record()
         if record is None or record.app is self.app:

@@ -49,12 +49,12 @@ _PERMANENT_ERRORS = (
     NameError,
     TypeError,
 )
-"""The exception types that, during the import of the user's module, a restart cannot fix."""
+"""If importing the user's module raises one of these exceptions, a restart cannot help."""
 
 PRINTED_MAX = 10_000
-"""The most characters of `print` output to buffer before logging them without a newline.
+"""The maximum number of characters of `print` output to buffer while awaiting a newline.
 
-A progress bar, for example, may never print a newline.
+Longer text is logged anyway. A progress bar, for example, may never print a newline.
 """
 
 _NOT_UTF8_MESSAGE = "the source file is not encoded as UTF-8"
@@ -245,7 +245,8 @@ def print_inputs(path: str) -> None:
 def _inspect_input_topics(path: str) -> str:
     """Find the app's input topics by importing the app in a subprocess.
 
-    ``--into`` renames all other topics during the import, so it must know the inputs beforehand.
+    The option ``--into`` adds a suffix to all topics except the inputs. That happens while the app
+    is imported, so the inputs must be known beforehand.
     """
     code = f"from {__name__} import print_inputs; print_inputs({path!r})"
     environ = {name: value for name, value in os.environ.items() if name != SUFFIX_VARIABLE}
@@ -361,9 +362,11 @@ def _warn_engine_not_enabled(app_id: str, scheme: str, until: WorkerExitConditio
 def resolve_repartition_topic_names(
     app: Any, broker: str | None = None, command: Sequence[str] = ()
 ) -> None:
-    """Restart this process if its repartition topics exist in Kafka under other names.
+    """Adopt the existing names of the app's repartition topics, restarting if necessary.
 
-    The names depend on whether the application was first started with ``after=``.
+    The names depend on whether the application was first started with ``after=`` (as a blue/green
+    upgrade). If Kafka has the topics under other names than expected, this process restarts to use
+    those names.
 
     Args:
         app: The app.

@@ -7,9 +7,9 @@ from collections.abc import Awaitable
 
 
 async def run_concurrently(*steps: Awaitable[object]) -> None:
-    """Run ``steps`` concurrently, but report errors as if the steps had run in order.
+    """Run ``steps`` concurrently. If several fail, raise the error of the first in the list.
 
-    Before an error is raised, the remaining steps are cancelled and awaited.
+    Before the error is raised, the remaining steps are cancelled and awaited.
     """
     tasks = [asyncio.ensure_future(step) for step in steps]
     try:

@@ -38,7 +38,10 @@ from onceflow.engine.clients.upgrade_metadata import (
 from onceflow.ids import Partition
 
 AgentNames: TypeAlias = Mapping[str, str]
-"""Maps the agent names of another version to their names in this version."""
+"""Maps agent names in another application version to the names in this version.
+
+An agent may be renamed in a blue/green upgrade.
+"""
 
 _FORMER: Final = "former version "
 _RETIRED: Final = "retired "
@@ -47,9 +50,9 @@ _OBSOLETE: Final = "obsolete "
 _RESETS: Final = Partition("standby resets ", 0)
 
 _FAILURES_PER_RECORD: Final = 1_000
-"""The most references to dead-letter records that are stored in one metadata record.
+"""One metadata record in Kafka lists at most this many dead-letter records.
 
-This keeps the metadata record far below Kafka's size limit of 1 MB.
+The limit keeps the metadata record far below Kafka's size limit of 1 MB.
 """
 
 
@@ -94,15 +97,19 @@ class VersionLineage:
         self._agents = frozenset[str]()
 
     def set_identity(self, app_id: str, agents: Iterable[str], metadata: MetadataRecords) -> None:
-        """Store this version's application id and agent names, and compute its ``repair_id``.
+        """Store this application version's id and agent names, and compute its ``repair_id``.
 
+        ``repair_id`` marks a replayed dead-letter record as meant only for this version.
         ``metadata`` holds the contents of this version's offset backup topic.
         """
         self._app_id, self._agents = app_id, frozenset(agents)
         self.repair_id = get_shadow_replay_id(app_id, metadata)
 
     def add_former_versions(self, versions: Mapping[str, AgentNames]) -> None:
-        """Add ``versions`` to ``former``, ignoring this version itself."""
+        """Remember other application versions and their agent names, in ``self.former``.
+
+        If ``versions`` includes this version itself, that entry is ignored.
+        """
         self.former |= {name: each for name, each in versions.items() if name != self._app_id}
 
     def build_records(self) -> Iterator[MetadataRecord]:
@@ -144,18 +151,19 @@ def find_former_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
 
 
 def get_shadow_replay_id(app_id: str, metadata: MetadataRecords) -> str:
-    """Return the id that marks a replayed dead-letter record as meant only for one standby.
+    """Return the id that addresses a replayed dead-letter record to one application version.
 
-    The id changes whenever the standby ``app_id`` is reset, so that it ignores earlier replays.
+    That version, ``app_id``, is the standby in a blue/green upgrade. The id changes whenever the
+    standby is reset, so that it ignores records that were replayed earlier.
     """
     return f"{app_id} in shadow mode {_get_reset_count(metadata)}"
 
 
 def build_standby_reset_record(metadata: MetadataRecords) -> MetadataRecord:
-    """Return the metadata record that increments a standby version's count of resets.
+    """Return the metadata record that adds one to the reset count of an application version.
 
-    The standby then ignores dead-letter records that were replayed earlier
-    (`get_shadow_replay_id`).
+    The version is the standby in a blue/green upgrade. After the reset, it ignores dead-letter
+    records that were replayed earlier (`get_shadow_replay_id`).
     """
     return build_json_record(_RESETS, _get_reset_count(metadata) + 1)
 
@@ -173,7 +181,10 @@ def build_retired_version_record(version: str, active: str) -> MetadataRecord:
 
 
 def find_retired_versions(metadata: MetadataRecords) -> dict[str, str]:
-    """Map each version that `upgrade finish` deleted to the version that was active then."""
+    """Return the application versions that ``onceflow upgrade finish`` has deleted.
+
+    The result is ``{deleted version: version that was active at that time}``.
+    """
     return {
         key.topic.removeprefix(_RETIRED): read_json_record(metadata, key, str) or ""
         for key in metadata
@@ -184,10 +195,10 @@ def find_retired_versions(metadata: MetadataRecords) -> dict[str, str]:
 def build_dead_letter_records(
     version: str, failures: Sequence[DeadLetterLocation]
 ) -> Iterator[MetadataRecord]:
-    """Yield metadata records that list which input records a deleted version dead-lettered.
+    """Yield metadata records that preserve the dead-letter references in ``failures``.
 
-    `upgrade finish` deletes the old version's dead-letter queue. These records preserve the
-    references in ``failures``.
+    `upgrade finish` deletes the old application version and its dead-letter queue. The metadata
+    records still show which input records that version dead-lettered.
     """
     for number, first in enumerate(range(0, len(failures), _FAILURES_PER_RECORD)):
         part = failures[first : first + _FAILURES_PER_RECORD]
@@ -214,10 +225,11 @@ def select_records_kept_after_retirement(
 def build_obsolete_dead_letter_records(
     failures: Iterable[DeadLetterLocation], obsolete: Collection[DeadLetterLocation]
 ) -> Iterator[MetadataRecord]:
-    """Yield a metadata record for each range of consecutive obsolete dead-letter records.
+    """Yield metadata records that mark the ``obsolete`` dead-letter records as such.
 
-    A dead-letter record is obsolete once a reset makes the application read the original again.
-    ``failures`` must list all dead-letter records in queue order.
+    A dead-letter record is obsolete once a reset makes the application read the original again. One
+    metadata record covers a range of consecutive obsolete records. ``failures`` must list all
+    dead-letter records in queue order.
     """
     ranges = groupby(failures, lambda f: (f.version, f.queue_id, f.place[0], f in obsolete))
     for (version, queue_id, number, is_obsolete), members in ranges:

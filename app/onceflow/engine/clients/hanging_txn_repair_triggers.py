@@ -42,9 +42,9 @@ usually near the end of the log anyway.
 """
 
 _ATTEMPTS: Final = 5
-"""How many repairs of hanging transactions a worker tries before it continues anyway.
+"""How many times a worker tries to find and end hanging transactions before it moves on.
 
-The limit does not apply if a transaction is certain to be hanging.
+If a transaction is known for certain to be hanging, the worker keeps waiting instead.
 """
 
 
@@ -133,11 +133,12 @@ class HangingTxnRepairer:
 
         Args:
             reading: The read to await.
-            read: Identifies repeats of the same read: one partition for records, or a set of
-                partitions for committed offsets.
+            read: What is being read, so that retries of the same read can be recognized. Pass one
+                partition when reading records, or a set of partitions when reading committed
+                offsets.
 
         Raises:
-            OffsetsPending: An open transaction blocks the read. The caller must repeat it.
+            OffsetsPending: An open transaction blocks the read. The caller must retry the read.
         """
         try:
             found = await reading

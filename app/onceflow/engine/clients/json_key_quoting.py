@@ -139,9 +139,10 @@ class KeyQuotingResolver:
         )
 
     def _adopt_format(self, key_format: KeyFormatRecord) -> KeyFormatRecord:
-        """Set and return the application's key format, which the ``typed_keys`` setting overrides.
+        """Set and return the application's key format: with or without JSON quotes.
 
-        The format is saved in Kafka when the worker next takes ownership of partitions.
+        The ``typed_keys`` setting takes precedence over ``key_format``. The format is saved in
+        Kafka when the worker next takes ownership of partitions.
         """
         setting = self._context.settings.typed_keys
         self.app_format = (

@@ -71,10 +71,10 @@ STARTUP_WARNING_S = 2.0
 """How long Kafka may be unreachable at startup before a warning is logged."""
 
 _STUCK_THREADS_MAX = 16
-"""The most threads that may be stuck in a producer call before the worker fails.
+"""The worker fails if more than this many threads are stuck in Kafka producer calls.
 
-One Kafka outage leaves at most one stuck thread, which exits when a connection of its producer
-changes state.
+One Kafka outage leaves at most one stuck thread. That thread exits when one of the producer's
+connections changes state.
 """
 
 _OVERHEAD_BYTES = 200
@@ -330,7 +330,8 @@ class KafkaClients(AdminClientProvider):
     def select_producer_for_role(self) -> None:
         """Set ``self.transaction`` to the producer that the next sends must use.
 
-        In shadow mode, this is a wrapper that drops external output.
+        In a blue/green upgrade, this version's role may be shadow mode. The producer is then
+        wrapped, so that it drops external output.
         """
         if not self._txn_producers:
             return  # It is applied when the producers are ready.
@@ -380,8 +381,9 @@ class KafkaClients(AdminClientProvider):
     ) -> dict[Partition, CommittedOffset]:
         """Read the committed offsets of the app's consumer group, with their metadata.
 
-        Except with ``LATEST``, offsets that Kafka has deleted are recovered from the offset backup.
-        Only a member of the consumer group can use ``PROVEN``.
+        ``stability`` is the consistency level. Unless it is ``LATEST``, offsets that Kafka has
+        deleted are recovered from the offset backup topic. Only a member of the consumer group can
+        use the strictest level, ``PROVEN``.
 
         Raises:
             OffsetsPending: An open transaction may still change the offsets. Never raised with

@@ -65,10 +65,10 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 IDLE_CHECK_S = 30.0
-"""The seconds between checks for idle partitions, whose offsets are then backed up.
+"""The interval, in seconds, at which a worker backs up the offsets of idle partitions.
 
-Each check also writes one backup record for each partition that is not idle. After two intervals
-without input, all of a worker's offsets are backed up.
+At the same time, it writes one backup record for each partition that is not idle. After two
+intervals without input, all of the worker's offsets are backed up.
 """
 
 OFFSETS_RENEWED_S = 3_600.0
@@ -85,7 +85,7 @@ A transaction that stays open for longer usually belongs to a dead worker.
 """
 
 _LOOKUP_ATTEMPTS = 50
-"""How many times a topic's id is requested while the brokers do not know the topic.
+"""How many times to ask for a topic's id if the brokers do not know the topic yet.
 
 All attempts together take a few seconds.
 """
@@ -165,10 +165,11 @@ space, so it cannot be confused with a topic name.
 """
 
 _REVISION = 1
-"""The format version stored in the offset field of a worker's address record.
+"""The format version of the metadata record in which a worker publishes its addresses.
 
-Version 1 means that the worker obeys the stored `KeyFormatRecord`. Older releases write 0. Among
-them, only release c43723ae lists the worker's tables.
+The number is stored in the ``offset`` field of that record. 1 means that the worker follows the
+stored rule for quoting keys (`KeyFormatRecord`). Older onceflow releases write 0. One of them,
+c43723ae, can be recognized because it also lists the worker's tables.
 """
 
 
@@ -228,7 +229,7 @@ def find_last_partition_owner(
 
 
 class KeyFormatRecord(NamedTuple):
-    """Whether an application writes typed keys, such as UUIDs, with JSON quotes.
+    """The stored choice of whether to write typed keys, such as UUIDs, with JSON quotes.
 
     See `json_key_quoting`.
 
@@ -250,7 +251,10 @@ def encode_key_format(key_format: KeyFormatRecord) -> BackupRecord:
 
 
 def find_key_format(metadata: Mapping[Partition, OffsetBackupRecord]) -> KeyFormatRecord | None:
-    """Return whether the app writes typed keys with JSON quotes; None if that is not stored."""
+    """Return the stored `KeyFormatRecord`, or None if there is none.
+
+    It says whether the app writes typed keys, such as UUIDs, with JSON quotes.
+    """
     at = metadata.get(Partition(_KEYS, 0))
     return None if at is None else KeyFormatRecord(at.topic_id == "quoted", bool(at.offset))
 
@@ -355,14 +359,14 @@ class OffsetBackup:
         self.topics: Mapping[str, RecordedTopicIdentity] = {}
         """The current ids and partition counts of the topics that the application uses."""
         self.key_format: KeyFormatRecord | None = None
-        """Whether the application writes typed keys, such as UUIDs, with JSON quotes.
+        """The application's choice of writing typed keys, such as UUIDs, with or without quotes.
 
         The value is saved to the backup topic when the worker takes ownership of partitions.
         """
         self.first_offsets: dict[Partition, int | None] = {}
-        """Maps each partition that the application has never read to its starting offset.
+        """The starting offset of each partition that the application is reading for the first time.
 
-        A partition that any worker has owned before maps to None.
+        The entry is None for a partition that some worker has owned before.
         """
         self.report: BackupRecord | None = None
         """The record that reports this worker's progress in a blue/green upgrade, or None.
@@ -370,9 +374,10 @@ class OffsetBackup:
         The record is written to the backup topic in the current transaction.
         """
         self._committed_records = self._pending_records = frozenset[BackupRecord]()
-        """The metadata records that this worker has committed, and need not write again.
+        """The metadata records for the backup topic, kept in two collections.
 
-        ``_pending_records`` holds the metadata records of the current transaction.
+        ``_committed_records`` holds those that this worker has committed, and need not write again.
+        ``_pending_records`` holds those of the current transaction.
         """
         self._idle_checked_s = self._renewed_s = env.monotonic()
 
@@ -643,12 +648,13 @@ class OffsetBackup:
         position: int,
         known: dict[Partition, OffsetBackupRecord],
     ) -> tuple[int, dict[Partition, OffsetBackupRecord], bool]:
-        """Read the backup topic from ``position`` to its end, updating a copy of ``known``.
+        """Read the backup topic from offset ``position`` to its end. Run this in a thread.
 
-        Run this in a thread. ``missing`` lists the partitions whose backups the caller needs.
+        ``known`` holds the contents before ``position``, and is not modified. ``missing`` is the
+        set of partitions whose backups the caller needs.
 
         Returns:
-            The new position, the topic's contents, and whether the end was reached.
+            The next offset to read, the topic's contents, and whether the end was reached.
 
         Raises:
             OffsetsPending: An open transaction blocks the read. If ``missing`` is None, the method

@@ -1,8 +1,8 @@
-"""Stores the state of an application's last rescale in the offset backup topic.
+"""Stores the state of the last rescale, which is an increase of the partition count.
 
-The state is kept in the topic's second partition, which is added at the first rescale. So a worker
-can tell from the partition count alone that there has been no rescale. Earlier onceflow releases
-read only the first partition, and never see the state.
+The state is kept in the second partition of the application's offset backup topic. That partition
+is added at the first rescale, so a topic with one partition tells a worker that there has been no
+rescale. Earlier onceflow releases read only the first partition, and never see the state.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ RESCALE_KEY: Final = b'"growth"'
 _FORMAT: Final = 1
 
 _FORMAT_RETURNING: Final = 2
-"""The format number of the stored rescale state while a rescale is being undone.
+"""The format number that marks a stored rescale state as being undone.
 
-Earlier onceflow releases do not know this format, so their workers fail to start.
+Earlier onceflow releases do not know this format, so their workers fail to start during the undo.
 """
 
 

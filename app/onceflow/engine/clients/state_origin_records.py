@@ -58,9 +58,10 @@ def find_first_offset(metadata: MetadataRecords, partition: Partition) -> int | 
 
 
 def iter_first_offset_keys(metadata: MetadataRecords) -> Iterator[Partition]:
-    """Yield the keys of the records that say where the application began to read its input.
+    """Yield the keys of the metadata records that store the first offsets.
 
-    Every reset of the application must delete these records.
+    A first offset is where the application began to read an input partition. Every reset of the
+    application must delete these records.
     """
     return (key for key in metadata if key.topic.startswith(_FIRST_OFFSET))
 
@@ -94,9 +95,10 @@ def find_corrections(metadata: MetadataRecords, table: str) -> list[StateCorrect
 def iter_inherited_corrections(
     active: MetadataRecords, plan: StandbyPlan
 ) -> Iterator[MetadataRecord]:
-    """Yield the records of manual table edits that a standby version inherits at the cutover.
+    """Yield metadata records that pass manual table edits on in a blue/green upgrade.
 
-    The standby inherits the edits of the tables that it copies from the active version.
+    The standby version copies some tables from the active version. At the cutover, it also inherits
+    the records of manual edits to those tables.
     """
     for name, table in plan.carried.items():
         for correction in find_corrections(active, table.source):

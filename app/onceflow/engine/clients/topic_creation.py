@@ -84,10 +84,10 @@ A topic that is created without these configs behaves differently:
 _CLOCK_SKEW_MS = 60_000
 
 _TIME_TO_READ_MS = 3_600_000
-"""How long a record must stay in its topic after it is sent, so that consumers can read it.
+"""The time that consumers are assumed to need to read a record after it is sent.
 
-A record counts as lost if the topic's retention would delete it sooner. For a topic with a short
-retention, the required time is capped at a tenth of the retention.
+If the topic's retention would delete a record sooner, the record counts as lost. The time is capped
+at a tenth of the topic's retention.
 """
 
 
@@ -228,14 +228,15 @@ class TopicCreator:
         self._pending: dict[tuple[str, asyncio.AbstractEventLoop], asyncio.Task[None]] = {}
         self._declared: set[str] = set()
         self.inherited_counts: Mapping[str, int] = {}
-        """The partition counts of the previous version's internal topics, in a blue/green upgrade.
+        """The partition counts that internal topics inherit in a blue/green upgrade.
 
-        The keys are the topics' names in the new version.
+        Each key is a topic's name in the new version. Each value is its count in the previous
+        version.
         """
         self._needed: dict[str, int] = {}
-        """Maps each topic that feeds tables to the partition count of those tables.
+        """The partition count that each input topic needs in order to match its tables.
 
-        The topic gets this count only if it does not declare a count of its own.
+        The count applies only to a topic that declares no count of its own.
         """
 
     @property
@@ -590,7 +591,7 @@ class TopicCreator:
             )
 
     def timestamp_ahead_ms(self, name: str) -> int:
-        """Return how many milliseconds in the future a timestamp may be for the topic ``name``."""
+        """Return the topic's limit on how far a record's timestamp may be in the future."""
         limit_ms = self.ahead_max_ms.get(name)
         if limit_ms is None:
             return TIMESTAMP_AHEAD_MAX_MS

@@ -1,10 +1,10 @@
 """Builds and reads the metadata records that describe tables in a blue/green upgrade.
 
-Each application version stores these records as JSON in its offset backup topic.
-`decisions.upgrade.table_manifest` defines their contents.
+Each application version stores these records as JSON in its offset backup topic. Their contents are
+defined in `decisions.upgrade.table_manifest`.
 
-Each record is encoded like the offset backup of a topic that cannot exist. Earlier onceflow
-releases therefore ignore it.
+Each record looks like an ordinary offset backup, but has an invalid topic name in its key. Earlier
+onceflow releases therefore ignore it.
 """
 
 from __future__ import annotations
@@ -57,9 +57,10 @@ def build_manifest_record(manifest: Manifest) -> MetadataRecord:
 
 
 def find_manifest(metadata: MetadataRecords) -> Manifest | None:
-    """Return the manifest, which describes a version's tables and topics.
+    """Return the manifest, which describes an application version's tables and topics.
 
-    Return None if the version has only run on onceflow releases that publish no manifest.
+    Return None if the application has only run on older onceflow releases, which publish no
+    manifest.
     """
     return read_json_record(metadata, _MANIFEST, Manifest)
 
@@ -81,9 +82,10 @@ def build_standby_plan_record(plan: StandbyPlan) -> MetadataRecord:
 
 
 def find_standby_plan(metadata: MetadataRecords) -> StandbyPlan | None:
-    """Return the plan by which a standby version builds its state, or None.
+    """Return the plan for building the standby version's state in a blue/green upgrade.
 
-    A plan is ignored if it was published before the version last became inactive.
+    Return None if there is no plan, or if the plan was published before the version last became
+    inactive.
     """
     plan = read_json_record(metadata, _PLAN, StandbyPlan)
     return plan if plan is not None and plan.period == find_deactivation(metadata).period else None
@@ -92,16 +94,19 @@ def find_standby_plan(metadata: MetadataRecords) -> StandbyPlan | None:
 def build_copy_position_record(
     source: Partition, position: ChangelogCopyPosition
 ) -> MetadataRecord:
-    """Return the metadata record of how far a standby has copied the changelog ``source``."""
+    """Return a metadata record that stores how far the changelog ``source`` has been copied.
+
+    In a blue/green upgrade, the standby version copies changelogs from the active version.
+    """
     return build_json_record(Partition(_COPY + source.topic, source.number), position)
 
 
 def find_copy_position(
     metadata: MetadataRecords, source: Partition, period: int
 ) -> ChangelogCopyPosition | None:
-    """Return how far a standby version has copied the changelog partition ``source``.
+    """Return how far a blue/green upgrade has copied the changelog partition ``source``.
 
-    ``period`` identifies the cutover at which the version last became inactive. Return None if
+    ``period`` identifies the last cutover that made the copying version inactive. Return None if
     copying has not begun since that cutover.
     """
     key = Partition(_COPY + source.topic, source.number)
@@ -110,9 +115,10 @@ def find_copy_position(
 
 
 def iter_standby_metadata_keys(metadata: MetadataRecords) -> Iterator[Partition]:
-    """Yield the keys of the metadata records about a standby version's plan and progress.
+    """Yield the keys of the metadata records for a blue/green upgrade's standby version.
 
-    A reset of the application must delete these records.
+    The records hold its plan and its progress in building state. A reset of the application must
+    delete them.
     """
     for key in metadata:
         if key in {_PLAN, _DEACTIVATION} or key.topic.startswith(_COPY):

@@ -85,10 +85,10 @@ def build_role_record(role: UpgradeRole) -> tuple[Partition, OffsetBackupRecord]
 
 
 def build_version_info_record(info: AppVersionInfo) -> tuple[Partition, OffsetBackupRecord]:
-    """Return the metadata record that describes an application version.
+    """Return the metadata record that describes one version in a blue/green upgrade.
 
-    The record omits the role, because workers rewrite it at every partition takeover. They could
-    otherwise overwrite a role that a command has changed.
+    Workers rewrite this record whenever they take over partitions. So it omits the version's role
+    (such as active); otherwise a worker could overwrite a role that a command has just changed.
     """
     text = orjson.dumps([sorted(info.sends), info.renamed]).decode()
     return _VERSION_INFO, OffsetBackupRecord(info.after, 0, text, is_last=False)
@@ -105,14 +105,14 @@ def find_version_info(metadata: Mapping[Partition, OffsetBackupRecord]) -> AppVe
 def map_renamed_tables_and_agents(
     other: AppVersionInfo, app_id: str, own: AppVersionInfo
 ) -> dict[str, str]:
-    """Map the other version's table and agent names to their names in this version.
+    """Return the tables and agents that were renamed in a blue/green upgrade.
 
-    Only renamed tables and agents are included.
+    The result maps each name in the other version to the name in this version.
 
     Args:
-        other: the other version's description.
-        app_id: this version's id.
-        own: this version's description.
+        other: The other version's description.
+        app_id: This version's id.
+        own: This version's description.
     """
     if other.after == app_id:
         return dict(other.renamed)
@@ -275,7 +275,10 @@ class UpgradeState:
 
     @property
     def predecessor_app_ids(self) -> tuple[str, ...]:
-        """The ids of the other versions whose replayed dead-letter records this version accepts."""
+        """The application ids of the other versions from blue/green upgrades.
+
+        If one of their dead-letter records is replayed, this version accepts it.
+        """
         # Release c43723ae records no lineage, only the version that it began after.
         former = *self.lineage.former, self.version_info.after
         return (*former, self.role.other, self.lineage.repair_id) if self.is_shadow else former
@@ -313,9 +316,10 @@ class UpgradeState:
                 notify()
 
     def is_report_due(self, *, is_done: bool) -> bool:
-        """Return whether a commit is needed to adopt a new upgrade role or to report progress.
+        """Return whether a blue/green upgrade needs this worker to commit.
 
-        ``is_done`` says whether the worker has completed the work that its role requires.
+        A commit is needed to adopt a new role or to report progress. ``is_done`` says whether the
+        worker has completed the work for its current role.
         """
         return self.latest_role is not self.role or (
             bool(self.role.other) and self.reported != (self.role.number, is_done)
@@ -339,7 +343,10 @@ class UpgradeState:
         return stage is not UpgradeStage.INACTIVE and self._is_intermediate_topic(topic)
 
     def count_processable_records(self, run: RecordRun) -> int:
-        """Return how many leading records of a polled batch the upgrade role allows to be read."""
+        """Return how many records may be processed now, counted from the start of ``run``.
+
+        ``run`` is a polled batch. The limit depends on this version's role in a blue/green upgrade.
+        """
         if (
             self.latest_role is not self.role
             or not self.is_role_verified
@@ -350,7 +357,7 @@ class UpgradeState:
         return len(run) if limit is None else bisect_left(run.offsets, limit)
 
     def can_process(self, partition: Partition, position: int) -> bool:
-        """Return whether the version's upgrade role allows reading a partition at ``position``."""
+        """Return whether this version may read ``position`` in its blue/green upgrade role."""
         limit = self._get_offset_limit(partition)
         return self.should_consume_topic(partition.topic) and (limit is None or position < limit)
 

@@ -1,8 +1,8 @@
 """Changes the roles of both versions of a blue/green upgrade in one Kafka transaction.
 
-The writer's transactional id is derived from the active version's id. So a new writer fences every
-earlier writer. This also holds if there are more than two versions, because every role change
-involves the active version.
+The transaction's producer derives its transactional id from the active version's id. So a new
+producer fences all earlier producers. This also holds with more than two versions, because every
+role change involves the active version.
 """
 
 from __future__ import annotations

@@ -46,9 +46,10 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 RECENT_ERROR_S = 60.0
-"""For how many seconds the last Kafka error is reported as the likely cause of a stall.
+"""How many seconds a Kafka error counts as recent.
 
-A persistent error recurs within this time, because no Kafka call has a timeout above 30 s.
+If the worker stalls, a recent error is reported as the likely cause. A persistent error recurs
+within this time, because no Kafka call has a timeout above 30 s.
 """
 
 DENIAL_S_MAX = 30.0
@@ -74,7 +75,7 @@ def offset_backup_topic_name(app_id: str) -> str:
 
 
 def replay_checkpoint_topic(app_id: str) -> str:
-    """Return the name of the topic that holds an application's replay checkpoints."""
+    """Return the name of the topic that holds the checkpoints for point-in-time replay."""
     return f"{app_id}-onceflow-moments"
 
 
@@ -308,10 +309,10 @@ class WorkerContext:
         return frozenset(Partition(topic, number) for topic, n in counts for number in range(n))
 
     def exclude_read_only_tables(self, sources: list[_NamedT]) -> list[_NamedT]:
-        """Return only the tables, aggregates and joins that this version may update.
+        """Return the tables, aggregates and joins in ``sources`` that are not read-only.
 
-        The standby version of a blue/green upgrade must not update state that it copies from the
-        active version, or that stays empty until the cutover.
+        State is read-only in the standby version of a blue/green upgrade, in two cases: it is
+        copied from the active version, or it stays empty until the cutover.
         """
         frozen = self.upgrade.frozen
         return [each for each in sources if each.name not in frozen] if frozen else sources
@@ -323,9 +324,10 @@ class WorkerContext:
 
     @property
     def accepted_app_ids(self) -> tuple[str, ...]:
-        """The application ids that this version accepts as the addressee of a record.
+        """The application ids under which this application accepts records.
 
-        A header can address a record, such as a replayed dead-letter record, to one application.
+        A record's header can name the one application that should process it. Replayed dead-letter
+        records have such a header.
         """
         return (str(self.app.conf.id), *self.upgrade.predecessor_app_ids, "")
 
@@ -356,7 +358,10 @@ class WorkerContext:
             self.metrics.update(metric_definitions.WORKER_STATE, each is state, each)
 
     def fail(self, error: BaseException | None) -> None:
-        """Log a fatal error, and stop the worker with its exit code. Do nothing for None."""
+        """Log a fatal error, and stop the worker with the error's exit code.
+
+        Do nothing if ``error`` is None.
+        """
         if error is None or self.ended is not None:
             return
         self.health.record_fatal_error(error)

@@ -100,9 +100,10 @@ class KafkaTransactionRunner:
         self._is_reported = False
 
     async def begin(self, effect: fx.BeginTransaction) -> None:
-        """Begin the next Kafka transaction, switching to the other of the worker's two producers.
+        """Begin the next Kafka transaction.
 
-        A changed blue/green upgrade role takes effect here.
+        The worker has two producers, and alternates between them. If the application's role in a
+        blue/green upgrade has changed, the new role takes effect now.
         """
         if self.txn_errors.is_fenced:
             self.record_abort()
@@ -232,9 +233,9 @@ class KafkaTransactionRunner:
     def _produce_metadata(
         self, transaction: TransactionalProducer, effect: fx.CommitTransaction
     ) -> None:
-        """Add the commit's bookkeeping records to the transaction.
+        """Add onceflow's own bookkeeping records to the transaction, if any are due.
 
-        These are any offset backups, metadata records and replay checkpoint that are due.
+        These are offset backups, metadata records and a checkpoint for point-in-time replay.
         """
         backup, tasks = self.offset_backup, self.membership.tasks
         due: list[tuple[str, bytes | None, bytes | None, int]] = [
@@ -399,9 +400,10 @@ async def abort_transaction(clients: KafkaClients) -> TxnEndResult:
 def _get_handover_crash_points(
     pending: PendingTransaction | None,
 ) -> tuple[CrashPoint | None, CrashPoint | None]:
-    """Return the test crash points before and after a commit that hands partitions over.
+    """Return the points at which a test can crash the worker during a partition handover.
 
-    A point that does not apply is None.
+    The result is the pair (before the commit, after the commit). A point that does not apply is
+    None.
     """
     if pending is None:
         return None, None

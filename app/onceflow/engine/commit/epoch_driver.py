@@ -71,7 +71,10 @@ They are dropped after a send has failed, because the transaction must not commi
 """
 
 _CANCEL_S = 0.5
-"""The seconds to wait for cancelled window and timer callbacks after a transaction abort."""
+"""How many seconds to wait for window and timer callbacks to stop.
+
+The callbacks are cancelled when their transaction is aborted.
+"""
 
 
 @dataclass(eq=False)
@@ -113,9 +116,9 @@ class EpochDriver:
         """The asyncio task that the commit cycle is currently waiting for, or None."""
         self._closed_at_s = 0.0
         self._lost_at_s = -math.inf
-        """The monotonic time of the last abort caused by a record that had no retries left.
+        """When a record last ran out of retries and caused an abort, on the monotonic clock.
 
-        `back_off_partition` uses it to compute how long to pause a partition.
+        `back_off_partition` uses this time to compute how long to pause a partition.
         """
         settings = self.context.settings
         longest_s = min(settings.commit_interval_max_ms / 1000, settings.record_bound_s)
@@ -444,7 +447,7 @@ class EpochDriver:
         self.inbox.post(ev.RecordsDrained(number, offsets, has_effects, is_backup_due))
 
     async def _start_producing_epoch_output(self, effect: fx.ProduceEpochOutputs) -> None:
-        """Start to produce the transaction's changelog records and other output due at commit."""
+        """Start producing the output that precedes a commit, such as changelog records."""
         if self.work.may_run_user_callbacks():
             # A separate task lets a partition revocation cancel the window and timer callbacks.
             self._wait_task = self.inbox.spawn(self._produce_epoch_output(effect))
@@ -559,7 +562,7 @@ class EpochDriver:
         )
 
     def refetch_unread_records(self, partitions: Iterable[Partition]) -> None:
-        """Fetch again the records that arrived while no agent was subscribed to ``partitions``."""
+        """Refetch records of ``partitions`` that arrived while no agent was subscribed."""
         committed, left = self.machine.committed_offsets, self.gate.closed_cursor_offsets
         # Skip partitions that are not being fetched: the consumer seeks before it starts on them.
         mine = frozenset(partitions) & committed.keys() & self.intake.progress.fetched_partitions

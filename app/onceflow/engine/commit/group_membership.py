@@ -45,17 +45,19 @@ log = EventLogger(__name__)
 
 _STATISTICS_MS = 1000
 _STATISTICS_OFTEN_MS = 100
-"""The interval between librdkafka's statistics reports if an agent uses ``after=``.
+"""The short interval between librdkafka's statistics reports.
 
-It is short, because the agent waits until a report shows that the tables have caught up.
+It applies if an agent uses ``after=`` to wait for tables to catch up. The agent waits until a
+report shows that they have.
 """
 
 _PARTITIONS_MANY = 500
 _STATISTICS_SELDOM_MS = 2000
 """The interval between librdkafka's statistics reports if there are many partitions.
 
-A report on 1,000 partitions takes about 10 ms. The interval must stay below `RESPONSE_AGE_S_MAX`,
-or reports expire and partitions stop counting as fully read.
+A report on 1,000 partitions takes about 10 ms. The interval must stay below `RESPONSE_AGE_S_MAX`.
+Otherwise a report expires before the next arrives, and the worker no longer knows which partitions
+are fully read.
 """
 
 _OUTAGE_S = 15.0
@@ -65,9 +67,10 @@ By default, Kafka replaces a failed broker within 9 s.
 """
 
 _RELEASE_SHARE = 0.5
-"""The extra time to release partitions after the revocation timeout, as a fraction of it.
+"""The extra time for releasing partitions, as a fraction of the revocation timeout.
 
-It must be below 1, because the poll thread waits only twice that timeout in total.
+The extra time starts when that timeout expires. The fraction must be below 1, because the poll
+thread waits only twice the timeout in total.
 """
 
 
@@ -374,9 +377,10 @@ class GroupMembership:
             await revoked.wait()
 
     def unblock_handled_revocations(self, unhandled: Collection[object]) -> None:
-        """Wake the `revoke` calls whose request the commit state machine has handled.
+        """Let waiting `revoke` calls return once their events have been handled.
 
-        ``unhandled`` holds the events that are still queued.
+        Each call has posted an event to the commit state machine. ``unhandled`` holds the events
+        that are still queued.
         """
         waiting = {id(event) for event in unhandled}
         for requested, revoked in self._revokes:
@@ -411,8 +415,8 @@ class GroupMembership:
     def _remove_from_assignment(self, partitions: frozenset[Partition]) -> frozenset[Partition]:
         """Remove partitions from `assigned`, and return the partitions to stop reading.
 
-        Call this only from rebalance callbacks. The commit protocol may finish dropping a partition
-        after the group has assigned it again.
+        Call this only from rebalance callbacks. The commit protocol must not call it, because the
+        group may have assigned a partition again by the time the protocol has dropped it.
         """
         self.assigned -= partitions
         self.is_member = bool(self.assigned)
@@ -436,7 +440,7 @@ def _filter_by_topics(
 
 @contextmanager
 def enforce_revocation_timeouts(inbox: CommitEventInbox, timeout_s: float) -> Generator[None]:
-    """Enforce two timeouts on the revocation or shutdown that a ``with`` block waits for.
+    """Limit how long a ``with`` block waits for a partition revocation or a shutdown.
 
     After ``timeout_s``, the open transaction is aborted. If the block is still running a little
     later, the worker drops its partitions without recording their release in Kafka.

@@ -218,7 +218,8 @@ class OpenEpoch:
     ) -> dict[Partition, Offset]:
         """Reset the read positions of all agents to ``offsets``.
 
-        Return the offsets from which to fetch again, without the paused partitions in ``held``.
+        Return the offsets from which to fetch again. The partitions in ``held`` are paused, and are
+        left out of the result.
         """
         for partition, offset in offsets.items():
             for cursor in self.intake.get_cursors(partition):

@@ -261,9 +261,10 @@ class PartitionTakeoverDriver:
         starts: Mapping[Partition, ev.PartitionStartPosition],
         backups: Mapping[Partition, OffsetBackupRecord],
     ) -> None:
-        """Fill newly materialized tables with the records that the app has already consumed.
+        """Fill new tables with the earlier records of the topics that they materialize.
 
-        Log a warning if a table cannot be filled, for example because it missed too many records.
+        The app consumed these records before the table was added. Log a warning if a table cannot
+        be filled, for example because it missed too many records.
         """
         materialized = sorted(
             [each for each in starts if each.topic in self.state_registry.materialized_topics]

@@ -58,9 +58,9 @@ checkpoint may be missing from a replay.
 """
 
 _MOVES_MAX: Final = 20_000
-"""The number of offset and watermark changes that triggers an early replay checkpoint.
+"""The number of changes above which a point-in-time replay checkpoint is written early.
 
-This many changes take about 100 kB in the checkpoint.
+A change is a new offset or watermark. This many changes take about 100 kB in the checkpoint.
 """
 
 _OLDEST_LOOKUP_S: Final = 600.0
@@ -116,7 +116,8 @@ def describe_compaction_lag_problem(configs: Mapping[str, Mapping[str, str]], ke
 def hash_app_source(app: Any) -> str:
     """Return a hash of the application's source files.
 
-    It covers the packages that define agents, and the loaded modules in the same directory.
+    The hash covers the packages that define agents. It also covers loaded modules from the
+    directories that contain those packages.
     """
     agents = {agent.fun.__module__ for agent in app.agents.values()}
     # Exclude onceflow, because the set of its loaded modules changes over time.
@@ -173,7 +174,10 @@ class ReplayCheckpointer(EpochListener):
         self._last_checkpoint: tuple[int, Mapping[Partition, int]] = (0, {})
         """The time and offsets of the last checkpoint."""
         self._taken: int | None = None
-        """How many of ``_steps`` the pending checkpoint includes; None if none is pending."""
+        """The number of ``_steps`` entries in the checkpoint that awaits its commit.
+
+        None if no checkpoint is waiting.
+        """
         self._oldest: tuple[float, Mapping[Partition, int]] = (float("-inf"), {})
 
     async def enable_history(self) -> None:
@@ -301,10 +305,10 @@ class ReplayCheckpointer(EpochListener):
         self._moves += len(offsets) + len(before) + len(after)
 
     def _encode_checkpoint(self, at_ms: int, committed: Mapping[Partition, int]) -> bytes:
-        """Encode a replay checkpoint of this worker's offsets and watermarks.
+        """Encode this worker's offsets and watermarks as a point-in-time replay checkpoint.
 
-        A set of co-partitioned partitions (a task) is included only if ``committed`` has an offset
-        for each of its partitions.
+        Co-partitioned topics are handled together. Their partition N is included only if
+        ``committed`` has an offset for partition N of every such topic.
         """
         open_tasks = [*self._tasks.open.values()]  # the event loop may open others meanwhile
         tasks = [each for each in open_tasks if each.partitions <= committed.keys()]

@@ -1,8 +1,8 @@
-"""Adapts a worker's transactions to its version's role in a blue/green upgrade.
+"""Adapts a worker's transactions to a blue/green upgrade.
 
-A version is either active or the standby. `decisions.upgrade.table_manifest` explains what a
-standby does. The role changes only between two transactions, so each transaction runs under a
-single role.
+In such an upgrade, each application version has a role: it is either active or the standby.
+`decisions.upgrade.table_manifest` explains what a standby does. The role changes only between two
+transactions, so each transaction runs under a single role.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class StandbyEpochListener(EpochListener):
         self._has_adopted_watermarks = False
         self.requires_commit = self._is_reporting = False
         self._report: WorkerUpgradeReport | None = None
-        """The progress report that the current commit publishes for the other version."""
+        """The blue/green upgrade progress report that the current commit publishes."""
 
     @property
     def frozen(self) -> frozenset[str]:
@@ -94,10 +94,10 @@ class StandbyEpochListener(EpochListener):
                     await table.call_recover_callbacks()
 
     def take_rewind_request(self) -> bool:
-        """Return whether a cutover needs the queued input to be dropped, and clear the request.
+        """Return whether a blue/green cutover has asked to drop the queued input records.
 
-        If True, the caller must abort the new transaction, so the cutover need not wait for that
-        input.
+        The call clears the request. If it returns True, the caller must abort the new transaction,
+        so that the cutover does not wait for those records.
         """
         is_requested, self._upgrade.must_return_input = self._upgrade.must_return_input, False
         return is_requested
@@ -105,10 +105,10 @@ class StandbyEpochListener(EpochListener):
     def adapt_fetching_to_role(
         self, committed: Mapping[Partition, Offset]
     ) -> dict[Partition, Offset]:
-        """Stop fetching the topics that this version's blue/green upgrade role forbids.
+        """Stop or resume fetching topics, to match the app's role in a blue/green upgrade.
 
-        Return the stopped partitions that may be read again. The caller must resume fetching them
-        at the returned offsets.
+        Return the partitions that were stopped earlier and may now be read again. The caller must
+        resume fetching them at the returned offsets.
         """
         upgrade, suspended = self._upgrade, self.intake.suspended
         if upgrade.role.stage is UpgradeStage.ACTIVE and not suspended:
@@ -136,8 +136,8 @@ class StandbyEpochListener(EpochListener):
     def on_drained(self, offsets: MutableMapping[Partition, Offset]) -> None:
         """Prepare a commit's offsets and watermarks, once agents have finished their records.
 
-        ``offsets`` is updated in place. This also decides whether the commit includes an upgrade
-        progress report.
+        ``offsets`` is updated in place. The call also decides whether the commit includes a
+        progress report for a blue/green upgrade.
         """
         upgrade = self._upgrade
         # A standby skips the input that it does not need for its state. It commits the active
@@ -207,7 +207,10 @@ class StandbyEpochListener(EpochListener):
         )
 
     def has_uncopied_changelog_records(self) -> bool:
-        """Return whether a standby version has fetched changelog records left to copy."""
+        """Return whether fetched changelog records are still waiting to be copied.
+
+        In a blue/green upgrade, the standby version copies them from the active version.
+        """
         return self._upgrade.is_shadow and self.copier.has_backlog()
 
     def has_effects(self) -> bool:
@@ -232,9 +235,10 @@ class StandbyEpochListener(EpochListener):
         return self._upgrade.is_shadow and self._build_plan_records() != self._published
 
     def _build_plan_records(self) -> list[MetadataRecord]:
-        """Return the metadata records that a standby version publishes about itself.
+        """Return the metadata records that describe the standby in a blue/green upgrade.
 
-        They hold its plan for building its state, and the ids of earlier application versions.
+        The records hold the standby's plan for building state, and the ids of earlier application
+        versions.
         """
         plan = self._upgrade.plan
         if self._encoded is None or self._encoded[0] is not plan:
@@ -242,10 +246,10 @@ class StandbyEpochListener(EpochListener):
         return [self._encoded[1], *self._upgrade.lineage.build_records()]
 
     async def seal(self, transaction: TransactionalProducer) -> list[CopiedChangelogRecords]:
-        """Add a standby version's metadata records to the transaction, just before the commit.
+        """Add a blue/green upgrade's metadata records to the transaction, before the commit.
 
-        Return the table entries copied from the active version. The caller must write them to this
-        version's changelogs.
+        Return the table entries that the standby version has copied from the active version. The
+        caller must write them to the standby's changelogs.
         """
         self._copied, self._publishing = [], []
         if not self._upgrade.is_shadow:
@@ -270,10 +274,10 @@ class StandbyEpochListener(EpochListener):
             )
 
     def before_table_changes_cleared(self) -> None:
-        """After a commit, discard the agents' writes to this version's read-only tables.
+        """After a commit, discard writes to tables that a blue/green upgrade made read-only.
 
-        If a draining version has committed output, also mark that output as not yet delivered to
-        the sinks.
+        Before a cutover, the outgoing version drains its remaining work. If it has just committed
+        output, also note that the sinks have not received that output yet.
         """
         upgrade = self._upgrade
         if upgrade.role.stage is UpgradeStage.DRAINING and self._has_output():
@@ -300,7 +304,10 @@ class StandbyEpochListener(EpochListener):
         self._copied, self._publishing = [], []
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Discard the upgrade progress report, copied entries and metadata after an abort."""
+        """After an abort, discard the transaction's work for a blue/green upgrade.
+
+        That work is the progress report, the copied table entries and the metadata records.
+        """
         self._report = None
         self.copier.on_abort(ended)
         self._copied, self._publishing = [], []

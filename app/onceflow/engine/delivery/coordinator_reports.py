@@ -115,12 +115,12 @@ class CoordinatorEpochReporter(EpochListener):
                 self.reporter.report_ended(branch)
 
     def report_all_worker_txns_ended(self, owners: Mapping[Incarnation, CommitEpoch]) -> None:
-        """Report to the coordinator that all transactions of some worker instances have ended.
+        """Report to the coordinator that all transactions of the given workers have ended.
 
-        ``owners`` maps each instance to its last committed epoch. The report also covers
-        transactions that were never prepared or are not reported yet.
+        This includes transactions that were never prepared, or not reported yet. ``owners`` maps
+        each worker instance to the number (epoch) of its last committed transaction.
 
-        The instances must already be fenced in the sinks. Otherwise, use `report_ended`.
+        The instances must already be fenced in the sinks. If they are not, use `report_ended`.
         """
         if self.reporter is not None:
             for incarnation, commit_epoch in owners.items():

@@ -152,10 +152,11 @@ class OutboxDeadLetterSender:
         self.outbox = outbox
         self._needs_rescan = False
         self._sent: dict[tuple[str, int, int], tuple[RefusedMessage, asyncio.Future[Any]]] = {}
-        """The dead letters not yet known to be committed, by their position in the outbox topic.
+        """The dead-letter records that were sent, but whose commit is not yet confirmed.
 
-        Tracking them avoids both waiting for the Kafka commit and sending them again. The dict has
-        at most ``OUTBOX_UNTOLD_MAX`` entries.
+        The key is the rejected message's position in the outbox topic. With this dict, the sender
+        neither waits for the Kafka commit nor sends a record twice. It has at most
+        ``OUTBOX_UNTOLD_MAX`` entries.
         """
 
     def request_rescan(self) -> None:
@@ -163,10 +164,10 @@ class OutboxDeadLetterSender:
         self._needs_rescan = True
 
     async def copy_rejected_messages(self) -> None:
-        """Send a dead letter for each rejected outbox message that does not have one yet.
+        """Copy outbox messages that the sink rejected to the dead-letter topic.
 
-        Before sending, record in the sink's database which earlier dead letters Kafka has
-        committed.
+        Messages that were already copied are skipped. First, note in the sink's database which
+        earlier copies Kafka has committed.
 
         Raises:
             ParticipantUnavailable: the database did not respond; try again.
@@ -451,8 +452,8 @@ class OutboxSinkWriter(OutboxState):
     async def _poll_outbox(self, reader: ChangelogReader) -> list[RecordRun]:
         """Return the next messages of the outbox topic.
 
-        Raise `Unreachable` if they were deleted, so that the caller rereads the sink's stored
-        offsets.
+        Raise `Unreachable` if they were deleted, because another worker may have delivered them.
+        The caller then rereads the offsets that the sink has stored.
         """
         reading = self.thread.run(
             reader.poll, OUTBOX_POLL_RECORDS, OUTBOX_POLL_S, timeout_s=ADMIN_S_MAX

@@ -233,8 +233,8 @@ async def close_abandoned_transactions(
 ) -> frozenset[Incarnation]:
     """Mark the transactions of dead workers as ended in the coordinator's transaction log.
 
-    Return the ids of those worker instances. This catches entries that a partition takeover left
-    open, because the new owner died too or the coordinator had no majority.
+    A partition takeover normally does this. It leaves entries open if the new owner dies too, or if
+    the coordinator has no majority. Return the instance ids of the dead workers.
     """
     reports = resolver.reports
     if reports.reporter is None:

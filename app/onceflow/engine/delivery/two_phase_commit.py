@@ -13,8 +13,9 @@ A worker with sinks may lose a partition without an orderly release. The worker 
 a new instance id (incarnation), for two reasons:
 
 - The next owner fences the old id in the sinks' marker rows, so the old id cannot prepare any more.
-- The partition's last commit marker must keep naming the old id's last transaction with rows.
-  Otherwise, a sink that is ahead of Kafka would not prove an inconsistency.
+- The partition's commit marker names the old id's last transaction with rows. If the old id
+  committed more rows, the sink would be ahead of that marker. A sink that is ahead of Kafka could
+  then no longer be treated as inconsistent.
 """
 
 from __future__ import annotations
@@ -113,10 +114,10 @@ class SinkPausedPartitions:
             self._inputs[each].is_held_by_sink = True
 
     def pause_until_available(self, partitions: frozenset[Partition]) -> None:
-        """Pause input partitions from the next transaction abort until the sinks respond again.
+        """Pause input partitions until the sinks respond again.
 
-        Call this method only if the current transaction is about to be aborted. The abort drops the
-        partitions' records, which must happen before the pause can begin.
+        The pause begins with the next transaction abort, which drops the partitions' records. So
+        call this method only if the current transaction is about to be aborted.
         """
         if not partitions:
             return
@@ -198,11 +199,11 @@ class TwoPhaseCommitter:
         self.paused = SinkPausedPartitions(self.inputs, self.inbox.awake.set)
         self.in_doubt: dict[CommitEpoch, float] = {}
         self._rejection_counts: Counter[str] = Counter()
-        """Counts each sink's rejected records since that sink last accepted a row."""
+        """For each sink, how many input records it has rejected since it last accepted a row."""
 
     @property
     def rows(self) -> ev.SinkRowPresence:
-        """Whether the epoch that is about to commit has rows for two-phase sinks."""
+        """``SOME`` if the current transaction has rows for two-phase sinks, else ``NONE``."""
         return (
             ev.SinkRowPresence.SOME
             if self.participants.rows.has_rows()
@@ -259,7 +260,11 @@ class TwoPhaseCommitter:
         last = BranchId(branch.incarnation, self.inbox.machine.branch.last_committed)
 
         def prepare() -> bool:
-            """Prepare the transaction, or return False if the sink lacks the previous commit."""
+            """Prepare the transaction in the sink, and return True.
+
+            Return False without preparing if this worker's previous transaction is not committed in
+            the sink.
+            """
             # Check and prepare in one call on the sink's thread, because agents are waiting.
             if last.commit_epoch and _read_marker_epoch(sink, last) < last.commit_epoch:
                 return False
@@ -293,12 +298,14 @@ class TwoPhaseCommitter:
     async def _find_rejected_agent_rows(
         self, handle: TwoPhaseSinkCaller, branch: BranchId, rows: list[BufferedRows]
     ) -> BufferedRows | None:
-        """Find the agent whose rows a sink rejected, by repeating the PREPARE with fewer rows.
+        """Find out which agent yielded the rows that a sink rejected.
 
-        This may leave a prepared transaction in the sink, which the following abort rolls back.
+        The search repeats the PREPARE, leaving out one more agent's rows each time. This may leave
+        a prepared transaction in the sink, which the following abort rolls back.
 
         Returns:
-            Rows of that agent. None unless ``rows`` come from several agents and a single record.
+            Rows of that agent. The search needs ``rows`` that several agents yielded for the same
+            input record; otherwise the result is None.
         """
         by_agent = {each.agent: each for each in rows}
         if len(by_agent) < 2 or any(each.culprits != rows[0].culprits for each in rows):  # noqa: PLR2004
@@ -317,10 +324,10 @@ class TwoPhaseCommitter:
         rows: list[BufferedRows],
         rejected: list[tuple[BufferedRows, RowsRefused]],
     ) -> bool:
-        """Try to drop the rows that a sink rejected without an abort; return True on success.
+        """Try to avoid a transaction abort by dropping the rows that a sink rejected.
 
-        Their input records are dead-lettered or skipped. These records must have had no other
-        effects in the transaction.
+        The input records behind these rows are dead-lettered or skipped. That is possible only if
+        the records had no other effects in the transaction. Return True on success.
         """
         records = {each.record for each, _ in rejected}
         others = [each for each in self.participants.handles if each != name]
@@ -338,7 +345,7 @@ class TwoPhaseCommitter:
         return True
 
     async def _recommit_last_epoch(self, handle: TwoPhaseSinkCaller, last: BranchId) -> None:
-        """Commit this worker's previous transaction again in a sink that lacks the commit.
+        """Retry committing this worker's previous transaction, because the sink lacks it.
 
         Raise `DataAtRisk` if the commit is still missing, as after a restore from a backup.
         """
@@ -440,10 +447,10 @@ class TwoPhaseCommitter:
         )
 
     async def wait_for_earlier_transactions(self, effect: fx.AwaitEarlierSinkTxns) -> None:
-        """Post ``EarlierSinkTxnsTimedOut`` after `AWAIT_BRANCHES_S_MAX` seconds.
+        """Run the timeout for earlier sink transactions to commit or roll back.
 
-        If the earlier sink transactions are still unfinished, also pause the partitions that have
-        sink rows.
+        After `AWAIT_BRANCHES_S_MAX` seconds, post ``EarlierSinkTxnsTimedOut``. If the transactions
+        are still unfinished then, also pause the partitions that have sink rows.
         """
         await asyncio.sleep(AWAIT_BRANCHES_S_MAX)
         if effect.branches & self.in_doubt.keys():
@@ -590,6 +597,9 @@ def _find_rejected_rows(
 
 
 def _read_marker_epoch(sink: Participant, last: BranchId) -> int:
-    """Return the last epoch that the worker instance of ``last`` committed in a sink, or 0."""
+    """Return the number (epoch) of a worker's last committed transaction in a sink, or 0.
+
+    ``last`` serves only to identify the worker instance.
+    """
     row = sink.marker_row(last.incarnation)
     return 0 if row is None else row.commit_epoch

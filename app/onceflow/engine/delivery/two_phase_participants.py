@@ -75,7 +75,10 @@ S = TypeVar("S", "Participant", "OutboxSink")
 
 
 class BufferedRows(NamedTuple):
-    """The encoded rows of one value yielded to a two-phase sink, with their agent and records."""
+    """The encoded rows for one value that an agent yielded to a two-phase sink.
+
+    It also identifies the agent and the input records that produced the value.
+    """
 
     encoded: EncodedRows
     agent: str
@@ -432,9 +435,10 @@ class TwoPhaseSinkSet:
     async def read_marker_rows(
         self, incarnations: Iterable[Incarnation]
     ) -> dict[tuple[str, Incarnation], MarkerRow | None]:
-        """Read from every sink which transaction each worker instance committed last.
+        """Read each worker instance's marker row from every sink.
 
-        The result is keyed by (sink name, instance). None means that the marker row does not exist.
+        A marker row says which transaction the instance committed last. The result is keyed by
+        (sink name, instance). None means that the row does not exist.
         """
 
         async def read_row(

@@ -19,7 +19,7 @@ from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.state.window_key_codec import decode_sortable_seconds
 
 MORE_DUE_KEY = b"\xff"
-"""A sentinel key that means that the store has more due entries than were read.
+"""A sentinel key that signals that more due windows or timers remain in the store.
 
 It sorts after all real keys, so real entries with the same due time come first.
 """
@@ -94,10 +94,9 @@ class DueEntryCollector:
 
     @abstractmethod
     def requeue_written_rows(self, watermark_ms: int) -> None:
-        """Queue the table entries that a window or timer callback has just written.
+        """Queue table entries for firing, after a window or timer callback has written them.
 
-        Due entries fire in time order. An entry is queued only if the firing has not yet passed the
-        entry's place in that order.
+        Due entries fire in time order. An entry is not queued if its turn has already passed.
         """
 
     def set_overdue_timer_firing_time(self, watermark_ms: int) -> None:
@@ -146,7 +145,10 @@ class ClosedWindowCollector(DueEntryCollector):
         return {*self.stored, *self.iter_written_keys()}
 
     def iter_written_keys(self) -> Iterator[bytes]:
-        """Iterate over the store keys that this transaction wrote or deleted in closed windows."""
+        """Iterate over the store keys of closed windows that this transaction changed.
+
+        A change is a write or a deletion.
+        """
         return (cell.store_key for cell in self.part.dirty if cell.store_key < self.horizon)
 
     def get_due_ms(self, row_key: bytes) -> int | None:
@@ -223,8 +225,8 @@ def build_window_close_arguments(
 ) -> WindowOrTimerCallbackArgs:
     """Return the arguments for a closed window's ``on_window_close`` callback.
 
-    ``row`` is the stored form of ``value``. Only its hint about the key's type is read, so a caller
-    may pass just the hint.
+    ``row`` is the stored form of ``value``, and may include a hint about the key's Python type.
+    Only that hint is read, so ``row`` may consist of just the hint.
     """
     codec = part.codec
     key, text = codec.decode_key(store_key, row), codec.changelog_key(store_key)

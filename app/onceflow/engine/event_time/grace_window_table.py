@@ -115,8 +115,8 @@ class GraceWindowPartition(TablePartition, is_undoable=True):
 class GraceWindowSet(WindowSet):
     """The result of ``table[key]`` for a windowed table with a grace period.
 
-    It stands for the key's windows that contain the current record. Updates skip any of these
-    windows that are already closed.
+    It represents all windows of the key into which the current record falls. Updates skip windows
+    that are already closed.
     """
 
     def apply(self, op: Callable[[Any, Any], Any], value: Any, event: Any = None) -> Any:
@@ -141,8 +141,8 @@ class MergedWindowSet(WindowSet):
     does the work, and must provide two methods:
 
     - ``at`` returns the value at a given time, or ABSENT.
-    - ``change`` updates the value for a record. It takes a function that receives a getter for the
-      current value, and returns the new value.
+    - ``change`` updates the value for a record by calling a function. That function gets a getter
+      for the current value, and returns the new value.
     """
 
     def apply(self, op: Callable[[Any, Any], Any], value: Any, event: Any = None) -> Any:

@@ -1,7 +1,7 @@
-"""Warns about records that are late because the watermark advanced during an idle time.
+"""Warns about records that are late because their partition was idle.
 
-Such records would have been on time if their partition had not paused. The metric and the topic for
-late records do not show this cause, so it is logged.
+The watermark advanced while the partition was idle; otherwise the records would have been on time.
+The metric and the topic for late records do not show this cause, so it is logged.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """Computes a table's watermark between two records, in the middle of a transaction.
 
-`punctuation` uses this watermark to fire timers between records. The value is the watermark that a
-commit at this point would compute (see `decisions.event_time.watermarks`), with one difference.
+`punctuation` uses this watermark to fire timers between records. It is computed in the same way as
+at a commit (see `decisions.event_time.watermarks`).
 
-Two inputs of the computation need a request to Kafka, so they are updated only at the end of a
-transaction. The first input is the set of idle partitions. The second is the progress of the source
-topics that feed the application's internal topics.
+The only difference is that two inputs are not refreshed until the transaction ends, because they
+need a request to Kafka. One is the set of idle partitions. The other is the progress of the source
+topics that feed internal topics.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ The value is so low that no timer or window is due at this time.
 class ReaderWatermark:
     """The event time that one stream has reached in one partition.
 
-    Only records that the stream's agent has finished count.
+    A record counts only after the stream's agent has finished it.
 
     Fields:
         latest: The scanner that finds the highest event time before the stream's position. None if
-            the partition's watermark does not follow its own records.
-        is_idle: Whether the partition was idle when the transaction began, so that no table's
-            watermark waited for it.
+            the watermark does not come from the partition's own records.
+        is_idle: Whether the partition was idle when the transaction began. If so, it held back no
+            table's watermark.
     """
 
     input: InputPartition

@@ -76,7 +76,7 @@ The value is a fraction of the processing timeout, ``record_bound_s``.
 """
 
 _CONCURRENT_EVERY: Final = 16
-"""The number of records between two watermark updates for a concurrent agent.
+"""For an agent with concurrency, the watermark is updated once per this many records.
 
 Each update is costly, because it inspects every instance of the agent. Skipping updates is safe,
 because concurrent records have no defined order.
@@ -128,9 +128,10 @@ class _TaskCallbackSchedule:
         return first
 
     def waits_for_other_reader(self, cursor: SubscriptionCursor, partition: Partition) -> bool:
-        """Return whether a callback would be due if slower readers caught up with ``cursor``.
+        """Return whether a callback is delayed only by slower readers of ``partition``.
 
-        The slowest reader of ``partition`` holds back the watermark.
+        The slowest reader holds back the watermark. The result is True if a callback would be due
+        once the other readers catch up with the subscription ``cursor``.
         """
         for each in self.tables:
             rest = [
@@ -177,21 +178,27 @@ class DueCallbackPunctuator:
         self._callbacks: WindowAndTimerCallbackRunner | None = None
         self._fired = asyncio.Event()
         self._delaying_since_s: float | None = None
-        """The time since which due callbacks have been delaying a requested commit, or None."""
+        """When timer or window callbacks began to delay a requested commit, or None."""
         self._due: _TaskCallbackSchedule | None = None
-        """The timers and windows for whose due callbacks all streams are now paused, or None."""
+        """The schedule whose timer or window callbacks are due now, or None.
+
+        While it is set, all streams pause so that the callbacks can run.
+        """
         self._paused: tuple[Partition, float] | None = None
-        """The partition whose stream paused first for due callbacks, and the time of that pause."""
+        """The partition and the time at which a stream paused to let due callbacks run.
+
+        If several streams pause, only the first is recorded.
+        """
         self._priority: tuple[Sequence[SubscriptionCursor], float] | None = None
         """The subscriptions that temporarily run before all others, and when that priority ends.
 
-        A subscription gets priority after its due callbacks had to wait for a slow agent. Otherwise
-        it would process only one record for each record of that agent.
+        A subscription gets priority after a slow agent has delayed its timer or window callbacks.
+        Without priority, it would process only one record for each record of the slow agent.
         """
         self._awaits_end = False
-        """Whether a failed callback has led to a request for a commit or an abort.
+        """Whether the transaction was asked to commit or abort because a callback failed.
 
-        No more callbacks run until the commit or abort happens.
+        No more timer or window callbacks run until the transaction ends.
         """
 
     @cached_property
@@ -204,7 +211,7 @@ class DueCallbackPunctuator:
 
     @cached_property
     def _order_sensitive_tables(self) -> list[StoredTable]:
-        """The tables whose results depend on the order of callbacks and records."""
+        """The tables whose timer or window callbacks must run in order with input records."""
         return [
             table
             for table in self.state.list_tables()
@@ -364,8 +371,10 @@ class DueCallbackPunctuator:
     ) -> None:
         """Delete the earliest due timer or window of ``schedule``, and run its callback.
 
-        ``rank`` is the index of its table in ``schedule``. Pending ``on_expire`` callbacks of
-        overwritten entries run instead, if there are any.
+        ``rank`` is the index of its table in ``schedule``.
+
+        If writes have replaced expired TTL entries, their pending ``on_expire`` callbacks run
+        first, and the timer or window waits for a later call.
         """
         # Expired entries that an agent has overwritten come first, as they do before a commit.
         replaced = [
@@ -423,9 +432,9 @@ class DueCallbackPunctuator:
             self.failures.inbox.on_send_rejected(self.gate.rejected)
 
     def _resume_record_processing(self, schedule: _TaskCallbackSchedule) -> None:
-        """After callbacks have run, let the paused streams continue with their records.
+        """Let the paused streams continue, after the timer and window callbacks have run.
 
-        The tables keep the watermarks that triggered the callbacks.
+        Each table's watermark stays at the value that made the callbacks due.
         """
         for each in schedule.tables:
             each.set_watermark(each.watermark_ms)
@@ -512,7 +521,7 @@ class DueCallbackPunctuator:
     def _shared_table_names(self) -> frozenset[str]:
         """The names of the windowed tables that have a callback and may be shared by agents.
 
-        A table counts as shared if two agents that read the same topic may both use it.
+        A table counts as shared if two agents read the same topic, and both may use the table.
         """
         agents = self.context.app.agents
         return frozenset(
@@ -537,7 +546,8 @@ def _has_event_time_callback(table: StoredTable) -> bool:
 def _is_timer_table(table: StoredTable) -> bool:
     """Return whether a table holds timers or has a TTL.
 
-    These two kinds of table are alike in that an input record can cancel or postpone a callback.
+    A TTL counts as a timer because, in both cases, an input record can cancel or postpone a
+    callback.
     """
     return table.callback == "on_due" or table.kind.ttl_ms is not None
 

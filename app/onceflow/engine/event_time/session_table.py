@@ -94,7 +94,7 @@ class SessionWindowType(WindowType):
 
     @property
     def gap_ms(self) -> int:
-        """The time without records after which a session ends, in milliseconds."""
+        """The inactivity gap in ms. A session ends if it gets no record for this long."""
         return self.windows.gap_ms
 
     def manifest_traits(self) -> dict[str, str]:
@@ -105,9 +105,9 @@ class SessionWindowType(WindowType):
         return {"gap": f"{self.gap_ms} ms"}
 
     def late_before_ms(self, policy: LatenessPolicy, watermark_ms: int) -> float:
-        """Return the event time before which records are late.
+        """Return the cutoff time: a record with an earlier event time is late.
 
-        A record that joins an open session is never late.
+        The exception is a record that joins an open session, which is never late.
         """
         del policy
         return self.windows.closed_until_ms(watermark_ms) + 1
@@ -250,8 +250,9 @@ class SessionTablePartition(TimerOrSessionPartition):
     def _replace_sessions_in_pages(
         self, cell: TableCacheEntry, removed: TouchedSessions, added: TimerOrSession | None
     ) -> None:
-        """Do `replace_sessions` for a key whose sessions may span several store entries (pages).
+        """Delete the sessions ``removed`` and store ``added``, for a key with many sessions.
 
+        This is `replace_sessions` for sessions that may span several store entries, called pages.
         Pages are split or dropped as needed. ``cell`` is the cache entry of the key's main page.
         """
         timed = self._read_page(cell, HEAD_PAGE)
@@ -278,9 +279,10 @@ class SessionTablePartition(TimerOrSessionPartition):
         return PagedSessionRows(self.windows, () if timed is None else timed.pages, read)
 
     def _get_page_cell(self, cell: TableCacheEntry, end_ms: int) -> TableCacheEntry:
-        """Return the cache entry for one page (store entry) of a key's session windows.
+        """Return the cache entry for one page of a key's session windows.
 
-        ``end_ms`` is the page's id, and ``cell`` is the cache entry of the key's main page.
+        A key's sessions may be spread over several store entries, called pages. ``end_ms``
+        identifies the wanted page, and ``cell`` is the cache entry of the main page.
         """
         if end_ms == HEAD_PAGE:
             return cell

@@ -162,7 +162,10 @@ _IMMUTABLE_TYPES = frozenset({int, float, bool, str})
 
 
 _CACHEABLE_KEY_TYPES = frozenset({int, str, bytes})
-"""The key types that can serve as cache keys, because equal keys have equal encodings."""
+"""The types of table keys that can be used directly as keys of an in-memory cache.
+
+For these types, keys that compare equal also have the same encoding.
+"""
 
 
 def decode_frozen_value(value: Any) -> Any:
@@ -196,10 +199,12 @@ class SlidingWindowCodec(WindowedCodec):
         self._read = decode_typed_value if declared is None else declared.decode_value
         values = SequenceCodec(list, ANY if declared is None else declared.form)
         self._forms = {times: SequenceCodec(list, values, (ANY,) * times) for times in (1, 2)}
-        """The codecs of a table entry's two forms, keyed by the number of timestamp lists.
+        """The codecs for the two layouts of an entry in a sliding-window table.
 
-        - 1 list: ``[[times],[values]]``
-        - 2 lists: ``[[first times],[last times],[merged values]]``
+        The dict key is the number of timestamp lists in the layout:
+
+        - 1: ``[[times],[values]]``
+        - 2: ``[[first times],[last times],[merged values]]``
         """
 
     def freeze_value(self, value: Any) -> Any:

@@ -57,9 +57,10 @@ interval.
 """
 
 _PROPAGATION_INTERVAL_MS = 1_000
-"""How often an idle partition's watermark is committed if it feeds an internal topic.
+"""The commit interval for an idle partition's watermark, if internal topics need it.
 
-The watermarks of internal topics, such as repartition topics, depend on the committed value.
+An internal topic, such as a repartition topic, derives its watermark from the committed watermarks
+of its source topics.
 """
 
 
@@ -125,7 +126,10 @@ class TaskWatermarks(EpochListener):
         self._late_warner = LateRecordWarner(context, state)
         self._is_pending = self._is_due = False
         self._has_moved = False
-        """Whether a watermark that internal topics depend on has advanced since the last commit."""
+        """Whether the watermark of a source topic has advanced since the last commit.
+
+        A source topic is a topic that feeds an internal topic, such as a repartition topic.
+        """
         self._committed_ms = 0
         self._stream_times: dict[tuple[SubscriptionCursor, Partition], _StreamTime] = {}
         self._replayed_ms: dict[Partition, int] = {}
@@ -134,15 +138,15 @@ class TaskWatermarks(EpochListener):
         The value is tracked here because replay checkpoints hold only the watermarks of tables.
         """
         self._counted: list[tuple[InputPartition, int]] = []
-        """The held-back event times that this transaction applied. An abort holds them back again.
+        """The postponed event times that this transaction has applied to the watermarks.
 
-        Event times are held back from the watermark until all agents that may repartition records
-        have started.
+        Event times are postponed at startup, until every agent that may repartition records has
+        started. After an abort, the times in this list are postponed again.
         """
         self._searched: list[tuple[ExpiringPartition, int | None]] = []
-        """The (table partition, watermark) pairs for which a search found nothing due.
+        """The (table partition, watermark) pairs known to have no due window or timer.
 
-        The search need not be repeated unless the transaction writes to the partition.
+        The store need not be searched again unless the transaction writes to the partition.
         """
 
     # -- task lookup --
@@ -203,9 +207,10 @@ class TaskWatermarks(EpochListener):
         )
 
     def limit_to_active_version(self, table: Any, task: Task, reached_ms: int | None) -> int | None:
-        """Cap a table's watermark, so that a blue/green standby does not pass the active version.
+        """Cap the watermark ``reached_ms`` at the active version's watermark for ``table``.
 
-        If this version is not in shadow mode, return ``reached_ms`` unchanged.
+        The cap applies only to the standby version of a blue/green upgrade. Otherwise, return
+        ``reached_ms`` unchanged.
         """
         upgrade = self._context.upgrade
         if not upgrade.is_shadow:
@@ -236,7 +241,8 @@ class TaskWatermarks(EpochListener):
         """Return the highest event time among the records before ``record`` in its partition.
 
         The result does not depend on when commits happen. It is `UNKNOWN_MS` if there is no earlier
-        record, or if the partition's watermark does not follow its own records.
+        record. It is also `UNKNOWN_MS` if the watermark does not come from the partition's own
+        records, as in an internal topic.
         """
         batch, cursor = record.batch, record.channel.cursor
         reader = self._stream_times.get((cursor, batch.partition))
@@ -332,7 +338,11 @@ class TaskWatermarks(EpochListener):
         self._graph.find_internal_topic_sources()  # before anything is sent
 
     def drop_partitions(self, partitions: frozenset[Partition]) -> None:
-        """Forget the watermarks of revoked partitions, in tasks that keep running."""
+        """Forget the watermarks of revoked partitions.
+
+        This matters if a task (a set of co-partitioned partitions) loses only some of its
+        partitions.
+        """
         if self._context.has_event_time:
             self._adopt_pending_watermarks()
             # A task is normally revoked as a whole. But it can gain a partition of another topic,
@@ -394,10 +404,10 @@ class TaskWatermarks(EpochListener):
         )
 
     def adopt_watermarks(self, watermarks: Mapping[Partition, tuple[int, int | None]]) -> bool:
-        """Advance the watermarks to those of the active version, and return whether any advanced.
+        """Advance the watermarks to those of the active version in a blue/green upgrade.
 
         Each value of ``watermarks`` is a pair: the watermark, and how far event times lag behind
-        the wall clock.
+        the wall clock. Return whether any watermark advanced.
         """
         has_moved = False
         for task in self.tasks_with_pending_watermarks():
@@ -418,7 +428,8 @@ class TaskWatermarks(EpochListener):
     def max_read_watermark_ms(self) -> int:
         """The highest watermark that any table has reached just by reading input records.
 
-        This excludes the final advance with which a bounded run closes its remaining windows.
+        At the end of its input, a bounded run advances the watermarks further to close the
+        remaining windows. That advance is not included.
         """
         read = [task.read for task in self.tasks_with_pending_watermarks()]
         return max([at_ms for each in read for at_ms in each.table_watermarks.values()] or [0])
@@ -466,9 +477,9 @@ class TaskWatermarks(EpochListener):
                 task.pending = task.pending.with_tables_capped(watermark_ms, task.read)
 
     def due_time_range(self, *tasks: Task) -> DueTimeRange | None:
-        """Return when the first and the last timer or window of these tasks are due, or None.
+        """Return the earliest and latest due time of these tasks' timers and windows, or None.
 
-        Only entries with a callback or an output count.
+        A timer or window is considered only if it has a callback or emits output.
         """
         # Ignore entries that begin after this limit, because their timestamps must be wrong.
         limit_ms = self.wall_ms() + self._context.settings.clock_ahead_ms

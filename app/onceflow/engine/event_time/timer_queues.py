@@ -29,18 +29,18 @@ _SCAN_KEYS: Final = 256
 """The maximum number of stored entries that one scan reads."""
 
 _LOOKAHEAD_MS: Final = 500
-"""How far past the watermark a queue's first scan of the state store reads.
+"""How far past the watermark a timer or window queue initially reads the state store.
 
-It is small, to avoid scanning all cancelled timers. It doubles with each scan, so a backlog needs
-few scans.
+The distance is small, so that the scan does not pass over all cancelled timers. It doubles with
+each scan, so a backlog needs few scans.
 """
 
 
 class DueTimeQueue(ABC):
     """A heap of one table partition's timers, sessions or windows, by due time and then key.
 
-    Items may be outdated, so they are checked against the table when they reach the top. Every
-    table entry has an item at or before its due time.
+    A heap item may be outdated, so it is checked against the table when it reaches the top. No
+    table entry fires late: each has a heap item whose time is at most the entry's due time.
     """
 
     def __init__(self, part: TablePartition) -> None:

@@ -130,9 +130,12 @@ class TimerOrSessionPartition(TablePartition):
     write_hint: ClassVar[str]
     """Error message text that tells the user how to write to this kind of table."""
     close_delay_ms = 0
-    """The delay from a timer's timestamp, or a session's last record, until it is due."""
+    """The delay in ms until a timer or session is due.
+
+    It counts from the timer's timestamp, or from the session's last record.
+    """
     reach_ms = 0
-    """The time in ms from a record's timestamp until that record's timer or session is due."""
+    """How many ms after a record's timestamp its timer or session becomes due."""
 
     def __init__(self, codec: TimerOrSessionCodec, number: int, store: Any) -> None:
         super().__init__(cast("TableCodec", codec), number, store)
@@ -297,9 +300,9 @@ class TimerOrSessionPartition(TablePartition):
         self.watermark_ms = watermark_ms
 
     def horizon_key(self, watermark_ms: int | None) -> bytes:
-        """Return the exclusive upper bound for a scan of the due timer index entries.
+        """Return the store key at which a scan for due timers or sessions stops.
 
-        Every entry with a lower store key is due at ``watermark_ms``.
+        Every timer index entry with a lower key is due at ``watermark_ms``.
         """
         return b"" if watermark_ms is None else due_timers_end_key(watermark_ms)
 
@@ -317,7 +320,10 @@ class TimerOrSessionPartition(TablePartition):
         return due_ms if due_ms > timed.index_time_ms else timed.index_time_ms  # noqa: FURB136 - `max` is slower
 
     def postpone_index_entry(self, row_key: bytes) -> None:
-        """Move a row's timer index entry if the row is due later, as after a session grew."""
+        """Move a row's entry in the timer index to the row's due time, if that is later.
+
+        For example, a session becomes due later when a record extends it.
+        """
         cell = self.find_cache_entry_by_store_key(row_key)
         timed = cell.value if cell.fresh else self.decode_cell(cell)
         if timed is not ABSENT:
@@ -387,8 +393,8 @@ class DueTimersOrSessions(DueEntryCollector):
     def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
         """Yield (time, row key) for each due entry of the timer index.
 
-        The time may be earlier than the row's actual due time. `finish` corrects the yielded
-        entries.
+        The time in the index may be earlier than the row's actual due time. `finish` later corrects
+        such times in the index.
         """
         for entry in self.index_entries:
             if entry[1] != MORE_DUE_KEY:

@@ -32,16 +32,18 @@ from onceflow.state.ttl_codec import (
 )
 
 _SCANNED_PER_WRITE = 2
-"""How many more TTL index entries a transaction may scan for each entry that it changes.
+"""Each changed table entry raises a transaction's TTL scan limit by this much.
 
-This lets expiry keep up with any write rate.
+The limit is the number of TTL index entries to scan. Raising it lets expiry keep up with any write
+rate.
 """
 
 
 def _scan_due_entries(part: TtlPartition, watermark_ms: int) -> tuple[list[bytes], list[bytes]]:
     """Scan the TTL index for the table entries that may have expired at a watermark.
 
-    Return the store keys of the scanned index entries, and the index keys packed in those entries.
+    One stored index entry packs several index keys. Return two lists: the store keys of the scanned
+    entries, and the unpacked index keys.
     """
     extra = _SCANNED_PER_WRITE * len(part.dirty)
     return part.expiry.scan_ttl_index(part.horizon_key(watermark_ms), extra)
@@ -131,7 +133,10 @@ class DueTtlEntries(DueEntryCollector):
 
     def __init__(self, table: StoredTable, part: TtlCallbackPartition, watermark_ms: int) -> None:
         self._seen = len(part.unindexed)
-        """The index in ``part.unindexed`` from which `requeue_written_rows` continues."""
+        """How many newly created table entries `requeue_written_rows` has already handled.
+
+        The value is an index into the list ``part.unindexed``.
+        """
         self._last_visited: tuple[int, bytes] | None = None
         self._overdue: set[bytes] = set()
         """The keys of entries that were already expired when a callback created them.
@@ -141,7 +146,7 @@ class DueTtlEntries(DueEntryCollector):
         super().__init__(table, part, watermark_ms)
 
     def read_due_rows(self) -> dict[bytes, bytes]:
-        """Read the keys of the stored TTL index that are due, up to the limit per transaction.
+        """Read the due keys from the stored TTL index, up to the limit per transaction.
 
         The keys are returned as a dict whose values are all ``b""``.
         """
@@ -153,7 +158,7 @@ class DueTtlEntries(DueEntryCollector):
         return written_ms + self.part.ttl_ms, row_key
 
     def due_index_keys(self) -> set[bytes]:
-        """Return the due index keys, including those of entries that this epoch created."""
+        """Return the TTL index keys that are due, including this transaction's new keys."""
         created = (each for each in self.part.build_new_index_keys() if each < self.horizon)
         return {*self.stored, *created}
 

@@ -53,9 +53,9 @@ _NO_TIMESTAMP = -1
 """The timestamp that Kafka reports for a record without one."""
 
 _INT_END = 2**63
-"""The bound below which every JSON codec encodes an integer as plain digits.
+"""An integer whose absolute value is below this limit can be formatted directly.
 
-The bound applies to the integer's absolute value.
+Every JSON codec encodes such an integer as plain digits.
 """
 
 
@@ -116,9 +116,10 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         self._batch_times_ms: list[int] = []
         self._channel: object = None
         self._read_alive: WeakKeyDictionary[RecordEvent, set[bytes]] = WeakKeyDictionary()
-        """Maps each input record to the keys that its agent has read and found not expired.
+        """Maps each input record to the unexpired table keys that were read while processing it.
 
-        It is used only with ``ttl_clock="wall"``; see `_is_expired_for_write`.
+        A write for the same record still treats these keys as unexpired; see
+        `_is_expired_for_write`. The map is used only with ``ttl_clock="wall"``.
         """
 
     # -- time --
@@ -302,7 +303,10 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
     # -- the index --
 
     def horizon_key(self, watermark_ms: int | None) -> bytes:
-        """Return the exclusive upper bound of the TTL index keys that are due at a watermark."""
+        """Return the key at which a scan of the TTL index stops.
+
+        Every lower index key is due at ``watermark_ms``.
+        """
         return b"" if watermark_ms is None else index_end_key(watermark_ms - self.ttl_ms)
 
     def has_pending_rows(self, timestamp_ms: int) -> bool:
@@ -350,7 +354,10 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         return rows
 
     def on_commit(self) -> None:
-        """After a commit, replace the TTL index entries that the transaction has scanned."""
+        """After a commit, remove the TTL index entries that the transaction has scanned.
+
+        Rows that still exist get new index entries.
+        """
         kept, added = self.postponed, self._added_keys
         earliest = min(added)[:TIME_DIGITS] if added else INDEX_END
         if self.handled_range is not None:
@@ -371,8 +378,9 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
 class TtlCallbackPartition(TtlPartition, is_plain=True):
     """A partition of a TTL table that has an ``on_expire`` callback.
 
-    A record ahead of the watermark may overwrite an expired entry before its callback has run.
-    ``overwritten`` keeps the old value until the callback runs, in the same transaction.
+    Callbacks wait for the watermark, but a record can be ahead of the watermark. So a record may
+    overwrite an expired entry before the entry's callback has run. ``overwritten`` then keeps the
+    old value until the callback runs, in the same transaction.
     """
 
     __slots__ = ("overwritten",)

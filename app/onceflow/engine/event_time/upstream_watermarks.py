@@ -54,7 +54,10 @@ class UpstreamWatermarks:
         self._ends = EndOffsetTracker(clients)
         self._inputs = inputs
         self._sources: dict[str, SourceWatermarks] = {}
-        """Maps each topic that the app writes and reads to the watermarks of its source topics."""
+        """Maps each intermediate topic to the watermarks of its source topics.
+
+        An intermediate topic is a topic that the app both writes and reads.
+        """
         self._poll_lock = asyncio.Lock()
 
     async def poll_sources(
@@ -140,7 +143,7 @@ class UpstreamWatermarks:
         return at.marks
 
     def _source_partitions(self, topic: str) -> list[Partition]:
-        """Return the partitions of the upstream topics whose processing writes to ``topic``.
+        """Return all partitions of the upstream topics that feed ``topic``.
 
         The list is empty until the partition counts of all these topics are known.
         """
@@ -180,7 +183,10 @@ class UpstreamWatermarks:
     def compute_event_time_progress(
         self, partition: Partition, position: int, age_ms: Callable[[int], int]
     ) -> Progress:
-        """Return the upstream watermark that applies to a partition at the offset ``position``."""
+        """Return the watermark that ``partition`` inherits from the topics that feed it.
+
+        The result applies at the offset ``position``.
+        """
         pending = self._inputs[partition].marks
         if pending is None:
             return Progress()

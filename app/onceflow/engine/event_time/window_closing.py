@@ -268,9 +268,10 @@ class _DueWindowAndTimerCloser:
                 break
 
     def set_overdue_timer_firing_time(self, watermark_ms: int) -> None:
-        """Set the event time at which timers fire that a callback schedules in the past.
+        """Set the event time at which overdue timers fire.
 
-        The default is the transaction's watermark.
+        A timer is overdue if a callback schedules it in the past. By default, it fires at the
+        transaction's watermark.
         """
         for each in self._parts:
             each.set_overdue_timer_firing_time(watermark_ms)
@@ -282,8 +283,8 @@ class _DueWindowAndTimerCloser:
     ) -> bool:
         """Record how far windows and timers were closed, and return whether any are still due.
 
-        ``committed`` returns a table's watermark to commit. Pass it if that can differ from the
-        watermark used for closing.
+        The optional function ``committed`` returns the watermark that will be committed for a
+        table. Pass it if closing may have used a different watermark.
         """
         position = self.queue.peek_next()
         is_left = self._has_more_stored or position is not None
@@ -315,7 +316,8 @@ async def _close_due_entries_of_task(
 ) -> bool:
     """Close a stream task's due windows and timers, and return whether any remain due.
 
-    See `_DueWindowAndTimerCloser.close_all` for the limits and ``called_before``.
+    One transaction closes only a limited number; see `_DueWindowAndTimerCloser.close_all`.
+    ``called_before`` is the value of ``callbacks.call_count`` when closing began.
     """
     await due.close_all(callbacks, called_before)
     return due.finish(callbacks)
@@ -350,7 +352,8 @@ async def _close_entries_in_time_order(
 ) -> int:
     """Close the due windows and timers of several stream tasks, earliest first.
 
-    Return the event time reached. A transaction's limits may stop it short of ``closing``.
+    Return the event time up to which they were closed. This may be earlier than the target
+    watermark ``closing``, because a transaction can do only limited work.
     """
     sender, called_before = callbacks.sender, callbacks.call_count
     queue = [(each.next_position, n) for n, each in enumerate(tasks) if each.next_position]

@@ -485,7 +485,9 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         return ranges[-1] if ranges else self._windows.find_latest_window(timestamp)
 
     def get_timestamp(self, event: Any = None) -> float:
-        """Return the time that selects the windows of ``event`` (default: the current record).
+        """Return the timestamp that decides which windows the record ``event`` falls into.
+
+        ``event`` defaults to the current record.
 
         Raises:
             DeserializationError: the record's ``relative_to`` value is not a valid time.
@@ -585,7 +587,7 @@ def to_unix_seconds(value: Any) -> float:
 
 
 _CACHED_PANES_MAX = 1024
-"""The maximum number of panes for which the list of windows is cached.
+"""The maximum size of the cache that maps each pane to its windows.
 
 A pane is a time interval in which all records fall into the same windows. Out-of-order records
 touch a few panes, and reprocessing touches many.

@@ -70,9 +70,10 @@ class AsyncCallResult:
 
     @property
     def is_unrestorable(self) -> bool:
-        """Whether a retry needs a new call, because the agent may have mutated the result.
+        """Whether the agent has received the result, and no original copy could be kept.
 
-        This applies to a delivered result that could not be pickled.
+        This happens if the result cannot be pickled. The agent may have mutated the result, so a
+        retry must repeat the async I/O call.
         """
         return self._pickled == b""
 

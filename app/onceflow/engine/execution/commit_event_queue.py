@@ -1,4 +1,4 @@
-"""The event queue of the commit state machine, and the listener for commits and aborts."""
+"""Defines the commit state machine's event queue, and a commit/abort listener interface."""
 
 from __future__ import annotations
 

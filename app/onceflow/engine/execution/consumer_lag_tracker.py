@@ -1,8 +1,8 @@
 """Tracks the read position and the consumer lag of this worker's partitions.
 
-The lag has two parts. Every second or two, the Kafka client's statistics report the records that
-the client has not delivered yet. This module adds the records that the worker has polled but not
-finished.
+The lag is the sum of two counts. The first is the records that the Kafka client has not delivered
+yet; its statistics provide this count every second or two. The second is the records that the
+worker has polled but not finished.
 """
 
 from __future__ import annotations
@@ -139,9 +139,9 @@ class ReadProgress:
 
 
 def compute_lag(at: InputPartition, committed: int | None) -> tuple[int, float] | None:
-    """Return a partition's count of unprocessed records and the oldest one's age in seconds.
+    """Return a partition's lag as (unprocessed records, age of the oldest in seconds).
 
-    Queued and in-flight records count too. Return None if the lag is unknown.
+    Queued and in-flight records count as unprocessed. Return None if the lag is unknown.
     """
     known, end = at.lag, at.end_offset
     if known is None or committed is None or end is None:

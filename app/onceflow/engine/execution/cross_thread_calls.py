@@ -1,12 +1,14 @@
 """The event loop of a worker, and calls into it from other threads.
 
-Only that loop accesses engine state. A call from another thread, such as a synchronous web view or
-a function under ``asyncio.to_thread``, therefore runs on the worker's loop while the caller waits.
-It runs in a copy of the caller's context, so a thread that works for a record has its effects in
-that record's transaction. Results return through thread-safe futures: the worker never depends on
-the caller's loop, which may close at any time.
+Only that loop accesses engine state. Other threads run, for example, synchronous web views and
+``asyncio.to_thread`` functions. A call from such a thread runs on the worker's loop while the
+caller waits.
 
-Per-record code only compares thread ids, as in ``get_ident() != loop.thread_id``.
+The call runs in a copy of the caller's context. So if the thread is working on a record, its sends
+and writes join that record's transaction. Results return through thread-safe futures, because the
+caller's loop may close at any time.
+
+Code that runs for every record only compares thread ids, as in ``get_ident() != loop.thread_id``.
 """
 
 from __future__ import annotations
@@ -25,10 +27,10 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 START_S_MAX: Final = 10.0
-"""How many seconds a call from another thread waits for the worker's loop to start it.
+"""The timeout in seconds for the worker's event loop to start a cross-thread call.
 
-Without a timeout, the thread would deadlock if code on the loop is blocking on that thread. The
-timeout is shorter than the default processing timeout (``record_bound_s``).
+Without it, the calling thread would deadlock if the loop is blocked waiting for that thread. It is
+shorter than the default processing timeout (``record_bound_s``).
 """
 
 _EXHAUSTED: Final = object()
@@ -50,10 +52,11 @@ class WrongThreadError(OutsideRecord):
 
 
 def callable_from_any_thread(method: Callable[P, T]) -> Callable[P, T]:
-    """Decorate a method so that it is repeated on the worker's loop after `WrongThreadError`.
+    """Decorate a method so that any thread can call it.
 
-    The method must raise that error before it has any effect. Per-record methods catch the error
-    themselves, to avoid the cost of this wrapper.
+    If the method raises `WrongThreadError`, it is called again on the worker's event loop. So it
+    must raise that error before it has any effect. Methods that run for every record catch the
+    error themselves, to avoid the cost of this wrapper.
     """
 
     @wraps(method)

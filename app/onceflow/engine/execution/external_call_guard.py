@@ -65,7 +65,8 @@ Their calls, such as telemetry, are not side effects of the application's record
 _CALLING_MODULES: Final = ("onceflow.", "asyncio.events.", "asyncio.runners.")
 """Prefixes of the modules that invoke application code, such as onceflow and asyncio.
 
-The search of the call stack for an external call's origin stops at these modules.
+To find who made an external call, such as an HTTP request, the call stack is searched outwards. The
+search stops at these modules.
 """
 
 
@@ -94,7 +95,7 @@ class ExternalCallGuard:
         return is_repeating and self._context.settings.silent_calls is SilentCalls.REFUSE
 
     def apply_role(self) -> None:
-        """Install the guard if external calls must now be blocked, and remove it otherwise."""
+        """Start or stop blocking external calls, to match the application's current mode."""
         if not self._should_block_calls:
             self.close()
         elif self._context.app not in _guards:
@@ -115,9 +116,10 @@ class ExternalCallGuard:
             _wrappers.remove()
 
     def is_idle(self, agent: str) -> bool:
-        """Return whether an agent receives no records because its version is in shadow mode.
+        """Return whether an agent gets no records while the application is in shadow mode.
 
-        Such an agent cannot repeat any external calls.
+        Shadow mode is part of a blue/green upgrade; outside it, the result is False. An idle agent
+        cannot duplicate external calls, so it need not be guarded.
         """
         upgrade = self._context.upgrade
         return upgrade.is_shadow and agent in upgrade.plan.idle_agents
@@ -158,7 +160,7 @@ class ExternalCallGuard:
 
 
 def find_unguardable_drivers() -> list[str]:
-    """Return the imported libraries whose calls the guard cannot fully block."""
+    """Return the imported libraries whose external calls cannot be fully blocked."""
     return sorted(OPAQUE_DRIVERS & sys.modules.keys())
 
 
@@ -180,7 +182,7 @@ _guards: dict[object, ExternalCallGuard] = {}
 """Maps each app to its installed `ExternalCallGuard`."""
 
 _scope: ContextVar[_GuardedCaller | _GuardExemption | None] = ContextVar("call_scope", default=None)
-"""A context variable that says for which agent the current code makes external calls.
+"""A context variable that identifies the agent responsible for any external calls.
 
 The value is `_GuardExemption.EXEMPT` in code whose calls are always allowed.
 """
@@ -203,9 +205,10 @@ The exemption covers the ``with`` block, and any tasks that are started in the b
 
 
 def _find_guarded_caller() -> _GuardedCaller | None:
-    """Return the agent that is making the current external call, and its app's guard.
+    """Return the agent behind the current external call, and the guard that checks it.
 
-    Return None if the call is exempt, or is not made for a record of a guarded app.
+    The guard (`ExternalCallGuard`) blocks such calls while an app reprocesses records. Return None
+    if the call is exempt, or does not belong to a record of a guarded app.
     """
     scope = _scope.get()
     if scope is _GuardExemption.EXEMPT:

@@ -1,7 +1,8 @@
 """Lists the I/O functions that `external_call_guard` patches to block external calls.
 
-The socket and subprocess functions cover all pure-Python libraries. The other entries cover
-libraries that do their I/O in C code, or in a background task or thread that belongs to no record.
+The socket and subprocess functions cover all pure-Python libraries. Other libraries need their own
+entries if they do I/O in C code. The same holds if they do I/O in a background task or thread,
+where it cannot be traced to a record.
 """
 
 from __future__ import annotations

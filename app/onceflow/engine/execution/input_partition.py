@@ -45,10 +45,11 @@ class DeliveryWaitReason(Enum):
 
 
 class ArrivalTime(NamedTuple):
-    """The time at which polled records reached the worker.
+    """The time at which polled records reached the worker, on two clocks.
 
-    ``process_ms`` is in milliseconds, on the clock that times the wait for tables
-    (`TableWaitTracker.process_ms`). ``monotonic_s`` is in seconds, on the monotonic clock.
+    ``monotonic_s`` is in seconds, on the monotonic clock. ``process_ms`` is in milliseconds, on the
+    clock `TableWaitTracker.process_ms`. That clock measures how long records wait for tables to
+    catch up.
     """
 
     process_ms: int

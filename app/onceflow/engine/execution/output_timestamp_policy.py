@@ -3,7 +3,8 @@
 Kafka counts retention from a record's timestamp, not from its arrival. Kafka also rejects
 timestamps that are far from its clock. So an event time that is too old, or too far in the future,
 is sent in a header. The record's timestamp is then the current time. An explicit ``timestamp=`` is
-replaced in this way only if the application reads the record itself and would otherwise lose it.
+normally kept. It moves to the header only if the application itself reads the topic and would
+otherwise lose the record.
 
 An application may send a record to a topic that feeds its own windows. Such a record inherits the
 event time of its input record. Otherwise the result of a window from last week would get today's
@@ -37,9 +38,9 @@ programs may forward headers.
 """
 
 _OVERRIDE: Final = "override"
-"""The flag that gives a record's event time header precedence over the record's value.
+"""A flag in the event time header that means "use the time in this header".
 
-Without the flag, a topic with ``time=`` takes the event time from the value.
+Without the flag, a topic with ``time=`` extracts the event time from the record's value instead.
 """
 
 
@@ -58,9 +59,15 @@ class OutputTimestampOrigin(Enum):
     PROGRAM = auto()
     """The program passed the time as ``timestamp=``."""
     KAFKA = auto()
-    """The time is the input record's Kafka timestamp, or the default timestamp of a result."""
+    """The output record's time is the Kafka timestamp of its input record.
+
+    This origin is also used for the default timestamp of a result that onceflow emits.
+    """
     EVENT = auto()
-    """The time is an event time that was never a Kafka timestamp, such as a field's value."""
+    """The output record's time is an event time that was never a Kafka timestamp.
+
+    For example, it was extracted from a field of the input record.
+    """
 
 
 class OutputTimestampPolicy:
@@ -102,9 +109,10 @@ class OutputTimestampPolicy:
         return age_ms > creator.oldest_ms[topic] and (not is_given or topic in self.read)
 
     def build_result_headers(self, topic: str, at_ms: int) -> Headers | None:
-        """Return headers with the event time ``at_ms``, or None if it can be the Kafka timestamp.
+        """Return the headers that carry an output record's event time, or None if none are needed.
 
-        The call may log a warning about the timestamp.
+        No headers are needed if ``at_ms`` can be sent as the Kafka timestamp. The call may log a
+        warning about the timestamp.
         """
         age_ms = env.time() * 1000 - at_ms
         if not self.needs_event_time_header(topic, age_ms, OutputTimestampOrigin.KAFKA):

@@ -27,9 +27,10 @@ if TYPE_CHECKING:
     from onceflow.ids import Partition
 
 _PRIORITY_S: Final = 60.0
-"""For how many seconds an agent that has failed gets each record before other agents do.
+"""How many seconds an agent keeps priority after one of its records has failed.
 
-The time is limited, because the other agents that read the same partitions have to wait.
+An agent with priority gets each record before the other agents on that partition. The time is
+limited, because those agents have to wait.
 """
 
 
@@ -44,7 +45,10 @@ def prioritize_reader(reader: SubscriptionCursor) -> None:
 def make_readers_wait_for_priority(
     partition: Partition, readers: Iterable[SubscriptionCursor]
 ) -> None:
-    """Make the other readers of a partition wait for the reader with priority, if any."""
+    """If one reader of a partition has priority, make the other readers wait for it.
+
+    A reader gets priority, for example, after one of its records has failed.
+    """
     *others, first = sorted(readers, key=attrgetter("first_until_s"))
     if others and first.first_until_s > env.monotonic():
         first.followers[partition] = others
@@ -70,14 +74,18 @@ def let_other_readers_catch_up(
 
 
 def start_lockstep_slice(at: InputPartition, piece: RecordRun) -> None:
-    """Make ``piece`` the partition's current slice, which all agents must finish next."""
+    """Make the records ``piece`` the partition's current slice.
+
+    A slice is a small batch. All agents must finish it before any agent gets the next slice.
+    """
     at.piece = piece, env.monotonic()
 
 
 def finish_lockstep_slice(at: InputPartition, run: RecordRun, last_s: float) -> bool:
-    """Return whether ``run`` is the partition's current slice. If so, mark it as read.
+    """Mark ``run`` as read if it is the partition's current slice; return whether it was.
 
-    This also adapts the slice size. ``last_s`` is when the agents last finished a slice in any
+    A slice is a small batch that all agents must finish before they get more records. Its duration
+    sets the size of the next slice. ``last_s`` is when the agents last finished a slice in any
     partition of the topic.
     """
     if at.piece is None or at.piece[0] is not run:
@@ -89,7 +97,10 @@ def finish_lockstep_slice(at: InputPartition, run: RecordRun, last_s: float) -> 
 
 
 def _adapt_slice_size_to_duration(at: InputPartition, records: int, seconds: float) -> None:
-    """Choose the partition's next slice size from the size and duration of its last slice."""
+    """Choose how many records the partition's agents get in their next batch (slice).
+
+    The last slice had ``records`` records, and took ``seconds`` to process.
+    """
     if seconds > PIECE_S_LONG:
         before = at.slow
         if before is not None and before[0] == records > 1 and seconds < 2 * before[1]:
@@ -108,9 +119,9 @@ def _adapt_slice_size_to_duration(at: InputPartition, records: int, seconds: flo
 
 
 def shrink_lockstep_slices(inputs: Iterable[InputPartition]) -> None:
-    """Reduce to a quarter the number of records that a partition's readers get at a time.
+    """Divide the batch (slice) size of these partitions by four.
 
-    This is called when the readers did not finish their records in time for a commit.
+    This is called when the agents did not finish their records in time for a commit.
     """
     for at in inputs:
         if at.piece is not None:

@@ -220,8 +220,8 @@ class SubscriptionCursor:
     def _skip_if_excluded(self, batch: InFlightBatch) -> bool:
         """Return whether this subscription must skip a batch instead of delivering it.
 
-        If the batch's record cannot be processed, the matching `RecordDeliveryGate` handler is
-        called.
+        A batch may consist of one record that cannot be processed, for example because it has no
+        retries left. That case is also reported to the matching callback of `RecordDeliveryGate`.
         """
         if batch.attempt_id is not self.gate.attempt_id:
             return False
@@ -285,7 +285,11 @@ class SubscriptionCursor:
                 each.waiters.wake_all()
 
     def requeue_if_at_commit_limit(self, batch: InFlightBatch) -> bool:
-        """Requeue ``batch`` if the commit waits only for other batches; return True if so."""
+        """Put ``batch`` back in the queue if a pending commit needs other batches first.
+
+        That is the case if the commit needs no more records of ``batch``, but does need records of
+        a queued batch. Return whether ``batch`` was requeued.
+        """
         limit = self.gate.limits.get(batch.partition)
         if limit is not None and batch.run.offsets[self.index] < limit:
             return False
@@ -481,9 +485,9 @@ class RecordDeliveryGate:
         self.cursors.append(cursor)
 
     def discard(self, cursor: SubscriptionCursor) -> None:
-        """Remove the cursor of a subscription that has ended.
+        """Unregister a subscription that has ended, so that commits no longer wait for it.
 
-        The records that the cursor has read are still committed with this epoch.
+        The records that it has read are still committed with the current transaction.
         """
         if cursor in self.cursors:
             self.cursors.remove(cursor)
@@ -639,10 +643,11 @@ class RecordDeliveryGate:
     async def wait_until_record_allowed(
         self, cursor: SubscriptionCursor, batch: InFlightBatch
     ) -> bool:
-        """While delivery is paused, return whether the commit needs the next record of ``batch``.
+        """Return whether the next record of ``batch`` may be read during the pause for a commit.
 
-        If not, this may wait for delivery to resume. The reader must then get a batch from
-        ``cursor`` again, because ``batch`` may have been dropped or requeued.
+        Return True if the commit needs that record. Otherwise return False, possibly after waiting
+        for the pause to end. The reader must then get a batch from ``cursor`` again, because
+        ``batch`` may have been dropped or requeued.
         """
         if batch.attempt_id is not self.attempt_id:
             cursor.drop_batch(batch)
@@ -695,7 +700,10 @@ def has_handled_later_record(cursor: SubscriptionCursor, partition: Partition, o
 
 
 def set_attempt_id(gate: RecordDeliveryGate, attempt_id: AttemptId) -> None:
-    """Change the id of the current transaction attempt, without dropping unfinished batches."""
+    """Give the current transaction attempt a new id, and update its unfinished batches.
+
+    The batches get the new id too, because a batch with an outdated id is dropped.
+    """
     if attempt_id == gate.attempt_id:
         return
     gate.attempt_id = attempt_id

@@ -40,9 +40,9 @@ get_current_ref: Callable[[None], ref[Event] | None] = current_event_ref.get
 """The bound getter of `current_event_ref`, which saves a lookup on the hot path."""
 
 DELIVERY_HEADER = "onceflow-delivery"
-"""The name of the header that marks a request to an agent as sent outside a transaction.
+"""The name of the header that marks a request to an agent as non-transactional.
 
-The agent's reply to such a request is sent outside a transaction too.
+The agent's reply to such a request is also sent outside a transaction.
 """
 
 _NOT_INHERITED = (
@@ -54,8 +54,7 @@ _NOT_INHERITED = (
 )
 """The headers that are not copied from an input record to its output records.
 
-These are the request/reply headers, and the headers that describe the input record's key and event
-time.
+They are the request/reply headers, the key header and the event time header.
 """
 
 FILTERED = object()
@@ -147,7 +146,7 @@ class RecordEvent(Event, Generic[V_co]):
 
     @property
     def known_timestamp(self) -> float | None:
-        """Return the event time in seconds, None where the record has none (Kafka's -1)."""
+        """Return the event time in seconds, or None if the record has none (-1 in Kafka)."""
         timestamp_ms = self.batch.run.event_times[self.index]
         return timestamp_ms / 1000.0 if timestamp_ms >= 0 else None
 
@@ -270,9 +269,9 @@ class AheadEvent(RecordEvent):
     __slots__ = ("offsets",)
 
     given_as = "ahead="
-    """The name of the argument through which the user passed the running function.
+    """The keyword under which the user passed the running function, such as ``ahead=``.
 
-    Error messages show this name, such as ``ahead=``.
+    Error messages use it to refer to that function.
     """
 
     def __init__(
@@ -320,8 +319,9 @@ def check_send_or_write_allowed(event: object, action: str) -> None:
 class CurrentRecordWeakRef(ref[Event]):
     """A weak reference to the record being processed, stored in a context variable.
 
-    A task that an agent starts inherits the reference, and may outlive the record. The type of the
-    dead reference then distinguishes that task from a timer, which never had a record.
+    A task that an agent starts inherits the reference, and may outlive the record. The reference is
+    then dead, but its class still shows that the task had a record. This distinguishes the task
+    from a timer, which never had a record.
     """
 
     __slots__ = ()

@@ -35,8 +35,8 @@ class Savepoint(NamedTuple):
 class RecordUndoLog:
     """Holds the savepoints that can undo the table writes and sends of one record.
 
-    The log covers only the latest record for which an agent instance wrote or sent anything. While
-    the savepoints are valid, the record's ``has_effects`` refers to this log.
+    That record is the latest one to cause a write or send in an agent instance. While the
+    savepoints are valid, the record's ``has_effects`` attribute holds this log.
     """
 
     __slots__ = ("_record", "_savepoints")
@@ -48,10 +48,11 @@ class RecordUndoLog:
     def take_savepoint_before_write(
         self, record: Any, changed: _Changed, savepoint_of: Callable[[_Changed], Savepoint | None]
     ) -> RecordUndoLog | bool:
-        """Take a savepoint of ``changed``, a table partition or producer that will change.
+        """Take a savepoint of a table partition or producer, just before ``record`` changes it.
 
-        Return the new value for ``record.has_effects``: this log if all of the record's writes and
-        sends can be undone, and True otherwise.
+        ``changed`` is that partition or producer. The caller stores the result in
+        ``record.has_effects``. The result is this log if all of the record's writes and sends can
+        be undone, and True otherwise.
         """
         if record is not self._record:
             self.make_final()

@@ -29,7 +29,10 @@ AGGREGATE_UPDATE: Final = "An update of aggregate"
 SINK_ROWS: Final = "A yield to sink"
 LATE_RECORD: Final = "A late record of table"
 CHANNEL_PUT: Final = "A value for an in-memory channel of"
-"""The opening words of the error message when a put on an in-memory channel is rejected."""
+"""The words that describe a put on an in-memory channel in error messages.
+
+They begin the error message when such a put is rejected.
+"""
 
 
 def admit_send_or_write(
@@ -79,7 +82,10 @@ def admit_send_or_write(
 def _build_rejection_error(
     gate: RecordDeliveryGate, record: RecordEvent | None, effect: str
 ) -> OnceflowError:
-    """Return the error for an effect that `admit_send_or_write` rejects."""
+    """Return the error to raise when a send or write may not join the current transaction.
+
+    `admit_send_or_write` makes that decision.
+    """
     if record is not None and not record.live:
         return OutsideRecord(
             f"{effect} happened after its input record had finished processing, for example in a "

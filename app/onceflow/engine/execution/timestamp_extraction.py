@@ -220,7 +220,7 @@ class TimestampExtractor:
         return [*map(decode, values_of(run))]
 
     def _read_raw_times(self, run: RecordRun, values: list[Any]) -> list[Any]:
-        """Return the time from each decoded value as it appears there, before conversion to ms.
+        """Extract each record's time from its decoded value, without converting it to ms.
 
         ``values`` holds the decoded values of the records in ``run``.
         """

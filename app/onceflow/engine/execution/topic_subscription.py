@@ -1,4 +1,7 @@
-"""The consuming side of a topic: decoding, the read position, and decode error messages."""
+"""The consuming side of a topic: tracks the read position, and decodes records.
+
+This module also builds the error messages for values that cannot be decoded.
+"""
 
 from __future__ import annotations
 
@@ -118,7 +121,8 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
     def reading(self) -> tuple[Callable[[Any], Any], Callable[[RecordRun], Any]]:
         """Return the two functions ``(decode, values_of)`` that decode this topic's values.
 
-        ``values_of`` returns the undecoded items of a `RecordRun`, and ``decode`` decodes one item.
+        ``values_of`` takes a batch of records (`RecordRun`), and returns one undecoded item per
+        record. ``decode`` turns one item into the value.
         """
         if self.is_stock:
             get_model_reader(self.schema.value_type)  # rejects a type that cannot be decoded

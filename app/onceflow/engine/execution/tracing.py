@@ -155,10 +155,10 @@ class RecordTracer(EpochListener):
     def end_span(
         self, stream: Any, event: RecordEvent, begun: RecordTraceSpan, *, is_done: bool
     ) -> None:
-        """Deactivate the span ``begun``, so that it is no longer the current span.
+        """Deactivate the tracing span ``begun``, so that it is no longer the current span.
 
-        The span is exported when its transaction ends. If its records are unfinished (``is_done``
-        is false), it is exported immediately.
+        The span normally stays open, and is ended and exported when its transaction ends. If its
+        records are unfinished (``is_done`` is false), that happens immediately.
         """
         self._leave_span(stream, event, begun)
         if not is_done and isinstance(error := sys.exception(), Exception):

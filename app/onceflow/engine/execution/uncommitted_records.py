@@ -24,7 +24,7 @@ class UncommittedRecords:
     def __init__(self) -> None:
         self._runs: deque[RecordRun] = deque()
         self._first = 0
-        """The index of the first uncommitted record within the oldest `RecordRun`."""
+        """The index of the first uncommitted record in the oldest stored batch (`RecordRun`)."""
         self._records = 0
         """The number of uncommitted records. It is cached, because counting may have to visit
         thousands of `RecordRun` objects.

@@ -83,17 +83,18 @@ If the record already has a header of the same name, the added header comes last
 _LOGGED_MAX = 10
 """The maximum number of failed records that are logged per agent and transaction.
 
-Writing a log line takes longer than processing a record. Dead-lettered and skipped records have the
-same limit.
+The limit exists because writing a log line takes longer than processing a record. It also applies
+to the log lines for dead-lettered and skipped records.
 """
 
 _KILLED = ErrorText(*("the process died while processing it",) * 2)
 
 
 def count_leading_same_recipients(run: RecordRun) -> int:
-    """Return how many records at the start of a batch can go to the same agents together.
+    """Return how many records at the start of ``run`` can be delivered as one batch.
 
-    A record with a `READERS` header names its own recipients, so it is delivered alone.
+    A record with a `READERS` header is addressed to specific agents, so it must be delivered alone.
+    The count stops before such a record, or is 1 if that record comes first.
     """
     for index, headers in enumerate(run.headers or ()):
         if headers and headers[-1][0] == READERS:
@@ -201,7 +202,8 @@ def is_for_other_app(app_ids: Collection[str], run: RecordRun, index: int = 0) -
 def find_records_with_recipients(app_ids: Collection[str], run: RecordRun) -> list[int]:
     """Return the indexes of the records that are addressed to specific agents or another app.
 
-    Also remove from ``run`` each `READERS` header that addresses this application as a whole.
+    The address is in a record's `READERS` header. If the header addresses all agents of this app,
+    it is removed from the record in ``run``.
     """
     found: list[int] = []
     for index, headers in enumerate(run.headers or ()):
@@ -219,8 +221,8 @@ def add_readers_header(
 ) -> Headers:
     """Return ``headers`` with a `READERS` header that addresses the record to ``app_id``.
 
-    The agent names of an existing `READERS` header are kept. ``version`` is the application version
-    in which the agents had these names.
+    If an existing `READERS` header lists agents, their names are kept. Agents may be renamed in a
+    blue/green upgrade, so ``version`` says which application version these names come from.
     """
     agents, fields = _split_agent_names_and_fields(_parse_last_readers_header(topic, headers))
     version = version or fields.get("of")
@@ -312,7 +314,7 @@ class DeadLetterWriter(EpochListener):
         self.written: list[tuple[SuspectedFailureRecords, str]] = []
         self._failed: Counter[str] = Counter()
         self._ended: Counter[str] = Counter()
-        """Counts each agent's dead-lettered or skipped records in the current transaction."""
+        """For each agent, how many records were dead-lettered or skipped in this transaction."""
 
     def store_error(
         self, partition: Partition, offset: int, agent: str, error: BaseException

@@ -96,9 +96,10 @@ _ATTEMPT_ERRORS = (StaleAttempt, TransactionAborted, OutcomeUnknown, Fenced)
 """The errors that abort the current transaction, so that its records are reprocessed."""
 
 _UNDO_S = 60.0
-"""How many seconds an agent takes savepoints after a record with writes or sends fails.
+"""For how many seconds an agent takes savepoints after one of its records has failed.
 
-With savepoints, the next failure can be rolled back without aborting the transaction.
+This applies only if the record had already written or sent something. With savepoints, the next
+failure can be rolled back without aborting the transaction.
 """
 
 
@@ -237,7 +238,8 @@ class FailureHandler(EpochListener):
     def try_skip_current_record(self, reader: StreamReader, error: Exception) -> RecordEvent | None:
         """Try to dead-letter or skip an agent's current record without aborting the transaction.
 
-        Return the record on success. After None, the caller must raise ``error`` in the agent.
+        Return the record on success. Otherwise return None; the caller must then raise ``error`` in
+        the agent.
         """
         held = reader.get_in_flight()
         if held is None or isinstance(error, (*_FATAL_ERRORS, *_ATTEMPT_ERRORS, Unreachable)):
@@ -404,9 +406,9 @@ class FailureHandler(EpochListener):
         self.skipper.restart_actor(record)
 
     def _on_stale_attempt_error(self, reader: StreamReader, error: StaleAttempt) -> None:
-        """Handle an agent's `StaleAttempt` error, which reports work for an aborted transaction.
+        """Handle a `StaleAttempt` error, which says that an agent's transaction was aborted.
 
-        The worker may stop if the agent's record in fact belongs to the current transaction.
+        If the agent's record belongs to the current transaction after all, the worker may stop.
         """
         last = reader.last()
         if last is None or last.batch.attempt_id is not self.gate.attempt_id:
@@ -434,12 +436,13 @@ class FailureHandler(EpochListener):
         acks: AckMode,
         task: asyncio.Task[Any] | None,
     ) -> None:
-        """Handle the unfinished records of a loop over a stream, when that loop ends.
+        """Handle the end of an ``async for`` loop over a stream, and its unfinished records.
 
-        After ``break`` or ``return``, the records count as finished. After a failure or
-        cancellation, they are reprocessed. An agent that raised reports that failure itself.
+        ``held`` lists the last records that the loop received. After ``break`` or ``return``, they
+        count as finished. After a failure or cancellation, they are reprocessed. If an agent raised
+        an exception, the agent reports that failure itself.
 
-        ``held`` lists the records that the loop received last. ``task`` started the loop.
+        ``task`` is the asyncio task that started the loop.
         """
         error = sys.exc_info()[1]
         unfinished = [event for event in held if not event.acked]

@@ -58,9 +58,9 @@ With this factor, aborted transactions take at most a tenth of the worker's time
 """
 
 _LOST_S_MAX: Final = 0.5
-"""How many seconds poison pill retries may block other partitions before being postponed.
+"""The time limit, in seconds, for blocking other partitions with poison pill retries.
 
-This is long enough for all retries of one record.
+Beyond this limit, further retries are postponed. It is long enough for all retries of one record.
 """
 
 
@@ -176,9 +176,10 @@ class PoisonPillIsolator:
         self.lost_s = min(max(0.0, lost_s), _LOST_S_MAX + RETRY_BACKOFF_S_MAX / BACKOFF_FACTOR)
 
     def _choose_plan(self, next_offsets: Mapping[Partition, Offset]) -> IsolationPlan | None:
-        """Return the error policy's plan for isolating suspected poison pills in this epoch.
+        """Return a plan that says which records the next transaction may read.
 
-        Retries that have blocked other partitions for too long are postponed.
+        The error policy makes the plan, so that each suspected poison pill is retried alone. If
+        such retries have blocked other partitions for too long, the plan postpones them.
         """
         committed = self.inbox.machine.committed_offsets
         plan = self.policy.plan_isolation(committed, next_offsets, self.delayed_partitions)
@@ -260,7 +261,8 @@ class PoisonPillIsolator:
     def _count_records_to_isolate(self, run: RecordRun, records: int) -> int:
         """Return how many records at the start of ``run`` to retry in their own transaction.
 
-        The result is at most ``records``. It is 0 if this transaction already has its records.
+        The result is at most ``records``. It is 0 if the current transaction has already received
+        the records to retry.
         """
         if self.performed:
             return 0
@@ -272,7 +274,9 @@ class PoisonPillIsolator:
     def on_records_delivered(
         self, run: RecordRun, excluded: frozenset[str]
     ) -> list[SubscriptionCursor]:
-        """Request a commit if ``run`` holds suspected poison pills that are being retried alone.
+        """Request a commit after suspected poison pills were delivered for an isolated retry.
+
+        For any other records, do nothing.
 
         Args:
             run: the records that are being delivered to the agents.
@@ -280,7 +284,7 @@ class PoisonPillIsolator:
                 ignored.
 
         Returns:
-            The read positions (cursors) of the agents that must skip the record because they have
+            The read positions (cursors) of the agents that must skip the record. These agents have
             no retries left for it. The list is empty unless ``run`` is a single record.
         """
         match self.plan:
@@ -304,7 +308,7 @@ class PoisonPillIsolator:
     ) -> list[SubscriptionCursor]:
         """Apply ``on_error`` to the one record in ``run``, for each agent with no retries left.
 
-        Return the cursors of those agents. The agents in ``excluded`` are ignored.
+        Return the read positions (cursors) of those agents. The agents in ``excluded`` are ignored.
         """
         actions: dict[SubscriptionCursor, OnRetriesExhausted] = {}
         for cursor in self.cursors(run.partition):

@@ -62,15 +62,17 @@ class RejectedSendTracker:
     def wrap_transaction(self, transaction: TransactionalProducer) -> Any:
         """Return the producer to use for the new transaction's sends.
 
-        While sends are being tracked, that producer requests a delivery report for every send.
+        For several transactions after a broker has rejected a send, this is a wrapper that requests
+        a delivery report for every send. Otherwise it is ``transaction`` itself.
         """
         self.found.clear()
         return _DeliveryReportingProducer(transaction, self) if self.epochs_left else transaction
 
     def on_commit(self) -> None:
-        """Reduce the number of commits that remain until the tracking of sends stops.
+        """Count down ``epochs_left`` after a commit.
 
-        After a broker has rejected a send, all sends are tracked for `WATCHED_EPOCHS` commits.
+        After a broker rejects a send, every send requests a delivery report. This tracking stops
+        after `WATCHED_EPOCHS` commits.
         """
         self.epochs_left = max(0, self.epochs_left - 1)
         if not self.epochs_left:
@@ -95,10 +97,10 @@ class RejectedSendTracker:
         return on_delivery
 
     def can_send_full_dead_letter(self, topic: str, culprit: SuspectedFailureRecords) -> bool:
-        """Return whether the dead letter for ``culprit`` may contain its key and value.
+        """Return whether a dead letter may include the key and value of the failed record.
 
-        After a broker has rejected the full dead letter, only the record's location may be sent.
-        Raise `ConfigError` if the broker has rejected that too.
+        ``culprit`` identifies that record. If a broker has rejected the full dead letter, only the
+        record's location may be sent. Raise `ConfigError` if the broker has rejected that too.
         """
         rejections = self.dead_letter_rejections[culprit.culprits]
         if rejections > 1:

@@ -67,7 +67,7 @@ _UNREADABLE = (DecodeError, DeserializationError)
 class AgentRecordFailure(NamedTuple):
     """An agent's exception, together with the records that may have caused it.
 
-    ``record`` is the event of one of those records, or None if no event is known.
+    ``record`` is the Faust event object for one of those records, or None if none is known.
     """
 
     suspected: SuspectedFailureRecords
@@ -98,7 +98,10 @@ class FailedRecordSkipper:
         )
 
     def can_skip_without_abort(self, fault: AgentRecordFailure) -> bool:
-        """Return whether a record can be dead-lettered or skipped without a retry or an abort."""
+        """Return whether a failed record can be skipped or dead-lettered immediately.
+
+        If so, the record is not retried and the transaction is not aborted.
+        """
         suspected, record, error = fault
         return (
             suspected.culprits.records == 1

@@ -346,9 +346,10 @@ class AgentAsyncCallRunner:
             self._manager.context.fail(ProcessingError(why))
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Drop the async I/O results of committed records, and start calls that waited for memory.
+        """Free the async I/O results of the records that were just committed.
 
-        With ``on_error="stop"``, also stop the worker if the next record's call has failed.
+        Then start the calls that were waiting for memory. With ``on_error="stop"``, stop the worker
+        if the call for the next record has failed.
         """
         for at in ended.inputs:
             state = at.calls.get(self.name)
@@ -418,10 +419,10 @@ class AsyncCallManager(EpochListener):
         self._tasks: set[asyncio.Task[None]] = set()
         self._moved: dict[InputPartition, None] = {}
         self._deferred: dict[Partition, int] = {}
-        """Maps each partition to the first offset whose async I/O calls are postponed.
+        """Maps each partition to the offset from which async I/O calls are postponed.
 
-        During a blue/green upgrade, calls are postponed for records that the other application
-        version may process.
+        In a blue/green upgrade, the other application version may be the one to process these
+        records.
         """
 
     @cached_property
@@ -448,10 +449,10 @@ class AsyncCallManager(EpochListener):
             self._deferred[run.partition] = min(deferred, run.offsets[0])
 
     def _start_calls_for_own_records(self, run: RecordRun) -> bool:
-        """Start async I/O calls for the records that this application version may process.
+        """Start async I/O calls for ``run``, and return True if none had to be postponed.
 
-        During a blue/green upgrade, later records may belong to the other version, so their calls
-        are postponed. Return True if no calls were postponed.
+        In a blue/green upgrade, a call is postponed if its record may belong to the other
+        application version.
         """
         count = self.context.upgrade.count_processable_records(run)
         if count < len(run):
@@ -472,9 +473,10 @@ class AsyncCallManager(EpochListener):
                 return
 
     def _get_receiving_agents(self, topic: str) -> list[AgentAsyncCallRunner]:
-        """Return the async call runners of the agents that receive a topic's records.
+        """Return the async I/O call runners of the agents that read ``topic``.
 
-        In shadow mode, agents that receive no records are left out.
+        In a blue/green upgrade, some agents get no records while their version runs in shadow mode.
+        These agents are left out.
         """
         upgrade, calls = self.context.upgrade, self.by_topic.get(topic, [])
         if not upgrade.is_shadow:
@@ -512,7 +514,8 @@ class AsyncCallManager(EpochListener):
     def count_deliverable(self, run: RecordRun) -> int:
         """Return how many records at the start of ``run`` are not waiting for an async I/O call.
 
-        This method may also start calls that were postponed by an upgrade or by the memory budget.
+        As a side effect, this may start postponed calls. The memory budget or a blue/green upgrade
+        can postpone a call.
         """
         count = len(run)
         if run.partition in self._deferred:

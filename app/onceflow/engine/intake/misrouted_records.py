@@ -96,9 +96,10 @@ class MisroutedRecordHandler:
         return found
 
     def find_target_partition(self, run: RecordRun) -> int | None:
-        """Return the correct partition if ``run`` is a single misrouted record, otherwise None.
+        """Return the correct partition for a record that is in the wrong one after a rescale.
 
-        A single record that is meant for another application gets `_FORWARDED`, and is skipped.
+        If the record is meant for another application, return `_FORWARDED`, which means "skip it".
+        Return None for any other record, or if ``run`` is not a single record.
         """
         if len(run) != 1:
             return None

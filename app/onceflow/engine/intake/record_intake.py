@@ -61,15 +61,17 @@ if TYPE_CHECKING:
 
 
 _TABLE_CHECK_S: Final = 0.02
-"""How often, in seconds, waiting records check whether their tables have caught up.
+"""The interval, in seconds, between checks of whether tables have caught up.
 
-The check uses the Kafka client's statistics. It applies to the tables in an agent's ``after=``.
+An agent's records stay queued until the tables in its ``after=`` have caught up. The check uses the
+Kafka client's statistics.
 """
 
 _HELD_SHARE: Final = 1 / 4
-"""The share of ``in_flight_records`` and ``in_flight_bytes`` for records in a long wait.
+"""The fraction of the in-flight limits that long-waiting records may use.
 
-`_LONG_HOLDS` lists these waits.
+The limits are ``in_flight_records`` and ``in_flight_bytes``. A record may wait long for a table or
+an async I/O call, for example. See `_LONG_HOLDS` for all reasons.
 """
 
 
@@ -222,7 +224,8 @@ class RecordIntake(EpochListener):
     def _find_paused_agents(self, at: InputPartition) -> set[bytes]:
         """Return ``b"agent <name>"`` for each paused agent that reads the partition ``at``.
 
-        Queued records list these strings in `QueuedRecordRun.lacking` until the agents resume.
+        These strings mark what queued records are waiting for. They stay in
+        `QueuedRecordRun.lacking` until the agents resume.
         """
         if not self.paused:
             return set()
@@ -245,9 +248,10 @@ class RecordIntake(EpochListener):
         self.calls.add_run(run)
 
     def _needs_backpressure(self, at: InputPartition, poll: PollThread) -> bool:
-        """Return whether to pause fetching a partition, because too many records are waiting.
+        """Return whether to pause fetching a partition, because too many records are queued.
 
-        Only records in a long wait (`_LONG_HOLDS`) count. Their limit is shared by all partitions.
+        The limit is shared by all partitions. It applies only to records that may wait a long time,
+        for example for a table (see `_LONG_HOLDS`).
         """
         flight = poll.flight
         if (
@@ -261,23 +265,27 @@ class RecordIntake(EpochListener):
         )
 
     def _compute_queue_usage(self, records: int, size_bytes: int) -> float:
-        """Return how much of the limits for waiting records is used.
+        """Return a record count and size as a fraction of the limits for queued records.
 
-        Above 1, a limit is exceeded.
+        Count and size have separate limits, and the larger fraction is returned. Above 1, a limit
+        is exceeded.
         """
         settings = self.context.settings
         records_share = records / settings.in_flight_records
         return max(records_share, size_bytes / int(settings.in_flight_bytes)) / _HELD_SHARE
 
     def _compute_queue_usage_of_records(self, queued: Iterable[QueuedRecordRun]) -> float:
-        """Return the fraction of the limit for waiting records that these records use."""
+        """Return how much of the queue capacity these records use, where 1 means all of it."""
         runs = [each.run for each in queued]
         return self._compute_queue_usage(
             sum([len(run) for run in runs]), sum([run.size_bytes for run in runs])
         )
 
     def _compute_total_queue_usage(self) -> float:
-        """Return the size of all long-waiting records, as a fraction of their limit."""
+        """Return how full the queues of all partitions are together, where 1 means full.
+
+        Only queues that may wait a long time, for example for a table, are included.
+        """
         return self._compute_queue_usage_of_records(
             [each for at in self.get_waiting_partitions(*_LONG_HOLDS) for each in at.queue]
         )
@@ -473,9 +481,10 @@ class RecordIntake(EpochListener):
         return min(count_leading_same_recipients(run), self._count_records_before_skipped(run))
 
     def _count_records_before_skipped(self, run: RecordRun) -> int:
-        """Return how many records at the start of ``run`` precede the first record to skip.
+        """Return the index of the first record in ``run`` that must be skipped.
 
-        If the first record must be skipped, return 1, so that this record is handled alone.
+        Return ``len(run)`` if there is none. Return 1 instead of 0, so that a record at the start
+        is handled alone.
         """
         exhausted = self.isolation.policy.get_exhausted_records(run.partition)
         left_out = self.context.upgrade.left_out.get(run.partition, ())
@@ -519,7 +528,10 @@ class RecordIntake(EpochListener):
     # -- aborts, and partitions that come and go --
 
     def resume_fetching(self, offsets: Mapping[Partition, Offset]) -> None:
-        """Resume fetching partitions at these offsets, unless an upgrade has suspended them."""
+        """Resume fetching partitions at these offsets.
+
+        Partitions that a blue/green upgrade has suspended stay suspended.
+        """
         is_fetched = self.context.upgrade.should_consume_topic
         self.suspended.difference_update(offsets)
         self.suspend_fetching(

@@ -78,8 +78,8 @@ def iter_schema_uses(
 ) -> Iterator[tuple[SchemaSerde, frozenset[SchemaAccessMode]]]:
     """Yield each Schema Registry serde of the app's topics, with its modes (read or write).
 
-    A topic counts as read-only unless an agent is known to write to it. The first send to such a
-    topic checks its schemas again.
+    A topic is assumed to be read-only unless an agent is known to write to it. If the app sends to
+    it anyway, the first send checks the topic's schemas again.
     """
     plans = get_topic_plans(app)
     found = [graph.get_agent_topics_and_tables(agent) for agent in app.agents.values()]

@@ -125,7 +125,10 @@ class TableWaitTracker:
         self._on_progress()
 
     def get_awaited_partitions(self, partition: Partition) -> list[Partition]:
-        """Return the table source partitions that must catch up before a partition is read."""
+        """Return the partitions that must catch up before ``partition``'s records are delivered.
+
+        They are the source partitions of the tables in an agent's ``after=`` option.
+        """
         topics = self.waits[partition.topic].materializers
         return [Partition(topic, partition.number) for topic in topics]
 
@@ -154,9 +157,9 @@ class TableWaitTracker:
         return count + late
 
     def _report_timeout(self, topic: str, wait: TableWaitRule, records: int) -> None:
-        """Add to a metric the number of records whose wait for a table timed out.
+        """Report in a metric that this many records timed out while waiting for a table.
 
-        Also log a warning at the first such timeout of each topic.
+        The first timeout of each topic also logs a warning.
         """
         self._context.metrics.update(metric_definitions.TABLE_WAITS_EXPIRED, records, topic)
         if topic in self._warned_topics:

@@ -86,9 +86,10 @@ if TYPE_CHECKING:
     from onceflow.engine.event_time.task_watermarks import TaskWatermarks
 
 RESPONSE_BYTES_MAX: Final = 4_000_000
-"""The maximum bytes of change notifications per right-table partition and transaction.
+"""The size limit for the foreign-key join responses that report right-table changes.
 
-This allows about 10,000 responses, or 50 ms during which no record is processed.
+The limit applies per right-table partition and transaction. It allows about 10,000 responses.
+Sending them takes about 50 ms, during which no record is processed.
 """
 
 _RESPONSE_OVERHEAD_BYTES: Final = 200
@@ -104,10 +105,10 @@ A small sample is enough, because a different partitioner puts most keys in the 
 """
 
 _PENDING_KEYS_MAX: Final = 1_000
-"""The maximum number of right-table keys whose backlog one transaction works on.
+"""How many right-table keys with unsent notifications one transaction handles at most.
 
-A key has a backlog if earlier transactions could not send its change to all left-table entries that
-reference it.
+In a foreign-key join, a change to a right-table key is sent to every left-table entry that
+references the key. If there are too many entries, later transactions send the rest.
 """
 
 
@@ -174,10 +175,10 @@ class ForeignKeySubscriberPartition(BackfillingPartition):
         return self.is_behind or super().is_dirty
 
     def next_backfill_subscribers(self) -> list[tuple[bytes, bytes]]:
-        """Advance the backfill, and return the subscribers to resend the right-table value to.
+        """Return the next batch of left-table entries that need their right-table value again.
 
-        Resending is needed because an application version without the join may have changed the
-        right table.
+        An application version without the join may have changed the right table. A backfill
+        therefore resends the values to all subscribed entries. Each call advances that backfill.
         """
         if self.backfill_position is None:
             return []
@@ -188,9 +189,10 @@ class ForeignKeySubscriberPartition(BackfillingPartition):
         return [(key, row) for key, row in self.take_backfill_batch(rows) if key not in changed]
 
     def read_pending_subscriber_ranges(self) -> dict[bytes, tuple[KeyRange, ...]]:
-        """Return the ranges of subscribers that still await a notification, by right-table key.
+        """Return which subscribers have not yet been notified of a right-table change.
 
-        The result has at most `_PENDING_KEYS_MAX` keys.
+        A subscriber is a left-table entry that references a right-table key. The result maps at
+        most `_PENDING_KEYS_MAX` right-table keys to ranges of their subscribers' store keys.
         """
         if not self.is_behind:
             return {}
@@ -206,7 +208,11 @@ class ForeignKeySubscriberPartition(BackfillingPartition):
         return {}
 
     def get_pending_subscriber_ranges(self, right_key: bytes) -> tuple[KeyRange, ...]:
-        """Return the ranges of subscribers not yet notified of a change to ``right_key``."""
+        """Return which subscribers have not yet been notified of a change to ``right_key``.
+
+        A subscriber is a left-table entry that references ``right_key``. The subscribers are
+        returned as ranges of store keys.
+        """
         if not self.is_behind:
             return ()
         row = self.store.get(self.codec.name, pack_pending_notification_key(right_key))
@@ -253,9 +259,10 @@ class _SubscriptionResponseBatch:
         key_ranges: tuple[KeyRange, ...],
         right: bytes | None,
     ) -> tuple[KeyRange, ...]:
-        """Add a response with the new value ``right`` for each subscriber in ``key_ranges``.
+        """Add a response with the new right-table value for each subscriber in ``key_ranges``.
 
-        Stop at the size limit of one transaction, and return the ranges that remain.
+        A subscriber is a left-table entry that references the changed entry. Stop at the size limit
+        of one transaction, and return the ranges that remain.
         """
         for place, (start, stop) in enumerate(key_ranges, 1):
             for row_key, version in subscribers.store.scan(subscribers.codec.name, start, stop):
@@ -272,7 +279,8 @@ def _find_changed_subscribed_keys(
 ) -> list[bytes]:
     """Return the right-table keys that changed in this transaction and have subscribers.
 
-    Only subscribers from before this transaction count.
+    A subscriber is a left-table entry that references the key. Subscribers added in this
+    transaction are ignored.
     """
     if subscribers.store.first_key(subscribers.codec.name) is None:
         return []
@@ -340,7 +348,11 @@ class ForeignKeyJoin(TableJoin):
         return ForeignKeyLeftTablePartition(joins, codec, number, store)
 
     def _register_agents(self) -> None:
-        """Register the agents that consume subscriptions and responses."""
+        """Register the join's two internal agents.
+
+        One stores the left table's subscriptions to right-table entries. The other stores the right
+        table's responses.
+        """
         state, subscribers = self.state, self.subscribers
 
         async def store_subscriptions(stream: Any) -> None:
@@ -451,9 +463,10 @@ class ForeignKeyJoin(TableJoin):
     def _get_stored_subscription(
         self, row: bytes, state: SubscriptionState | None
     ) -> ForeignKeySubscription | None:
-        """Return the subscription of a left-table entry that this transaction has not changed.
+        """Return an unchanged left-table entry's subscription to a right-table entry.
 
-        If ``state`` is None, the subscription is built from ``row``, the entry's stored value.
+        The subscription is taken from ``state``. If ``state`` is None, it is built from ``row``,
+        the left entry's stored value.
         """
         if state is not None:
             return state.subscription
@@ -541,8 +554,9 @@ class ForeignKeyJoin(TableJoin):
     def _collect_responses(self, number: int) -> _SubscriptionResponseBatch:
         """Return the responses that the right-table partition ``number`` must send now.
 
-        They answer new subscriptions, and notify existing subscribers of changed entries.
-        Notifications that exceed the size limit are stored for later transactions.
+        A response carries a right-table value to a subscribed left-table entry. One is due for a
+        new subscription, and whenever the value changes. Change notifications beyond the size limit
+        are stored for later transactions.
         """
         right = self.right.parts[number]
         subscribers = cast("ForeignKeySubscriberPartition", self.subscribers.parts[number])

@@ -53,9 +53,10 @@ from onceflow.state.window_key_codec import (
 
 _ROWS_MAX: Final = 64
 _ROWS_BYTES_MAX: Final = 64_000
-"""The size at which a join buffer row (a store entry with records of one key) is full.
+"""The size in bytes at which a row of a join buffer is full.
 
-Longer rows are slower to write, and shorter rows are slower to look up.
+A row is one state store entry that holds records with the same key. Longer rows are slower to
+write, and shorter rows are slower to look up.
 """
 
 JOINED_ROWS_PER_EPOCH: Final = 20_000
@@ -75,7 +76,10 @@ _RECORD_BYTES: Final = 300
 """Python's memory overhead per buffered record, excluding its value."""
 
 _CACHED_SEGMENTS_MAX: Final = 64
-"""How many recent segments (`JoinBufferTimeSegment`) a join buffer keeps on eviction."""
+"""How many `JoinBufferTimeSegment` objects a join buffer keeps when it clears its cache.
+
+The most recent ones are kept, without their cached rows.
+"""
 
 _CACHED_PLANS_MAX: Final = 1_024
 """The maximum number of cached `JoinLookupPlan` objects.
@@ -239,9 +243,10 @@ class JoinSideLookupPlan(NamedTuple):
 
 
 class JoinLookupPlan(NamedTuple):
-    """Specifies which parts of a join buffer the records of one time range use.
+    """Specifies where a stream-stream join buffers records and searches for their matches.
 
-    ``searches`` has one entry for each join side that the records belong to.
+    One plan serves all records in ``time_range``. ``searches`` has one entry for each join side
+    (left or right) that the records belong to.
     """
 
     time_range: BlockAlignedRange
@@ -296,10 +301,10 @@ class JoinBufferPartition(GraceWindowPartition):
     def plan_lookups(
         self, roles: tuple[JoinSideSpec, ...], times_ms: list[int]
     ) -> list[tuple[JoinLookupPlan, int]]:
-        """Return the lookup plans for records with these timestamps, as (plan, count) pairs.
+        """Plan where to buffer records with these timestamps, and where to search for matches.
 
-        Each plan covers the next ``count`` records. ``roles`` are the join sides that the records
-        belong to. Call `prefetch_rows` next.
+        Return (plan, count) pairs. Each plan covers the next ``count`` records. ``roles`` are the
+        join sides that the records belong to. Call `prefetch_rows` next.
         """
         found: list[tuple[JoinLookupPlan, int]] = []
         since_ms = until_ms = start = 0
@@ -487,7 +492,10 @@ class ExpiredJoinBufferBlocks(ClosedWindowCollector):
         self.closed_count += self.part.delete_block(row_key, self._rows_max - self.closed_count)
 
     def finish(self, *, is_left: bool) -> None:
-        """Set the partition's backlog flag if expired records may remain to be deleted."""
+        """Note whether expired records may be left for a later transaction to delete.
+
+        The answer is stored in the partition's ``backlog`` flag.
+        """
         del is_left
         # Records remain if the transaction ran out of time or reached its row limit.
         self.part.expiry.backlog = bool(self.stored) or self.closed_count >= self._rows_max

@@ -161,10 +161,10 @@ def restart_stale_backfills(
     counts: Mapping[str, int],
     starts: Mapping[Partition, PartitionStartPosition],
 ) -> None:
-    """Make a join recompute its results if an app version without the join has run meanwhile.
+    """Make table-table joins recompute their results if these may be out of date.
 
-    Such a version may have changed the joined tables. The partition takeover must then commit the
-    join's ``backfill_records``.
+    An application version without the join may have run and changed the joined tables. The worker
+    must then commit the join's ``backfill_records`` when it takes over the partitions.
     """
     of_joins = {str(topic) for join in joins for topic in join.topics}
     owners: dict[TaskId, set[Incarnation | None]] = defaultdict(set)
@@ -341,9 +341,10 @@ class TableJoin(ABC):
         await out.send(self.pairs, number, records, at_ms)
 
     def result_timestamp_ms(self, watermarks: TaskWatermarks, task: TaskId) -> int | None:
-        """Return the timestamp for a task's results: that of its newest input, or None if unknown.
+        """Return the timestamp to put on a task's join results, or None if it is unknown.
 
-        The results are therefore never late for tables that are fed by the same topics.
+        It is the event time of the task's newest input. The results are therefore never late for
+        tables that are fed by the same topics.
         """
         last_s = watermarks.progress.get_last_event_time_s
         # Perhaps only subscriptions or responses of other workers were read since the start.
@@ -401,9 +402,10 @@ class PrimaryKeyJoin(TableJoin):
 
 
 BACKFILL_KEY: Final = b"\x00begun"
-"""The store key that records how far a join has got in joining the existing entries.
+"""The store key under which a table-table join saves the progress of its backfill.
 
-It cannot collide with a table key, because table keys are JSON, which has no zero byte.
+A backfill joins the entries that the tables already contain. This key cannot collide with a table
+key, because table keys are JSON, which has no zero byte.
 """
 
 BACKFILL_PREFIX: Final = b"to "
@@ -414,19 +416,24 @@ _DEFINITION_KEY: Final = b"\x00terms"
 
 _SENT: Final = b"\x00sent "
 _SENT_STOP: Final = b"\x00sent!"
-"""The exclusive end of the store key range that holds hashes of emitted join results.
+"""The exclusive upper bound for scanning all store keys with the prefix ``_SENT``.
 
-Each hash is stored under the prefix ``_SENT`` followed by the key of the result.
+Each such key is ``_SENT`` followed by the key of an emitted join result. Its value is a hash of
+that result.
 """
 
 BACKFILL_ROWS_MAX: Final = 2_000
-"""How many existing entries per table a join backfills in one transaction (about 50 ms)."""
+"""The maximum number of entries per table that a join backfills in one transaction.
+
+A backfill joins the entries that the tables already contain. This many take about 50 ms.
+"""
 
 
 def prefix_key_with_type_hint(key: bytes, *rows: bytes | None) -> bytes:
-    """Return an encoded key, prefixed with its type hint, if any, for `JoinKeyCodec`.
+    """Prefix an encoded key with a hint of its Python type, for `JoinKeyCodec` to decode.
 
-    ``rows`` are the values stored for this key. The first that is not None supplies the hint.
+    ``rows`` are the values stored for this key. The hint is copied from the first value that is not
+    None. If that value has no hint, the key is returned unchanged.
     """
     row = next((row for row in rows if row is not None), b"")
     return key if read_leading_hint(row) is None else row[: len(row) - len(row.lstrip())] + key
@@ -532,10 +539,12 @@ class JoinStatePartition(BackfillingPartition):
     ) -> tuple[Iterable[bytes], Mapping[bytes, bytes | None]]:
         """Return the keys whose join result must be recomputed, and advance the backfill.
 
+        A backfill joins the entries that the tables already contain, one batch per transaction.
+
         Returns:
-            A pair (keys, hashes). The keys are ``changed`` plus the backfill's next batch. For each
-            key that the backfill had not reached, ``hashes`` has the hash of its last result. None
-            means that no result was sent.
+            A pair (keys, hashes). The keys are ``changed`` plus the backfill's next batch.
+            ``hashes`` covers only those keys that were not yet backfilled. It maps each to the hash
+            of its last result, or to None if no result was sent.
         """
         start = self.backfill_position
         if start is None:

@@ -87,14 +87,14 @@ class PendingSend:
     """An uncommitted send from a timer, task or web view, which has no input record.
 
     Fields:
-        abort_flag: is set only if a value on an in-memory channel caused the send. It shows whether
-            the transaction that produced that value was aborted.
+        abort_flag: None unless a value on an in-memory channel caused the send. The flag shows
+            whether that value came from an aborted transaction.
         position: the partition and offset from the latest delivery report. The transaction thread
             sets it before the commit returns.
         rejection: the broker's error if it rejected the send in the last attempt. The transaction
             thread sets it.
-        rejection_count: the number of rejections. The send fails at the second rejection. Brokers
-            reject whole batches, so another record may have caused the first rejection.
+        rejection_count: the number of rejections. The send fails only at the second rejection.
+            Brokers reject whole batches, so another record may have caused the first.
     """
 
     topic: str
@@ -140,9 +140,9 @@ class PendingSend:
 
     @property
     def is_repeated(self) -> bool:
-        """Whether this send is obsolete, because the transaction that caused it was aborted.
+        """Whether reprocessing will repeat this send, which makes this copy obsolete.
 
-        Reprocessing that transaction's input will make the send again.
+        This is the case if the transaction that caused the send was aborted.
         """
         return self.abort_flag is not None and self.abort_flag.is_aborted
 

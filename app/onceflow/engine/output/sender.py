@@ -397,8 +397,8 @@ class OutputRecordSender(EpochListener):
     def _check_timestamp(self, topic: str, ahead_ms: float) -> None:
         """Raise `SerializationError` if the broker would reject a record's timestamp.
 
-        ``ahead_ms`` is negative for the past. Log a warning if retention may soon delete the
-        record.
+        ``ahead_ms`` is how far the timestamp lies in the future, and is negative for a past time.
+        Log a warning if retention may soon delete the record.
         """
         if ahead_ms > TIMESTAMP_AHEAD_MAX_MS:
             limit_ms = self.topic_creator.timestamp_ahead_ms(topic)
@@ -593,10 +593,12 @@ class OutputRecordSender(EpochListener):
         return True
 
     def check_for_rejected_pending_sends(self, *, is_alone: bool) -> bool:
-        """Return whether a broker rejected a pending send (see `PendingSend`) in this transaction.
+        """Return whether a broker rejected a `PendingSend` in this transaction.
 
-        Pass ``is_alone=True`` if no other kind of send was rejected. The worker then stops if the
-        rejected send came from an in-memory channel.
+        Such a send has no input record. It comes from a timer, task, web view or in-memory channel.
+
+        Pass ``is_alone=True`` if no other kind of send was rejected. A rejected send from an
+        in-memory channel then stops the worker.
         """
         rejected = [entry for entry in self.in_epoch if entry.rejection is not None]
         for entry in rejected if is_alone else ():
@@ -632,7 +634,8 @@ class OutputRecordSender(EpochListener):
     def on_abort(self, ended: EpochEnded | None = None) -> None:
         """After an abort, queue the sends of timers, tasks and web views again, in order.
 
-        Sends that reprocessing will repeat are dropped, including those from in-memory channels.
+        A send is dropped instead if reprocessing will repeat it. This applies to sends that a value
+        on an in-memory channel caused.
         """
         del ended
         self.sent = 0
@@ -652,7 +655,10 @@ class OutputRecordSender(EpochListener):
                 entry.resolve()
 
     def fail_in_doubt_sends(self) -> None:
-        """Fail the futures of pending sends whose commit outcome cannot be determined."""
+        """Fail the futures of a transaction's sends when it is unknown whether it committed.
+
+        This affects the sends without an input record (`PendingSend`), such as a timer's.
+        """
         entries, self.in_epoch = self.in_epoch, []
         self.sent = 0
         self.sent_bytes = 0
@@ -708,8 +714,8 @@ def _classify_time_origin(time_class: type[float] | None) -> OutputTimestampOrig
 def can_send_batch(sender: OutputRecordSender) -> bool:
     """Return whether the caller may use `OutputRecordSender.send_batch`.
 
-    A batch needs a current input record, and cannot carry the headers that ``on_produce_message``
-    receivers may add.
+    The caller must be processing an input record. Faust's ``on_produce_message`` signal must have
+    no receivers, because they may add headers and a batch cannot carry those.
     """
     record = current_record()
     return (

@@ -35,15 +35,17 @@ _RECHECK_S = 1.0
 _INTERNAL_SUFFIXES = (REPARTITION_SUFFIX, PAIRS_SUFFIX, ROWS_SUFFIX, LEADER_SUFFIX)
 
 _MARGIN_S = 5.0
-"""Seconds beyond the session timeout that a starting worker waits out an app id conflict.
+"""Extra seconds that a starting worker waits for another program with its app id to leave.
 
-A killed worker can stay in the consumer group slightly longer than that timeout.
+They are added to the session timeout, because a killed worker can stay in the consumer group
+slightly longer than that timeout.
 """
 
 _SESSIONS_TO_WAIT = 3
-"""How many session timeouts a running worker tolerates another program with its app id.
+"""How long a running worker tolerates an app id conflict, in session timeouts.
 
-After that time, the worker stops. The delay lets the newly started program exit first.
+If another program uses the same app id for longer, the worker stops. The delay lets the newly
+started program exit first.
 """
 
 
@@ -59,7 +61,7 @@ class AppIdConflictDetector:
 
     def __post_init__(self) -> None:
         self._since_s: float | None = None
-        """The monotonic time at which the current conflict was first seen."""
+        """The monotonic time since which another program has been seen using this app id."""
         self._has_worked = False
 
     @property
@@ -99,7 +101,10 @@ class AppIdConflictDetector:
         )
 
     async def _find_conflicting_topics(self) -> list[str]:
-        """Return the input topics of another program that writes this worker's table partitions."""
+        """Return the input topics of any other program that conflicts with this worker.
+
+        A program conflicts if it has the same app id and writes to the same table partitions.
+        """
         context, counts = self.context, self.context.partition_counts
         tables = list_non_global_changelogs(self.state_registry)
         read = {topic for topic in counts if not topic.endswith(LEADER_SUFFIX)}
@@ -134,10 +139,11 @@ class AppIdConflictDetector:
     async def _find_partitions_of_other_writers(
         self, partitions: set[Partition], tables: frozenset[str]
     ) -> set[Partition]:
-        """Return the ``partitions`` last owned by another worker that writes any of ``tables``.
+        """Return those ``partitions`` whose last owner was another writer of these ``tables``.
 
-        A new program that has never owned its partitions is not reported, because that program must
-        exit, not this worker.
+        The owner must be another worker that writes at least one of the tables. A newly started
+        program has not owned a partition yet, so it is not reported. That program must exit, not
+        this worker.
         """
         if not partitions:
             return set()

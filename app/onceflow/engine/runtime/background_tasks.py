@@ -26,9 +26,10 @@ _FRAMEWORKS: Final = ("faust.", "mode.", "onceflow.engine.")
 """The module prefixes that identify service tasks of Faust, mode and onceflow itself."""
 
 _until_active: ContextVar[Callable[[], Awaitable[None]] | None] = ContextVar("active", default=None)
-"""Holds the function that `wait_until_active` awaits.
+"""A context variable with the function that `wait_until_active` calls in order to wait.
 
-It is set in the background tasks that keep running while this app version is inactive.
+In a blue/green upgrade, some background tasks keep running while their application version is
+inactive. The variable is set in those tasks.
 """
 
 
@@ -81,7 +82,11 @@ class BackgroundTaskController:
     def _wrap_with_active_wait(
         self, task: Callable[[], Awaitable[Any]]
     ) -> Callable[[], Awaitable[Any]]:
-        """Wrap a task so that `wait_until_active` takes effect inside it."""
+        """Wrap a background task so that it can wait for its app version to become active.
+
+        The task does so by calling `wait_until_active`, during a blue/green upgrade. Outside a
+        wrapped task, that function returns immediately.
+        """
 
         @wraps(task)
         async def run() -> Any:
@@ -91,7 +96,10 @@ class BackgroundTaskController:
         return run
 
     def apply_role(self) -> None:
-        """Start or cancel the leader-only tasks when an upgrade changes this version's role."""
+        """Start or cancel the ``on_leader=True`` tasks after a blue/green role change.
+
+        These tasks run only while this application version is the active one.
+        """
         self._role_changed.set()
 
     async def _wait_for_role(self, condition: Callable[[], bool]) -> None:

@@ -332,8 +332,9 @@ class EngineComponents:
         )
 
     def _create_watchers(self) -> None:
-        """Create the components that watch topics and the consumer group. Also collect the checks
-        that run before partitions are taken over.
+        """Create the components that watch topics and the consumer group.
+
+        Also collect the checks that run before this worker takes over partitions.
         """
         context, state_registry, clients = self.context, self.state_registry, self.clients
         witnesses = ProbePartitionSelector(

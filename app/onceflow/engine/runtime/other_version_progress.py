@@ -1,6 +1,7 @@
 """Reads how far the other application version has progressed in a blue/green upgrade.
 
-A version needs this information while it is draining or is the standby version.
+A version needs this information while it is draining, and while it is the standby (the version that
+is not active).
 """
 
 from __future__ import annotations
@@ -43,10 +44,10 @@ if TYPE_CHECKING:
 
 
 class _PendingReadLimits(NamedTuple):
-    """Read limits that do not apply yet, for the standby version of a blue/green upgrade.
+    """Input offsets that the standby version may read up to, once its tables have caught up.
 
-    ``limits`` holds the input offsets up to which the standby may read next. They apply once the
-    standby has copied the active version's changelogs up to the offsets in ``ends``.
+    In a blue/green upgrade, the standby version copies the active version's changelogs. When it has
+    copied them up to the offsets in ``ends``, it may read its input up to ``limits``.
     """
 
     limits: Mapping[Partition, int]
@@ -94,14 +95,19 @@ class PeerVersionTracker:
         )
 
     def reset_read_limits(self) -> None:
-        """Pause a standby's input after a rebalance, until its table copies are rechecked."""
+        """Pause the input of the standby version in a blue/green upgrade, after a rebalance.
+
+        The standby keeps copies of the active version's tables. It resumes reading once these
+        copies have been checked again.
+        """
         self._pending = None
         self._upgrade.limits = dict.fromkeys(self._upgrade.limits, 0)
 
     async def refresh(self, role: UpgradeRole, other_metadata: MetadataRecords) -> None:
-        """Read the other version's progress, and update the upgrade plan and the read limits.
+        """Read the progress of the other application version in a blue/green upgrade.
 
-        Call this before ``role`` takes effect.
+        Then update the upgrade plan, and the offsets up to which this version may read. Call this
+        before this version's ``role`` takes effect.
 
         Raises:
             ConfigError: this application version cannot build correct state.
@@ -148,9 +154,10 @@ class PeerVersionTracker:
         return {each: at for each, at in found.items() if each.topic in read or not read}
 
     async def _fetch_log_starts(self) -> dict[Partition, ActiveVersionPosition]:
-        """Return the log start offsets of the partitions that the standby does not read yet.
+        """Return the log start offsets of the input partitions that are not being read yet.
 
-        The offsets are fetched each time, because retention may advance them.
+        This is for the standby version of a blue/green upgrade. The offsets are fetched each time,
+        because retention may advance them.
         """
         plan = self._upgrade.plan
         topics = plan.expendable_topics - plan.skipped
@@ -161,9 +168,11 @@ class PeerVersionTracker:
         }
 
     async def _advance_read_limits(self, limits: Mapping[Partition, int]) -> None:
-        """Let the standby version read up to ``limits`` once its table copies have caught up.
+        """Let the standby version of a blue/green upgrade read its input up to ``limits``.
 
-        Its agents then see every table entry that the active version had at the same record.
+        The limits apply only once the standby's copies of the active version's tables have caught
+        up. The standby's agents then see every table entry that the active version had at the same
+        record.
         """
         if self._pending is None:
             if limits == self._upgrade.limits or not self._upgrade.is_role_verified:
@@ -178,7 +187,10 @@ class PeerVersionTracker:
                 self._pending, self._upgrade.limits = None, pending.limits
 
     def _list_shared_changelogs(self) -> list[Partition]:
-        """Return the active version's changelog partitions for tables that the standby reads."""
+        """Return the changelog partitions of the tables shared in a blue/green upgrade.
+
+        The active application version writes these tables, and the standby version reads them.
+        """
         plan, tasks = self._upgrade.plan, self.tasks.open
         global_tables = {
             table.name for table in self.state_registry.list_tables() if table.is_global

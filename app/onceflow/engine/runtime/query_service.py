@@ -80,7 +80,10 @@ if TYPE_CHECKING:
 _FOREVER_MS = 1 << 61
 
 _DIRECTORY_RELOAD_S = 0.2
-"""The minimum time between two reloads of the worker addresses when an address is missing."""
+"""The minimum number of seconds between two reloads of the other workers' addresses.
+
+They are reloaded when a query must be forwarded to a worker whose address is unknown.
+"""
 
 
 class QueryTarget(NamedTuple):
@@ -264,7 +267,10 @@ class QueryService(EpochListener):
 
     @property
     def can_serve_strong_reads(self) -> bool:
-        """Whether this worker can serve strong reads. They need the offset backup topic."""
+        """Whether this worker can serve strongly consistent reads.
+
+        Such reads need the app's offset backup topic to be enabled.
+        """
         return self.offset_backup.is_enabled
 
     def resolve_queried_table(self, table: str) -> QueryTarget:
@@ -413,8 +419,9 @@ class QueryService(EpochListener):
         return found
 
     async def _search_owner(self, target: QueryTarget, number: int) -> None:
-        """Query a reassigned partition repeatedly until its new owner responds. All waiting queries
-        share this search.
+        """Find the new owner of a reassigned partition, by querying until a worker responds.
+
+        All queries that wait for the partition share this search.
         """
         until_s = env.monotonic() + STATE_WAIT_S_MAX
         probe = StateQuery(target.name, limit=1)
@@ -473,9 +480,10 @@ class QueryService(EpochListener):
         return here, others
 
     def is_partition_local(self, target: QueryTarget, number: int) -> bool:
-        """Return whether this worker currently owns a table partition and can answer for it.
+        """Return whether this worker owns a table partition and can answer queries for it.
 
-        It cannot answer until its takeover commits, because it has no committed offsets to report.
+        A newly assigned partition counts only after its takeover has committed. Before that, the
+        worker has no committed offsets to report.
         """
         task = self.tasks.open.get(TaskId(target.partition_count, number))
         if task is None or number not in target.source.parts:
@@ -488,8 +496,8 @@ class QueryService(EpochListener):
     ) -> StoredTablePartition | None:
         """Return the local store from which a query may read a partition, or None.
 
-        If this worker does not own the partition, only an eventual read may use a local copy, which
-        may be stale.
+        This worker may have a stale copy of a partition that it does not own. Only an eventually
+        consistent read may use such a copy.
         """
         store = self.tasks.get_store(TaskId(target.partition_count, number))
         if store is not None and self.is_partition_local(target, number):
@@ -604,17 +612,18 @@ class QueryService(EpochListener):
         return proof is PartitionOwnershipStatus.OURS
 
     def get_ownership_check_partition(self, task: TaskId) -> Partition | None:
-        """Return the input partition whose committed offset metadata names the task's owner.
+        """Return the input partition to check in order to learn which worker owns ``task``.
 
-        Return None if the task is not open on this worker.
+        The owner is stored in the metadata of that partition's committed offset. Return None if the
+        task is not open on this worker.
         """
         here = self.tasks.open.get(task)
         return None if here is None else min(here.partitions)
 
     def get_ownership_from_marker(self, marker: CommitMarker | None) -> PartitionOwnershipStatus:
-        """Return whether the metadata of a committed offset names this worker as the owner.
+        """Return a partition's ownership status, such as ``OURS`` or ``OTHER_OWNER``.
 
-        The result is a `PartitionOwnershipStatus`.
+        The status is derived from ``marker``, the metadata of the partition's committed offset.
         """
         return evaluate_partition_ownership(
             marker, self.context.incarnation, self.get_epochs().transactions.begun
@@ -662,7 +671,7 @@ class QueryService(EpochListener):
     async def _get_endpoint(self, owner: Incarnation) -> WorkerEndpoint | None:
         """Return another worker's addresses, or None if they are unknown.
 
-        For example, the addresses are unknown for workers that run an earlier version.
+        For example, the addresses are unknown for workers that run an earlier onceflow version.
         """
         now_s = env.monotonic()
         if (
@@ -674,7 +683,7 @@ class QueryService(EpochListener):
         return self.directory.workers.get(owner)
 
     async def refresh_directory(self) -> None:
-        """Reload the worker directory from the offset backup topic."""
+        """Reload the list of workers and their addresses from the offset backup topic."""
         self.directory = await self.offset_backup.read_worker_directory()
 
     async def _forward_query(
@@ -717,7 +726,7 @@ class QueryService(EpochListener):
             return []
 
     def _forget_owner(self, target: QueryTarget, numbers: Iterable[int]) -> None:
-        """Drop the cached owners of these partitions, which may have stopped."""
+        """Forget which workers own these partitions, because those workers may have stopped."""
         for number in numbers:
             self._owners.pop(TaskId(target.partition_count, number), None)
 
@@ -778,9 +787,10 @@ def _build_row_filter(query: StateQuery) -> RowFilter:
 def _extend_filter_to_equal_keys(
     row_filter: RowFilter, query: StateQuery, copy: StoredTablePartition, shape: RowDecoder
 ) -> RowFilter:
-    """Return a row filter for the stored keys that equal the query's ``equal_to=``, if set.
+    """Return ``row_filter``, set to match the key in the query's ``equal_to=`` parameter.
 
-    Keys that are equal in Python may have different encodings in the store.
+    Keys that are equal in Python may have different encodings in the store, and the filter matches
+    them all. Without ``equal_to=``, the filter is returned unchanged.
     """
     if not query.equal_to:
         return row_filter

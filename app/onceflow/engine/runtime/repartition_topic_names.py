@@ -57,9 +57,10 @@ def get_group_by_topic_prefixes(context: WorkerContext) -> tuple[str, str]:
 
 
 def _find_required_name_form(context: WorkerContext, existing: Collection[str]) -> str:
-    """Return the naming scheme ("long" or "short") of the existing repartition topics.
+    """Return the naming scheme to switch to, so that the existing repartition topics are used.
 
-    Return "" if the current scheme fits.
+    The result is "long" (names contain the app id twice), "short" (once), or "" if no switch is
+    needed.
     """
     names = context.other_names
     others = {*names.values()} - context.repartition_topics
@@ -118,7 +119,8 @@ def adopt_repartition_names(components: EngineComponents, command: Sequence[str]
 
 
 def may_need_other_repartition_names(context: WorkerContext) -> bool:
-    """Return whether the repartition topics may exist under other names. Only then is it worth
-    connecting to Kafka to check.
+    """Return whether the repartition topics may exist in Kafka under different names.
+
+    Only then is it worth connecting to Kafka to check.
     """
     return context.app.conf.version > 1 and not context.settings.predecessor

@@ -66,12 +66,12 @@ log = EventLogger(__name__)
 _IDLE_S = 4.0
 """How often, in seconds, an idle worker runs its housekeeping, including the stall check.
 
-It must stay below the most time that the stall detector counts between two checks, or stalls would
-be underestimated.
+The stall detector counts at most `CHECK_GAP_S_MAX` seconds between two checks. This interval must
+be shorter, or stalls would be underestimated.
 """
 
 _METRICS_FRESH_S = 1.0
-"""How long measurements are reused for metrics and status requests."""
+"""How many seconds measured values stay cached for metrics and status page requests."""
 
 _METRICS_REFRESH_S = 60.0
 """How often, in seconds, metrics are updated even if no client requests them.

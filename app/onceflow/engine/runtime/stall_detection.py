@@ -128,9 +128,9 @@ class WorkerStallMonitor:
         return waiting
 
     def _count_progress_of_awaited_partitions(self, committed: Mapping[Partition, Offset]) -> None:
-        """Count a waiting partition as progressing if the partitions that it waits for progress.
+        """Keep a partition from being reported as stalled while it waits for other partitions.
 
-        This keeps such a partition from being reported as stalled.
+        Progress in those other partitions is counted as progress of the waiting partition.
         """
         intake = self.intake
         # Backpressure stops all fetching, so a partition may wait for any other partition.

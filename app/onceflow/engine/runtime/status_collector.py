@@ -216,9 +216,9 @@ class StatusCollector(EpochListener):
             await asyncio.sleep(CLUSTER_POLL_INTERVAL_S)
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Update the metrics and the health status after a commit.
+        """Update the health status and the metrics after a commit.
 
-        The metrics count the records produced, and store each task's last commit time.
+        The metrics are the number of records produced and each task's last commit time.
         """
         runtime = self._runtime
         self.on_abort(ended)
@@ -230,7 +230,10 @@ class StatusCollector(EpochListener):
             )
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Add the records that the ended transaction produced to the per-topic metrics."""
+        """Update the per-topic count of produced records when a transaction ends.
+
+        This runs after an abort, and `on_commit` calls it too.
+        """
         del ended
         for topic, records in self._runtime.sender.take_produced_counts():
             self._runtime.context.metrics.update(

@@ -96,9 +96,9 @@ class DownstreamWindowFinder:
     def find_closing_schedules(
         self, topics: Iterable[str]
     ) -> dict[str, frozenset[WindowClosingSchedule]]:
-        """Map each topic to the times at which the windows that it feeds may close.
+        """Return the times at which windows may close, for the windows that each topic feeds.
 
-        Topics that feed no windows are left out.
+        The result is keyed by topic. A topic is left out if its records reach no window.
         """
         self._readers = defaultdict(set)
         for cursor in self.gate.cursors:
@@ -165,7 +165,7 @@ def _get_output_topics(reached: Any) -> list[str]:
 
 
 def _get_closing_schedule(table: Any) -> WindowClosingSchedule:
-    """Return the periodic schedule of event times at which a table's windows can close."""
+    """Return the event times at which a table's windows can close, as an origin and a step."""
     if isinstance(table, WindowedAggregate):
         spec = table.spec
         is_fixed = spec.gap_ms is None and table.follows_clock
@@ -351,8 +351,8 @@ class BoundedRunDriver:
     async def _close_local_windows(self) -> None:
         """Close all of this worker's windows at the end of a bounded run.
 
-        This includes the windows that their results open. A timer that keeps rescheduling itself
-        fires only a limited number of times.
+        The result of a closed window may open another window, which is closed too. A timer that
+        keeps rescheduling itself fires only a limited number of times.
         """
         watermarks = self.tasks.watermarks
         # Windows that the input has passed close together; stepwise would take much longer.
@@ -420,8 +420,9 @@ class BoundedRunDriver:
     ) -> dict[FeedingTopics, int]:
         """Wait until emitted window results are processed, then return the watermark limits.
 
-        ``awaited`` are the topics that carry these results. Each limit is the highest watermark
-        allowed for a downstream table, keyed by the table's input topics.
+        ``awaited`` are the topics that carry these results. A downstream table reads the results,
+        and its watermark must not pass its limit. The limits are keyed by each such table's input
+        topics.
         """
         if not chained.has_downstream_tables or not awaited:
             return {}
@@ -518,9 +519,10 @@ class BoundedRunDriver:
 def _limit_closing_to_first_results(
     closing: WindowClosingTargetWatermark, chained: DownstreamWatermarkLimiter
 ) -> None:
-    """Limit ``closing`` so that downstream windows miss no results of a columnar aggregate.
+    """Keep the watermark from passing the next window close of a columnar aggregate.
 
-    The watermark then advances only until the aggregate's next window closes.
+    Otherwise downstream windows could close before the aggregate's results reach them. The limit is
+    set on ``closing``, the watermark's target at the end of a bounded run.
     """
     for table, feeds, first_ms in chained.iter_first_due_times():
         if isinstance(table, WindowedAggregate) and first_ms <= closing.get_watermark_limit_ms(

@@ -88,8 +88,9 @@ class TopicChangeWatcher:
         }
 
     async def check_all(self, cluster_id: str = "") -> None:
-        """Check that no topic has been recreated or changed since its id was recorded. If
-        ``cluster_id`` is given, also check that the cluster is the same.
+        """Check that no topic was recreated or changed since `pin_topic_ids` saved its id.
+
+        If ``cluster_id`` is given, also check that the cluster is the same.
         """
         if self._pins is None:
             return
@@ -116,7 +117,10 @@ class TopicChangeWatcher:
             self._check_offset_backup_id(found[name])
 
     async def _refresh_metadata(self) -> None:
-        """Reload the paused agents and the format of typed keys from the offset backup topic."""
+        """Reload two settings that the app stores in its offset backup topic.
+
+        They say which agents are paused, and how typed keys are encoded.
+        """
         backup, partition = self.offset_backup, Partition(self.offset_backup.topic, 0)
         if backup.is_enabled:
             if (await self.clients.admin.fetch_end_offsets([partition]))[

@@ -214,7 +214,10 @@ class Topology:
 
     @property
     def joined(self) -> Mapping[str, str]:
-        """Maps the id of each internal topic, agent and table of a join to ``join:<name>``."""
+        """Maps each node that is part of a join to the join's id, ``join:<name>``.
+
+        The keys are the node ids of the join's internal topics, agents and tables.
+        """
         parts = {part: f"join:{join.name}" for join in self.joins for part in join.parts}
         logs = (edge for edge in self.edges if edge.kind is EdgeKind.LOGS and edge.start in parts)
         return {**parts, **{edge.end: parts[edge.start] for edge in logs}}
@@ -244,7 +247,7 @@ class Topology:
         )
 
     def get_table_source_topics(self, table: TableNode) -> frozenset[str]:
-        """Return the names of the topics read by agents that use the table."""
+        """Return the input topics of the agents that use ``table``, by name."""
         users = {edge.start for edge in self.edges if edge.end == f"table:{table.name}"}
         return frozenset(
             edge.start.partition(":")[2]

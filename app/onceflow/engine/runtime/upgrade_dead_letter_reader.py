@@ -46,9 +46,10 @@ The result is empty if the version's offset backup topic does not exist.
 
 
 class AppVersionHistoryEntry(NamedTuple):
-    """The agent names and metadata records of a current or former active application version.
+    """Describes an application version that is or was active in a blue/green upgrade.
 
-    ``metadata`` is empty if the version's topics were deleted.
+    It holds the version's agent names and metadata records. ``metadata`` is empty if the version's
+    topics were deleted.
     """
 
     agents: AgentNames
@@ -68,7 +69,7 @@ async def _read_version_metadata(clients: KafkaClients, version: str) -> Metadat
 def _read_to_end(
     clients: KafkaClients, starts: Mapping[Partition, int], take: Callable[[RecordRun], None]
 ) -> dict[Partition, int]:
-    """Pass each batch from the offsets in ``starts`` to the partitions' ends to ``take``.
+    """Read partitions from ``starts`` to their ends, and call ``take`` with each batch.
 
     Return the final read positions. This function blocks.
     """
@@ -79,9 +80,9 @@ def _read_to_end(
 
 
 def get_previously_active_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
-    """Return the formerly active application versions that these metadata records list.
+    """Return the application versions that were active earlier, according to ``metadata``.
 
-    The result maps each version's id to a mapping from its agent names to their current names.
+    The result has the form ``{version id: {agent's name in that version: its current name}}``.
     """
     info, former = find_version_info(metadata), find_former_versions(metadata)
     if info.after:  # Release c43723ae records only the direct predecessor.
@@ -104,8 +105,8 @@ async def read_version_history(
 ) -> dict[str, AppVersionHistoryEntry]:
     """Return an application version and all versions that were active before it.
 
-    The most recent version comes first. ``renamed`` maps the agent names of ``version`` to the
-    caller's agent names, for the agents that were renamed.
+    The most recent version comes first. Agents may have been renamed since ``version``. ``renamed``
+    maps their names in ``version`` to their names in the caller's version.
     """
     found = {version: AppVersionHistoryEntry(_add_unrenamed_agents(renamed, metadata), metadata)}
     waiting = [version]
@@ -176,8 +177,9 @@ class StandbySkippedRecordTracker:
         self._upgrade = upgrade
         self._active: DeadLetterReader | None = None
         self._loaded: object = None
-        """The active application version's id, agents and earlier versions at the last `refresh`.
+        """What the last `refresh` knew about the active version of a blue/green upgrade.
 
+        The tuple holds that version's id, its agents, and the versions that were active before it.
         If any of these change, all dead-letter queues are read again.
         """
         self._failures: list[DeadLetterLocation] = []
@@ -187,13 +189,18 @@ class StandbySkippedRecordTracker:
         Permanent records never change, and are kept even after their version is deleted.
         """
         self._permanent_records: MetadataRecords | None = None
-        """The permanent metadata records from which `UpgradeState.left_out` was last computed."""
+        """The metadata records that were last used to compute which input records to skip.
+
+        Only permanent metadata records are used, which outlive their application version. The
+        result of the computation is `UpgradeState.left_out`.
+        """
 
     async def refresh(self, other: str, other_metadata: MetadataRecords) -> None:
-        """Read the active version's new dead-letter records, so that the standby skips their input.
+        """Find the input records that the active version has dead-lettered since the last call.
 
-        ``other`` is the active application version's id. The first call also reads the dead-letter
-        queues of the versions that were active before it.
+        In a blue/green upgrade, the standby version must skip these records. ``other`` is the
+        active version's id. The first call also reads the dead-letter queues of the versions that
+        were active earlier.
 
         Call this method after reading the active version's offsets, and after setting
         `UpgradeState.names`.
@@ -220,8 +227,9 @@ class StandbySkippedRecordTracker:
     async def _read_inactive_version_dead_letters(
         self, other: str, other_metadata: MetadataRecords
     ) -> DeadLetterReader:
-        """Read the dead letters of all inactive versions. Return a reader for the active version's
-        dead-letter queue.
+        """Read the dead-letter queues of all application versions that were active earlier.
+
+        Return a reader for the dead-letter queue of ``other``, the version that is active now.
         """
         clients, upgrade = self._clients, self._upgrade
         read = partial(_read_version_metadata, clients)

@@ -151,8 +151,9 @@ def _describe_table_kind(table: StoredTable, context: WorkerContext) -> dict[str
 
 
 def _describe_table_types(table: StoredTable, context: WorkerContext) -> dict[str, str]:
-    """Describe a table's key and value types, serializers and source topics. The fields of a class
-    are not part of the description.
+    """Describe a table's key and value types, serializers and source topics.
+
+    If a type is a class, its fields are not described.
     """
     if isinstance(table, DormantTimers | StreamJoinBufferTable):
         return {}

@@ -53,8 +53,10 @@ if TYPE_CHECKING:
 
 
 class StandbyPlanner:
-    """Plans which tables a standby version copies or computes during an upgrade. It stores the plan
-    and this version's table definitions in `UpgradeState`.
+    """Plans how the standby version of a blue/green upgrade fills each of its tables.
+
+    A table is either copied from the active version or computed from the input. The plan and this
+    version's table definitions are stored in `UpgradeState`.
     """
 
     def __init__(
@@ -84,9 +86,11 @@ class StandbyPlanner:
         metadata: MetadataRecords,
         predecessor_metadata: MetadataRecords | None,
     ) -> None:
-        """Decide whether to copy or rebuild the previous version's tables, and set the manifest.
+        """Decide whether to copy or rebuild the previous application version's tables.
 
-        The decision is final once this version has been active.
+        The decision is final once this version has been active in a blue/green upgrade. Also set
+        the manifest, which is this version's published description of its tables, agents and
+        topics.
 
         Args:
             role: this version's upgrade role.
@@ -146,7 +150,10 @@ class StandbyPlanner:
             )
 
     def _check_no_rebuild_after_activation(self, manifest: Manifest) -> None:
-        """Raise `ConfigError` if ``rebuild=`` gained tables after this version went active."""
+        """Raise `ConfigError` if tables were added to the ``rebuild=`` setting too late.
+
+        In a blue/green upgrade, it is too late once this application version has been active.
+        """
         if added := sorted({*self._resolve_rebuild_setting()} - {*manifest.rebuild}):
             raise ConfigError(
                 f"{self._app_id} has already been active, so it cannot rebuild {', '.join(added)} "
@@ -155,8 +162,10 @@ class StandbyPlanner:
             )
 
     def _resolve_rebuild_setting(self) -> tuple[str, ...]:
-        """Return the table names in the ``rebuild`` setting. An internal table is replaced by the
-        join or table that it belongs to.
+        """Return the table names in the ``rebuild`` setting.
+
+        If a name refers to an internal table, the name of the join or table that owns it is
+        returned instead.
         """
         tables, rebuild = (
             build_table_definitions(self._context, self._state_registry),
@@ -171,8 +180,9 @@ class StandbyPlanner:
         return tuple(sorted({tables[name].owner or name for name in rebuild}))
 
     def _inherit_partition_counts(self, pairing: UpgradeVersionPair) -> None:
-        """Give new internal topics the same partition counts as in the previous version. A rescale
-        may have changed those counts.
+        """Give new internal topics the partition counts of the previous application version.
+
+        A rescale may have changed those counts.
         """
         predecessor = pairing.active
         rebuilt = (
@@ -304,9 +314,10 @@ class StandbyPlanner:
 def _match_join_table_names(
     own: Manifest, other: Manifest, app_ids: Collection[str]
 ) -> dict[str, str]:
-    """Map this version's internal join tables to their names in the other app version.
+    """Map the names of internal join tables to their names in the other application version.
 
-    Only tables whose generated names differ just in the application id are included.
+    These names are generated, and may contain the application id. Two names are paired only if they
+    differ in nothing but that id.
     """
 
     def strip_app_ids(name: str) -> str:

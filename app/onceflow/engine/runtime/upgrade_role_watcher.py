@@ -73,7 +73,7 @@ log = EventLogger(__name__)
 T = TypeVar("T")
 
 ROLE_POLL_S: Final = 1.0
-"""How often a worker checks whether its role has changed."""
+"""How often, in seconds, a worker checks whether its blue/green upgrade role has changed."""
 
 _FAST_POLL_MS: Final = 100
 """How often a worker checks its upgrade role shortly after the role has changed."""
@@ -107,9 +107,9 @@ _CANCELLED: Final = {
     (UpgradeStage.DRAINING, UpgradeStage.ACTIVE),
     (UpgradeStage.READY, UpgradeStage.SHADOW),
 }
-"""The changes of upgrade stage that show that a blue/green cutover was cancelled.
+"""The stage transitions that mean that a blue/green cutover was cancelled.
 
-Each item is a pair (stage before, stage after) of one application version.
+Each item is a pair (stage before, stage after), such as from DRAINING back to ACTIVE.
 """
 
 
@@ -187,10 +187,11 @@ class UpgradeRoleWatcher:
         upgrade.adopt_latest_role()
 
     async def _read_peer_metadata(self, role: UpgradeRole) -> MetadataRecords:
-        """Return the metadata records of the other application version in an upgrade.
+        """Return the metadata records of the other application version in a blue/green upgrade.
 
-        The result is empty if there is no other version. If this version is active, it is also
-        empty if the other version's topic is missing or inaccessible.
+        The result is empty if there is no other version. An active version does not depend on the
+        other one. It therefore also gets an empty result if the other version's topic is missing or
+        inaccessible.
         """
         if not role.other:
             return {}
@@ -303,9 +304,10 @@ class UpgradeRoleWatcher:
             self.inbox.spawn(self._verify_role_after_takeover(self._claims))
 
     async def _verify_role_after_takeover(self, claim: int) -> None:
-        """Reread the upgrade role once takeover number ``claim`` commits, and resume processing.
+        """Wait for a partition takeover to commit, reread the upgrade role, and resume processing.
 
-        Processing stays paused if a newer takeover has started.
+        ``claim`` is the takeover's sequence number. Processing stays paused if a newer takeover has
+        started.
         """
         await self.get_epochs().ready.wait()
         await self._retry_while_offsets_pending(
@@ -337,7 +339,7 @@ class UpgradeRoleWatcher:
         self.peer.close()
 
     async def poll_role(self) -> None:
-        """Read this version's role and the other version's progress.
+        """Read this version's role in a blue/green upgrade, and the other version's progress.
 
         Raises:
             Unreachable: Kafka does not answer.

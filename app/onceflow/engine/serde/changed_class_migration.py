@@ -60,8 +60,10 @@ def restore_with_changed_class(
 def _iter_extra_members(
     layout: InstanceStateAccessor, known_names: Container[str], stored: dict[str, Any]
 ) -> Iterator[tuple[str, Any]]:
-    """Yield the stored attributes that are not declared fields. Fields that were removed from the
-    class are dropped.
+    """Yield an object's stored extra attributes, which its class does not declare as fields.
+
+    A former field that was removed from the class is not treated as an extra attribute, unless the
+    class accepts extra fields.
     """
     for name, member in stored.items():
         if name.startswith((ATTRIBUTE, EXTRA)):

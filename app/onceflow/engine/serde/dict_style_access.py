@@ -42,9 +42,9 @@ class AttributeDict(dict[str, Any]):
 class _InstanceOnlyMethod:
     """A descriptor for a method that is visible on instances but not on their class.
 
-    On the class, it could be mistaken for a field's default value. ``rivals`` names the methods
-    whose behaviour it would change, such as ``__getattr__``. A class that defines a rival hides the
-    method on instances too.
+    On the class, the method could be mistaken for a field's default value. The method could also
+    interfere with methods of the class, such as ``__getattr__``. If the class defines any method
+    listed in ``rivals``, this method is hidden on instances too.
     """
 
     def __init__(self, name: str, function: Callable[..., Any], *rivals: str) -> None:
@@ -63,7 +63,10 @@ class _InstanceOnlyMethod:
 
 
 def _defines_any_method(row: Any, *names: str) -> bool:
-    """Return whether an object's class has any of these methods. Pydantic's own do not count."""
+    """Return whether an object's class defines or inherits any of these methods.
+
+    Methods inherited from pydantic's base classes are ignored.
+    """
     owners = (cls for cls in row.__class__.__mro__ if not cls.__module__.startswith("pydantic."))
     return any(vars(cls).get(name) is not None for cls in owners for name in names)
 

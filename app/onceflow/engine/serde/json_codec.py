@@ -40,7 +40,8 @@ JSON_OPTIONS = orjson.OPT_NON_STR_KEYS | orjson.OPT_UTC_Z
 _EXTERNAL_OPTIONS = JSON_OPTIONS | orjson.OPT_PASSTHROUGH_DATACLASS
 """The orjson options for JSON that other programs read, such as topic values.
 
-They make orjson pass dataclasses to the conversion function.
+With these options, orjson does not encode dataclasses itself. It passes them to its ``default``
+callback.
 """
 
 _STRING_KEY_OPTIONS = _EXTERNAL_OPTIONS & ~orjson.OPT_NON_STR_KEYS
@@ -112,13 +113,14 @@ def convert_unsupported_json_value(form: PlainDataConverter, value: Any) -> Any:
 
 
 def write_json(value: Any, convert: Callable[[Any], Any] = _as_external) -> bytes:
-    """Encode a value as JSON. Integers may have any size. NaN and infinity are written as Python
-    writes them.
+    """Encode a value as JSON.
 
-    ``convert`` converts unsupported objects, by default to their public external form.
+    Integers may have any size. NaN and infinity are written as Python's `json` module writes them.
+    ``convert`` is called for objects that JSON does not support. By default, it gives them the form
+    that other programs read.
 
     Raises:
-        TypeError: JSON has no form for a part of the value.
+        TypeError: a part of the value cannot be represented in JSON.
     """
     try:
         text = copy_bytes_to_free_spare_buffer(orjson.dumps(value, convert, _STRING_KEY_OPTIONS))
@@ -315,7 +317,11 @@ def _install_time_parser(model: type[Any]) -> None:
 
 
 def has_custom_decoding(record: type[Any]) -> bool:
-    """Return whether decoding a `faust.Record` class needs more than matching field names."""
+    """Return whether a `faust.Record` class customizes how it is decoded.
+
+    It does if it has polymorphic fields, its own ``from_data``, or a field with a different input
+    name.
+    """
     options = record._options  # noqa: SLF001 - Faust's description of the class
     return (
         options.polymorphic_fields

@@ -92,8 +92,10 @@ def _diff_dict(part: Any, state: dict[str, Any]) -> Any:
 
 
 def _append_patch_step(steps: list[Any], patch: Any) -> None:
-    """Append the patch of one list item or dict member. If the previous step has the same patch,
-    increase its count instead.
+    """Append the patch of one list item or dict member to ``steps``.
+
+    Steps are run-length encoded. If the previous step has the same patch, its count is increased
+    instead.
     """
     last: Any = steps[-1] if steps else None
     is_run = last.__class__ is list and last[0].__class__ is int

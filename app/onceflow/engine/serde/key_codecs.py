@@ -63,14 +63,16 @@ from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES, unquote_raw_byte
 from onceflow.state.window_key_codec import to_record_key
 
 KEY_HEADER: Final = "onceflow-key"
-"""The header that holds the exact key of a repartitioned record. It is added only if the key cannot
-be restored from the record's key bytes.
+"""The name of the Kafka header that holds the exact key of a repartitioned record.
+
+The header is added only if the key cannot be restored from the record's key bytes.
 """
 
 _INEXACT: Final = "?"
-"""The class name in an ``onceflow-key`` header if the key cannot be restored exactly.
+"""A placeholder that marks a repartitioned record's key as impossible to restore exactly.
 
-Decoding such a header raises `KeyDecodeError`.
+It replaces the key's class name in the ``onceflow-key`` header. Decoding such a header raises
+`KeyDecodeError`.
 """
 
 _JSON_STRING: Final = re.compile(rb'"(?:[^"\\]|\\.)*"')
@@ -142,7 +144,10 @@ def _get_unreadable_computed_fields(kind: Any) -> set[str]:
 def _accept_write_only_fields(
     kind: Any, read: Callable[[bytes | None], Any]
 ) -> Callable[[bytes | None], Any]:
-    """Wrap a key decoder so that it accepts JSON that a pydantic class writes but rejects."""
+    """Wrap a key decoder so that a pydantic class can read back its own JSON.
+
+    Such a class may write computed fields or field aliases, and then reject them when it reads.
+    """
     # A model that forbids extra fields rejects its own computed fields.
     computed = _get_unreadable_computed_fields(kind)
     aliases: dict[str, set[str]] = {}

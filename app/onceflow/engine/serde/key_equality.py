@@ -43,9 +43,9 @@ _ATOMS: Final = frozenset(
 """The scalar key classes, which have no components."""
 
 DIGITS_MAX: Final = 40
-"""The most digits on each side of the point for which equal `Decimal` keys are recognized.
+"""The digit limit for recognizing equal `Decimal` keys, such as 1.5 and 1.50.
 
-For example, 1.5 and 1.50 are the same key. SQL allows 38 digits in total.
+The limit applies on each side of the decimal point. For comparison, SQL allows 38 digits in total.
 """
 
 
@@ -219,7 +219,7 @@ _SPELLING_COUNTS: Final[Mapping[type[Any], KeyEncodingCount]] = {
 
 
 def count_equal_key_encodings(key: Any) -> KeyEncodingCount:
-    """Return how many JSON encodings the keys equal to ``key`` can have.
+    """Return whether ``key`` and the keys equal to it have one JSON encoding or several.
 
     For example, a string has `ONE`. A float has `MANY`, because 1.0 equals 1.
     """
@@ -262,9 +262,10 @@ def get_key_classes(key: Any) -> Any:
 
 
 def contains_enum_or_model(classes: Any) -> bool:
-    """Return whether a result of `get_key_classes` includes an enum or a model class.
+    """Return whether a key's classes include an enum or a model class, such as a dataclass.
 
-    These classes cannot be recognized from a key's JSON.
+    ``classes`` is a result of `get_key_classes`. A key's JSON does not reveal that it came from
+    such a class.
     """
     if isinstance(classes, tuple):
         return any(map(contains_enum_or_model, cast("tuple[Any, ...]", classes)))
@@ -303,10 +304,10 @@ class FixedJsonKeyPart(NamedTuple):
 
 
 def get_key_structure(key: Any) -> Any:
-    """Convert a key to a description of its JSON, for finding the encodings of equal keys.
+    """Break a key down into the parts of its JSON, so that equal keys can be searched for.
 
-    The result is an `OrderedKeyMembers`, a `SetKeyMembers`, a `FixedJsonKeyPart`, a dict, a list or
-    a scalar.
+    For example, a set becomes a `SetKeyMembers`, whose members may be encoded in any order. Other
+    results are an `OrderedKeyMembers`, a `FixedJsonKeyPart`, a dict, a list or a scalar.
     """
     if key is IGNORED or isinstance(
         key, OrderedKeyMembers | SetKeyMembers | FixedJsonKeyPart | dict
@@ -437,7 +438,10 @@ def _encode_canonical_number(number: float | Decimal) -> bytes:
 
 
 def serialize_key_structure(key: Any) -> bytes:
-    """Serialize a key's structure, so that another process can search for equal keys."""
+    """Serialize a key, so that another process can search a store for keys equal to it.
+
+    Only the key's structure is kept; see `get_key_structure`.
+    """
     return encode_typed_value(_pack_structure(expand_faust_model_key(key)))[0]
 
 
@@ -457,8 +461,9 @@ def _pack_structure(key: Any) -> list[Any]:
 
 
 def deserialize_key_structure(row: bytes) -> Any:
-    """Decode the result of `serialize_key_structure`. The returned object has the same JSON
-    encodings as the original key.
+    """Decode a key that `serialize_key_structure` serialized.
+
+    The result is a stand-in for the original key, with the same possible JSON encodings.
     """
     return _unpack_structure(*decode_typed_value(row))
 

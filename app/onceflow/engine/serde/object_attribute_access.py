@@ -89,8 +89,9 @@ class InstanceStateAccessor:
 
     @cached_property
     def is_restorable(self) -> bool:
-        """Whether an object can be restored from its attributes alone. A dict subclass, for
-        example, cannot.
+        """Whether an object can be restored from its attributes alone.
+
+        For example, an instance of a dict subclass cannot.
         """
         try:
             self._create_blank_instance()
@@ -152,8 +153,9 @@ class InstanceStateAccessor:
 
 
 class _MsgspecStructStateAccessor(InstanceStateAccessor):
-    """Reads and restores the fields of a msgspec struct. New instances are copied from a prototype,
-    so that ``__post_init__`` does not run.
+    """Reads and restores the fields of a msgspec struct.
+
+    New instances are copied from a prototype, so that ``__post_init__`` does not run.
     """
 
     def _create_blank_instance(self) -> Any:
@@ -199,8 +201,9 @@ class _FaustRecordStateAccessor(InstanceStateAccessor):
 
 
 class _PydanticStateAccessor(InstanceStateAccessor):
-    """Reads and restores the fields of a pydantic model. A bit mask records which fields were not
-    set explicitly.
+    """Reads and restores the fields of a pydantic model.
+
+    It also stores a bit mask of the fields that were not set explicitly.
     """
 
     def __init__(self, cls: Any, fields: dict[str, ClassFieldDescription]) -> None:

@@ -241,7 +241,11 @@ def _resolve_tagged_form(state: TypeTaggedValue, form: StateCodec) -> StateCodec
 
 
 def _wrap_inner_state(state: Any) -> Any:
-    """Return the data to store for a wrapper, such as an enum member, given its value's data."""
+    """Return the data to store for a wrapper object, such as an enum member.
+
+    ``state`` is the stored form of the value inside the wrapper. If it is a `TypeTaggedValue`, it
+    is wrapped in a second one, so that its class name is not mistaken for the wrapper's.
+    """
     # Without a second tag, the inner value's class name would be mistaken for the wrapper's.
     return TypeTaggedValue("", None, state) if state.__class__ is TypeTaggedValue else state
 
@@ -381,8 +385,8 @@ class SequenceCodec(StateCodec):
 class _MappingCodec(StateCodec):
     """Converts a dict or a `TypedDict` to storable data, and back.
 
-    A `TypeTaggedValue` records any special key format (see `_encode_keys`), and the factory of a
-    `defaultdict`.
+    The data is wrapped in a `TypeTaggedValue` if more details must be stored. These are a special
+    key format (see `_encode_keys`) and the factory of a `defaultdict`.
     """
 
     def __init__(
@@ -512,8 +516,8 @@ class _UnionCodec(StateCodec):
 class UntypedValueCodec(StateCodec):
     """Converts the values of a table that has no declared value type.
 
-    Only Faust's models and the classes that `type_preserving_json` lists keep their class. Other
-    objects are restored as plain JSON data.
+    An object keeps its class only if it is a Faust model, or if its class is listed in
+    `type_preserving_json`. Other objects are restored as plain JSON data.
     """
 
     def form_for_class(self, cls: Any) -> StateCodec | None:
@@ -754,7 +758,7 @@ _BUILT_IN: Final[dict[str, Any]] = {
 
 @cache
 def _is_restorable_class(cls: Any) -> bool:
-    """Return whether a table can restore instances of ``cls`` without declaring that type."""
+    """Return whether instances of ``cls`` can be restored even if that type is not declared."""
     return (
         cls in _BUILT_IN.values()
         or issubclass(cls, (enum.Enum, *_BASES))

@@ -148,8 +148,10 @@ def check_forwarding_serializers(source: Any, target: Any) -> None:
 
 
 def _uses_schemas(serializer: Any) -> bool:
-    """Return whether a serializer is a Schema Registry format. This holds even while
-    `use_json_for_schemas` replaces the format with JSON.
+    """Return whether a serializer is a Schema Registry format, such as ``"avro"``.
+
+    `use_json_for_schemas` temporarily replaces these formats with JSON, but that does not change
+    the result.
     """
     if get_schema_aware_codec(serializer) is not None:
         return True
@@ -364,8 +366,9 @@ def to_plain_data(value: Any, form: SerializerInputTypes = _PLAIN) -> Any:
 def _get_record_members(record: ModelT, records: Mapping[str, str] | None) -> Any:
     """Return a Faust record's fields as a dict, for a Schema Registry serializer.
 
-    If ``records`` is not empty, add the record's type name as `UNION_TYPE`, to select a member of a
-    union in the schema.
+    ``records`` maps Python type names to the schema's record names. If it is not empty, the dict
+    also gets the record's type name under the key `UNION_TYPE`. That name selects one type of an
+    Avro union.
     """
     members = dict(record.to_representation())
     members.pop("__faust", None)
@@ -376,9 +379,10 @@ def _get_record_members(record: ModelT, records: Mapping[str, str] | None) -> An
 
 
 def _resolve_union_type(members: dict[Any, Any], records: Mapping[str, str]) -> dict[Any, Any]:
-    """Return ``members`` with its `UNION_TYPE` entry set to the schema's name for the type.
+    """Return a copy of ``members`` that names its type as the Avro schema does.
 
-    ``records`` maps type names to the schema's names. The entry is removed for an unknown type.
+    The type name is under the key `UNION_TYPE`, and selects one type of a union. ``records`` maps
+    type names to their names in the schema. If the type is unknown, the key is removed.
     """
     known = records.get(members[UNION_TYPE])
     own = {name: each for name, each in members.items() if name != UNION_TYPE}

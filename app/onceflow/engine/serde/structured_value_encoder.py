@@ -93,8 +93,10 @@ def find_reader_schema(app: AppT, topic: str) -> SchemaT | None:
 
 
 def get_schema_for_sends(app: AppT, schema: SchemaT, topic: str) -> SchemaT:
-    """Return the Faust schema with which to send to a topic. If the topic is given only by name,
-    use the schema that the app declares for it elsewhere.
+    """Return the Faust schema to use when sending to a topic.
+
+    If the sender gave only the topic's name, use the schema that the app declares for that topic
+    elsewhere.
     """
     if schema.value_type is not None or schema.value_serializer:
         return schema
@@ -107,8 +109,8 @@ class _DeclaredInputType(NamedTuple):
     """The value type that the application declares for reading a topic.
 
     Fields:
-        classes: the classes within the type that have fields or hold secrets.
-        has_untyped: whether the type has a part that accepts JSON unconverted, such as ``Any``.
+        classes: the model classes and secret types (such as ``SecretStr``) within the type.
+        has_untyped: whether a part of the type, such as ``Any``, accepts JSON unconverted.
     """
 
     kind: Any
@@ -192,8 +194,10 @@ class TopicValueEncoder:
     def encode_with_round_trip_check(
         self, encode: Callable[[Any], bytes | None], value: Any
     ) -> bytes | None:
-        """Encode a value in a Schema Registry format, after checking that the app can read it back.
-        Raises the same errors as `encode`.
+        """Check that the app could read a value back unchanged, then encode it.
+
+        The argument ``encode`` is the encoder of a Schema Registry format. The errors are the same
+        as for `TopicValueEncoder.encode`.
         """
         reader = self._find_type_read_by_app()
         if reader is not None and _contains_instance_of(value, reader.classes):

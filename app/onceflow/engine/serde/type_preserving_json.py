@@ -81,7 +81,10 @@ _STRICT = (
     | orjson.OPT_PASSTHROUGH_DATETIME
     | orjson.OPT_PASSTHROUGH_DATACLASS
 )
-"""The orjson options with which encoding fails for most values that JSON cannot preserve."""
+"""The orjson options that make encoding raise instead of silently losing a Python type.
+
+They catch most such values, for example datetimes and dataclasses.
+"""
 
 _BUILT_IN = frozenset({dict, list, str, int, float, bool, type(None)})
 _NESTED = frozenset({dict, list})
@@ -103,26 +106,29 @@ _READ = {blanks.encode(): byte for byte, blanks in _SPELLED.items()}
 """Maps each group of four whitespace characters to the byte that it encodes."""
 
 BY_TYPE = b"\r\t"
-"""The two-byte prefix of a state hint that is decoded with the table's declared type.
+"""A two-byte prefix that means "decode this state hint with the table's declared type".
 
 A state hint holds the parts of a stored value that its JSON omits. The hint is encoded as
 whitespace inside that JSON.
 """
 _BY_ROW = b"\r "
-"""The prefix of a state hint (see `BY_TYPE`) that is decoded without the declared type.
+"""A prefix that means "decode this state hint without the table's declared type".
 
-It is used for Faust models, and in tables that declare no type.
+A state hint holds the parts of a stored value that its JSON omits. This prefix is used for Faust
+models, and in tables that declare no type. Its counterpart is `BY_TYPE`.
 """
 _BLANKS_AT = re.compile(rb"\s*").match
 _HINTS_CACHED = 256
-"""The size of the cache of decoded state hints (patches stored with JSON values).
+"""The maximum number of decoded state hints to cache.
 
-The values of one table usually share a few hints.
+A state hint holds the parts of a stored value that its JSON omits. The values of one table usually
+share a few hints.
 """
 _CACHED_BYTES_MAX = 2_000
-"""The maximum size in bytes of a state hint that is cached after decoding.
+"""The size limit in bytes for caching a decoded state hint.
 
-A state hint holds the parts of a stored value that its JSON omits.
+A state hint holds the parts of a stored value that its JSON omits. Larger hints are decoded each
+time.
 """
 
 _LEAVES: dict[type[Any], tuple[str, Callable[[Any], Any]]] = {
@@ -217,9 +223,10 @@ def _get_flat_record_encoder(cls: type[Any]) -> FlatRecordEncoder | None:
 
 
 def _write_with_round_trip(value: Any, given: type[Any] | None) -> tuple[bytes, Any]:
-    """Encode a table value as JSON, with hints if decoding the JSON does not restore it.
+    """Encode a table value as JSON, and decode it again to check that nothing is lost.
 
-    Return the bytes and a decoded copy that the caller can reuse. The copy may be None.
+    If something is lost, add hints that restore it. Return the bytes and a decoded copy that the
+    caller can reuse. The copy may be None.
     """
     cls = value.__class__
     is_model = cls not in _BUILT_IN and isinstance(value, ModelT)
@@ -321,9 +328,10 @@ def _includes_class_metadata(value: Any) -> bool:
 
 
 def _get_state_hint_codec(data: Any, state: Any, given: type[Any] | None) -> StateCodec:
-    """Return the codec with which `_write_with_hints` turned a value into ``state``.
+    """Return the codec that can restore a table value from ``state``, its complete data.
 
-    ``data`` is the value's decoded JSON. ``given`` is the table's declared Faust model, or None.
+    `_write_with_hints` used the same codec to produce ``state``. ``data`` is the value's decoded
+    JSON. ``given`` is the table's declared Faust model, or None.
     """
     if state.__class__ is TypeTaggedValue and state.name:
         return UNTYPED if given is None else get_state_codec(given)
@@ -338,8 +346,8 @@ def _accept_any_class(cls: Any) -> bool:
 def _needs_state_hint(value: Any, is_expected: Callable[[Any], bool]) -> bool:
     """Return whether restoring a value takes more than its JSON and its type names.
 
-    For example, a datetime may need its time zone's name. ``is_expected`` returns whether a class
-    normally needs no such extra data.
+    For example, a datetime may need its time zone's name. The callback ``is_expected`` takes a
+    class, and returns True if its instances normally need no such extra data.
     """
     cls = value.__class__
     if cls is datetime or cls is time:
@@ -397,9 +405,10 @@ def _get_defaulted_fields(model: Any) -> tuple[str, ...] | None:
 
 
 def add_state_hint(row: bytes, state: Any, kind: bytes) -> bytes:
-    """Return the JSON ``row`` with a state hint: its difference from the complete ``state``.
+    """Add a state hint to the JSON in ``row``, and return the new bytes.
 
-    The hint is encoded as whitespace, and begins with the prefix ``kind``.
+    A state hint is a patch that turns the JSON into ``state``, the value's complete data. It is
+    encoded as whitespace, and begins with the prefix ``kind``.
     """
     hint = kind + _encode_patch(_compute_row_patch(row, state))
     if row[:1] in b"{[":
@@ -432,9 +441,10 @@ def _encode_patch(patch: Any) -> bytes:
 
 
 def apply_stored_state_hint(row: bytes, kind: bytes) -> tuple[Any] | None:
-    """Return a 1-tuple of the JSON in ``row``, patched with its hint from `add_state_hint`.
+    """Decode the JSON in ``row``, and apply the patch (state hint) that is stored with it.
 
-    Return None if ``row`` has no state hint with the prefix ``kind``.
+    `add_state_hint` writes this patch. Return the patched data in a 1-tuple, or None if ``row`` has
+    no state hint with the prefix ``kind``.
     """
     row = row.lstrip()
     if row[1:3] == kind and row[:1] in b"{[":
@@ -475,7 +485,8 @@ _cached_patch = lru_cache(_HINTS_CACHED)(_read_patch)
 def write_with_type_hint(value: Any, given: type[Any] | None = None) -> bytes:
     """Encode a value as Faust's JSON, followed by a hint naming the types that JSON loses.
 
-    No state hint is added, so details such as time zone names are not stored.
+    Further details, such as time zone names, are not stored. They would need a second hint, the
+    state hint.
     """
     row, hint = write_table_json(value), build_type_hint(value)
     if given is not None and isinstance(value, ModelT):
@@ -515,7 +526,8 @@ def read_trailing_hint(row: bytes) -> Any:
 def read_leading_hint(row: bytes) -> Any:
     """Return the hint that records a table key's Python type, or None.
 
-    The hint is encoded as whitespace at the start of ``row``, the key's stored value.
+    ``row`` is the value that is stored for the key. The hint is encoded as whitespace in front of
+    that value.
     """
     return None if not row or row[:1] > b" " else _decode_hint(row[: len(row) - len(row.lstrip())])
 

@@ -25,15 +25,15 @@ class TableCacheEntry:
     Fields:
         store_key: the encoded key in the state store.
         row: the encoded value. None if the key is absent, or if ``value`` is not encoded yet.
-        value: the decoded value, or ABSENT for a missing key. If the value is immutable, every read
-            returns this object. If it is mutable, only the first read after a write does, and later
+        value: the decoded value, or ABSENT for a missing key. An immutable value is returned by
+            every read. A mutable value is returned only by the first read after a write, and later
             reads decode ``row`` again.
         fresh: whether ``value`` may be returned without decoding ``row``.
         dirty: whether the current transaction changed the entry.
         mark: a hint that records the key's Python type. It is stored in front of the encoded value,
             and is usually empty.
-        owner: the class of the key that created the entry, or the classes of its components (see
-            `get_key_classes`). None if the entry was read from the store.
+        owner: the class of the key that created the entry. For a composite key, it is a tuple of
+            classes (see `get_key_classes`). None if the entry was read from the store.
     """
 
     __slots__ = ("dirty", "fresh", "mark", "owner", "row", "store_key", "value")

@@ -51,15 +51,16 @@ _MAY_BE_INTEGER: Final = re.compile(rb'\.0\b|\de\+?\d|true|false|"-?\d[\d.E+-]*"
 """Matches the JSON of a float, boolean or decimal that may be equal to an integer."""
 
 _SPELLINGS_CACHED: Final = 256
-"""The number of datetimes and decimals whose alternative JSON encodings are cached.
+"""The size of the cache of alternative JSON encodings for datetime and decimal keys.
 
 The cache takes about 2 MB. It helps because keys often share a timestamp, such as a full hour.
 """
 
 _KEYS_SURVEYED: Final = 256
-"""How many stored keys are scanned when an integer key lookup misses (about 0.2 ms).
+"""How many stored keys to scan each time an integer key is not found.
 
-The scan looks for keys of other types that can equal an integer, such as ``1.0``.
+The scan looks for keys of other types that can equal an integer, such as ``1.0``. It takes about
+0.2 ms.
 """
 
 
@@ -134,7 +135,7 @@ def _iter_unordered_member_encodings(
 
 
 def _filter_stored_prefixes(texts: Iterable[bytes], head: bytes, seek: Seek) -> Iterator[bytes]:
-    """Yield ``head + text`` for each text where the result is the prefix of a stored key."""
+    """Yield ``head + text`` for each of the ``texts``, if a stored key begins that way."""
     wanted = sorted({head + text for text in texts})
     stop = max((text + END for text in wanted), default=b"")
     found: bytes | None = b""
@@ -216,9 +217,10 @@ def _iter_json_values_after_prefix(head: bytes, seek: Seek) -> Iterator[bytes]:
 
 
 def iter_equal_set_prefixes(key: Any, bounds: bytes, seek: Seek) -> Iterator[bytes]:
-    """In a set table, yield the store key prefix of each set whose key equals ``key``.
+    """Find the sets that a set table stores under ``key`` or an equal key.
 
-    Only the window with the encoded ``bounds`` is searched.
+    For each set, yield the prefix that its members' store keys share. ``bounds`` is a window's
+    encoded start and end, and only that window is searched.
     """
     start = len(build_set_key_prefix(b"", bounds))
     found = seek(bounds, bounds + END)
@@ -231,10 +233,10 @@ def iter_equal_set_prefixes(key: Any, bounds: bytes, seek: Seek) -> Iterator[byt
 
 
 def has_same_quote_count(text: bytes, other: bytes) -> bool:
-    """Return whether two JSON texts contain the same number of quote characters.
+    """Return whether two JSON-encoded keys contain the same number of quote characters.
 
-    If the counts differ, two keys must be decoded to be compared: ``"1"`` equals ``1`` if it is a
-    decimal, but not if it is a string.
+    If the counts differ, only decoding can show whether the keys are equal. For example, ``"1"``
+    equals ``1`` if it is a decimal, but not if it is a string.
     """
     return text.count(b'"') == other.count(b'"')
 
@@ -248,7 +250,8 @@ class SortedKeyView:
     """A sorted view of a table partition's stored and cached keys, for finding equal keys.
 
     Equal keys can have different encodings, such as ``1`` and ``1.0``. The view gradually scans the
-    store for float and decimal keys. If it finds none, integer lookups skip the search.
+    store for float and decimal keys. If there are none, looking up an integer needs no search for
+    other encodings.
     """
 
     def __init__(
@@ -264,7 +267,10 @@ class SortedKeyView:
         """
         self._is_mixed = False
         self._survey_position: bytes | None = b""
-        """The next key in the scan for float and decimal keys; None once the scan is complete."""
+        """The store key at which the gradual scan for float and decimal keys continues.
+
+        Such keys may equal an integer key, as ``1.0`` does. None means that the scan is complete.
+        """
 
     def may_have_other_key_encoding(self, variety: KeyEncodingCount) -> bool:
         """Return whether an equal key may be stored with a different JSON encoding.
@@ -284,10 +290,10 @@ class SortedKeyView:
         return self._is_mixed or self._survey_position is not None
 
     def record_cached_key(self, store_key: bytes) -> None:
-        """Remember whether a newly cached key could equal an integer, as ``1.0`` does.
+        """Note whether a newly cached key could equal an integer, as ``1.0`` does.
 
-        The scan of the store could miss such a key, because an entry can stay cached after it is
-        deleted from the store.
+        The view also scans the store for such keys. That scan is not enough, because an entry can
+        stay cached after it is deleted from the store.
         """
         if self._survey_position is not None and not self._is_mixed:
             self._is_mixed = _MAY_BE_INTEGER.search(store_key[self._head_bytes :]) is not None

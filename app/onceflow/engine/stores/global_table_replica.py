@@ -1,14 +1,14 @@
 """Keeps a local replica of each GlobalTable by reading the table's changelog.
 
 One read_committed consumer reads all partitions of these changelogs. Each table has a store with
-one column family per partition, so each partition has its own offset. An existing store is reused
-only if its application, cluster, topic id, age and offset pass the checks that apply to a task's
-store.
+one column family per partition, so each partition has its own offset. Before an existing store is
+reused, it is checked like a task's store. The checks cover its application, cluster, topic id, age
+and offset.
 
 The replica also covers the partitions assigned to this worker. The worker writes each committed
-transaction both to the task's store and to the replica. So when such a partition moves to another
-worker, reads here never return older values than before. While a partition is open on this worker,
-reads of the replica skip it.
+transaction both to the task's store and to the replica. While such a partition is open on this
+worker, reads use the task's store and skip the replica. If the partition moves to another worker,
+the replica is already up to date, so reads never go back to older values.
 
 INV-STATE-1 holds because the replica receives only committed data. Polling the consumer is a
 blocking call, so it runs on a thread. The stores are used only on the event loop.
@@ -328,4 +328,4 @@ def get_replica_manager(app: AppT) -> GlobalReplicaManager:
 
 
 _PROGRESS_S = 1.0
-"""The interval between progress logs while replicas catch up."""
+"""How often, in seconds, progress is logged while GlobalTable replicas catch up."""

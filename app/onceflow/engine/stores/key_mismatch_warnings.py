@@ -144,15 +144,17 @@ def warn_if_keys_in_wrong_partition(run: RecordRun, count: int) -> None:
 
 
 _SEARCHES_MAX: Final = 64
-"""The maximum number of store reads spent searching other partitions for missing keys.
+"""The maximum number of store reads for checking whether missing keys are elsewhere.
 
-The limit applies per table and transaction. Each read takes a few microseconds.
+If a lookup does not find a key, other partitions are searched in order to warn the user. The limit
+applies per table and transaction. Each read takes a few microseconds.
 """
 
 _CELLS_MAX: Final = 8
-"""How many of a partition's newest cache entries each commit checks for failed lookups.
+"""How many cache entries per partition are checked for failed lookups after each commit.
 
-A key that was not found may be stored in another partition.
+A lookup that does not find its key leaves a cache entry, and the newest entries are checked. The
+user is warned if such a key is stored in another partition.
 """
 
 _ROWS_COMPARED: Final = 16
@@ -168,7 +170,7 @@ _LOOKUP_ADVICE: Final = (
 
 
 class MisroutedReadDetector:
-    """Warns once per table about reads that miss entries held by other partitions."""
+    """Warns once per table if a read misses entries because they are in another partition."""
 
     def __init__(self) -> None:
         self._has_warned_lookup = self._has_warned_scan = False
@@ -231,7 +233,10 @@ class MisroutedReadDetector:
             self._warn_if_key_on_other_worker(parts, count, *unfound)
 
     def _iter_recent_misses(self, part: TablePartition) -> Iterator[bytes]:
-        """Yield the most recent keys that were looked up and not found since the last check."""
+        """Yield the keys that recent lookups did not find in this table partition.
+
+        Only the newest lookups since the previous call are considered.
+        """
         count, seen = len(part.by_store_key), self._seen.get(part.number, 0)
         self._seen[part.number] = count
         new = count - seen if count >= seen else count
@@ -282,12 +287,15 @@ def _extract_record_key(part: TablePartition, store_key: bytes) -> bytes:
 
 
 _TEXT, _BEHIND_TEXT = b'"', b"#"
-"""The start and the exclusive end of the store key range that contains all JSON strings."""
+"""The bounds of the store key range that contains all JSON string keys.
+
+`_TEXT` is the start of the range, and `_BEHIND_TEXT` is its exclusive end.
+"""
 
 _COMPOSITE_PREFIXES: Final = (b"[", b"{", b"null")
-"""The first bytes of table keys that cannot be record keys: arrays, objects and null.
+"""The prefixes that mark an encoded table key as a JSON array, an object or null.
 
-Composite keys and metadata keys begin with these bytes.
+Composite keys and metadata keys begin this way. They cannot be the key of a Kafka record.
 """
 
 
@@ -327,9 +335,10 @@ def warn_if_key_type_changed(
 
 
 def _sample_keys_by_type(keys: list[bytes]) -> dict[bool, bytes]:
-    """Return one sample key of each type: ``{True: string key, False: other key}``.
+    """Pick one string key and one non-string key from ``keys``, as examples.
 
-    A type is omitted if no key has it. Composite keys are ignored.
+    The result is ``{True: string key, False: non-string key}``. An entry is omitted if there is no
+    such key. Composite keys are ignored.
     """
     return {
         key.startswith(_TEXT) and not key.startswith(BYTES_REPR_PREFIXES): key

@@ -55,8 +55,8 @@ class StaticMemberId:
     def acquire(self, configured_id: str | None) -> str | None:
         """Choose this worker's static member id, lock its file, and return the id.
 
-        ``configured_id`` takes precedence. None means that no id is configured and the data
-        directory cannot store one.
+        ``configured_id`` is used if it is given. Return None if no id is configured and the data
+        directory cannot store a generated one.
         """
         with suppress(OSError):
             self._directory.mkdir(parents=True, exist_ok=True)

@@ -248,7 +248,8 @@ def validate_changelog_configs(
 ) -> int:
     """Validate all changelog configs, and return the shortest ``delete.retention.ms``.
 
-    ``bootstrap`` is the broker address for the commands that the messages suggest.
+    Warnings and errors suggest a command that fixes the config. ``bootstrap`` is the broker address
+    to show in that command.
 
     Raises:
         TopologyError: a set table's changelog is compacted. A restore could then lose set members,
@@ -311,9 +312,10 @@ def _format_alter_command(bootstrap: str, topic: str, config: str) -> str:
 
 
 _TEMP_PREFIX = "."
-"""The name prefix of a worker's liveness file until the worker has locked the file.
+"""The temporary name prefix of a worker's lock file, used until the file is locked.
 
-An unlocked liveness file indicates a dead worker, unless its name has this prefix.
+A running worker keeps its file locked, so an unlocked file indicates a dead worker. This prefix
+keeps a new file from being misread that way.
 """
 
 

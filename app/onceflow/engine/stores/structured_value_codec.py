@@ -124,9 +124,10 @@ class TypedValueCodec:
         return write_with_type_hint(value)
 
     def _encode_via_library(self, value: Any, error: Exception) -> bytes:
-        """Encode a value as ordinary JSON, after capturing its state failed with ``error``.
+        """Encode a value as ordinary JSON, as a fallback if its internal state cannot be stored.
 
-        Raise `TypeError` if the value's library, such as pydantic, would not decode it exactly.
+        ``error`` is the reason why the state cannot be stored. Raise `TypeError` if the value's
+        library, such as pydantic, would not decode the JSON exactly.
         """
         try:
             row = self._encode_public_json(value)
@@ -300,9 +301,10 @@ def encode_untyped_row(value: Any) -> bytes:
 
 
 def _attach_unknown_json_fields(value: Any, data: Any) -> Any:
-    """Copy the JSON fields that a value's class does not declare to the value, and return it.
+    """Set undeclared JSON fields as attributes of ``value``, and return ``value``.
 
-    ``data`` is the JSON from which ``value`` was decoded. These fields would otherwise be lost.
+    ``data`` is the JSON from which ``value`` was decoded. It may have fields that the value's class
+    does not declare, and these would otherwise be lost.
     """
     cls = value.__class__
     inner: Iterable[tuple[Any, Any]] = ()

@@ -711,7 +711,7 @@ class StoredTable(TableMapping[K, V]):
 
     @property
     def expires(self) -> float:
-        """The event-time retention of a window after its end, in seconds; 0 means forever."""
+        """How many seconds of event time a window is kept after its end; 0 means forever."""
         return 0.0 if self.windows is None else self.windows.expires_s
 
     @property
@@ -721,7 +721,10 @@ class StoredTable(TableMapping[K, V]):
 
     @property
     def callback_delay_ms(self) -> int:
-        """The event time between a window's end and its callback: the grace period, or 0."""
+        """How long after a window's end its callback runs, in milliseconds of event time.
+
+        This is the grace period, or 0 if the table has none.
+        """
         return 0 if self.grace is None else self.grace.grace_ms
 
     @property
@@ -746,7 +749,7 @@ class StoredTable(TableMapping[K, V]):
     def route_callback_rows(self, rows: TopicT, send: Any) -> None:
         """Replace the table's window or timer callback with its wrapper ``send``.
 
-        The wrapper sends the sink rows that the callback yields to the topic ``rows``.
+        The callback yields rows for sinks, and the wrapper sends them to the topic ``rows``.
         """
         self.rows = rows
         update_wrapper(send, self.callback_function)

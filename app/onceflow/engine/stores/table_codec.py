@@ -211,7 +211,10 @@ class UnwindowedTableCodec:
         return self.store_key(key)
 
     def legacy_inner_key(self, key: Any) -> bytes | None:
-        """Return the encoding that earlier versions used for a bytes key; None for other keys."""
+        """Return a bytes key as earlier onceflow versions embedded it in a larger JSON value.
+
+        Such a value is a window's key, for example. Return None if ``key`` is not bytes.
+        """
         return key if key.__class__ is bytes and self._takes_bytes else None
 
     def decode_inner_key(self, inner: bytes, row: bytes = b"") -> Any:
@@ -254,9 +257,9 @@ def _may_round_decimals(kind: Any) -> bool:
 
 
 def _is_encoded_as_string(part: Any) -> bool:
-    """Return whether a key part contains a non-string that is encoded as a JSON string.
+    """Return whether a part of a key is or contains a decimal, UUID, date or time.
 
-    Examples are decimals, UUIDs and dates.
+    These values are not strings, but they are encoded as JSON strings.
     """
     if isinstance(part, tuple | list):
         return any(map(_is_encoded_as_string, cast("list[Any]", part)))

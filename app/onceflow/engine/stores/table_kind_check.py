@@ -43,16 +43,16 @@ _WINDOW_METADATA_KEYS: Final = (
 """The store keys of metadata entries that only windowed tables and aggregates have."""
 
 _GRACE: Final = re.compile(rb"\[\d+,(\d+|null)\]")
-"""A pattern for the stored value that records which windows of a session aggregate closed.
+"""Matches the metadata value in which a session aggregate records its closed windows.
 
-The value must be checked as well as its store key, because another kind of table may use that key
-too.
+Finding this value reveals which kind of table wrote a store. Its store key alone does not, because
+another kind of table may use that key too.
 """
 
 _ROWS_FROM_RESTORED: Final = to_changelog_key(ROWS_FROM)[1:]
-"""The suffix of the store keys that result if a plain table restores a timer changelog.
+"""A store key suffix that shows that the entries were written by a table of timers.
 
-It reveals that the stored entries were written by a table of timers.
+Such keys arise when a plain table is restored from the changelog of a timer table.
 """
 
 _LENGTH: Final = b"\0\0"
@@ -111,7 +111,8 @@ def _may_start_with_window_bounds(key: bytes) -> bool:
 def _is_row_of_other_window_kind(part: TablePartition, key: bytes) -> bool:
     """Return whether a stored entry was written by a different kind of time-based table.
 
-    Windowed tables, versioned tables and timers all have keys that begin with window bounds.
+    The time-based kinds are windowed tables, versioned tables and timers. They are easy to confuse,
+    because their keys all begin with window bounds.
     """
     if is_version_node_key(key) != (part.rows_from == HEADS_FROM):
         return True

@@ -64,9 +64,10 @@ _CELL_BYTES = 350
 """The memory used by one cache entry and its key, excluding the encoded value."""
 
 _PREFETCH_MIN, _PREFETCH_MAX = 64, 1_024
-"""The initial and the largest number of records whose table entries are read in one batch.
+"""The initial and the maximum batch size for prefetching table entries, in records.
 
-The number doubles while the agent uses all entries, because larger batches cost less per entry.
+The entries for upcoming records are read from the store in one batch. The size doubles while the
+agent uses all of them, because larger batches cost less per entry.
 """
 
 _PREFETCH_SLOW_S = 0.003
@@ -91,9 +92,10 @@ Every read of such a tuple from a table can return the one cached object.
 _JSON_NATIVE_TYPES: frozenset[type[Any]] = frozenset({int, str})
 """Key classes that can be decoded from their bytes without a type hint."""
 _QUOTES = {0: b"", 2: b'"'}
-"""Maps the number of bytes that JSON encoding adds to a record key to the quote around it.
+"""Maps the extra length of a JSON-encoded record key to its quote character.
 
-A string key gains 2 bytes, its quotes. A key that gains 0 bytes has no quotes.
+A string key is 2 bytes longer as JSON, because of its quotes. A key that is 0 bytes longer has no
+quotes.
 """
 _WITHOUT_NAN: frozenset[type[Any]] = frozenset({str, bytes})
 """Classes whose values are always equal to their copies after encoding and decoding.
@@ -208,15 +210,16 @@ class TablePartition(ExpiringPartition):
     Every read can then return the cached object instead of a copy.
     """
     index_entry_value: bytes | None = None
-    """The value of every entry in the table's due-time index, such as ``b"timer"``.
+    """A constant that is stored as the value of each due-time index entry, such as ``b"timer"``.
 
-    Only timer and session tables have this index; other tables have None. The value shows which
-    kind of table wrote the data, so every table entry needs an index entry.
+    Only timer and session tables have this index; other tables have None. The constant shows which
+    kind of table wrote the data. For that reason, every table entry needs an index entry.
     """
     overwritten: deque[Any]
-    """The arguments of pending ``on_expire`` calls for expired entries that a write replaced.
+    """The pending ``on_expire`` calls, each given by its arguments.
 
-    Only tables with an ``on_expire`` callback have this attribute.
+    A call is added when a write replaces an expired entry. Only tables with an ``on_expire``
+    callback have this attribute.
     """
     is_plain = True
     """Whether each key has a single value that `write` sets directly.
@@ -320,7 +323,8 @@ class TablePartition(ExpiringPartition):
     def _find_cache_entry(self, key: Any) -> tuple[TableCacheEntry, bytes | None]:
         """Find or create a key's cache entry, and return ``(entry, hint)``.
 
-        ``hint`` is the key's type hint if the entry belongs to a key of another type, else None.
+        ``hint`` is normally None. But the entry may belong to a key of another type that has the
+        same JSON. ``hint`` then holds the bytes that record the type of ``key``.
         """
         codec = self.codec
         store_key, inner = codec.store_key(key), key[0] if codec.windowed else key
@@ -368,10 +372,10 @@ class TablePartition(ExpiringPartition):
         return cell
 
     def _reassign_cache_entry_to_key(self, cell: TableCacheEntry, key: Any, mark: bytes) -> None:
-        """Give a cache entry to ``key``, which has the same JSON as the entry's current key.
+        """Reassign a cache entry to ``key``, from another key that has the same JSON.
 
-        ``mark`` is the type hint of ``key``. Raise `KeyConflict` if the entry holds the value of an
-        unequal key.
+        ``mark`` holds the bytes that record the type of ``key``. Raise `KeyConflict` if the entry
+        has a value and the two keys are not equal.
         """
         is_empty = cell.fresh and cell.value is ABSENT
         if not is_empty and (cell.mark or cell.owner is not None):
@@ -389,7 +393,10 @@ class TablePartition(ExpiringPartition):
         self.panes = {}
 
     def _find_alternate_store_key(self, key: Any, store_key: bytes) -> bytes:
-        """Return another store key under which ``key`` exists, or else ``store_key``."""
+        """Look for ``key`` under other encodings, after it was not found under ``store_key``.
+
+        Return the store key that was found, or ``store_key`` if there is none.
+        """
         # A row that an earlier version wrote keeps its key until it is deleted.
         former = self.codec.legacy_key(key)
         if former is not None and self._read_stored_row(former) is not None:
@@ -467,7 +474,8 @@ class TablePartition(ExpiringPartition):
     def _read_with_prefetch(self, store_key: bytes) -> bytes | None:
         """Read a key's encoded value from the store, and prefetch values for later records.
 
-        Prefetching happens only if the key is the current record's key.
+        Later reads can be predicted only if the agent is reading the current record's key.
+        Otherwise nothing is prefetched.
         """
         reference = get_current_ref(None)
         record: Any = None if reference is None else reference()
@@ -706,7 +714,7 @@ class TablePartition(ExpiringPartition):
         )
 
     def record_closed(self, watermark_ms: int) -> None:
-        """Persist that the windows due at this watermark are closed, so that they never reopen."""
+        """Store that windows have closed up to this watermark, so that they never reopen."""
         if self.closed is not None:
             self.closed.record_closed(watermark_ms)
 
@@ -786,9 +794,10 @@ def extract_type_hint(row: bytes) -> bytes:
 
 
 NO_TYPE_HINT: Final = b" "
-"""Marks a table key that is known to need no hint about its Python type.
+"""An explicit type hint that means "this table key needs no hint about its Python type".
 
-An empty hint cannot mean that, because all entries written by Faust have empty hints.
+An empty hint cannot mean that. It only means "unknown", because all entries written by Faust have
+empty hints.
 """
 
 

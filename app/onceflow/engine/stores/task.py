@@ -61,5 +61,5 @@ class Task:
 OpenTasks: TypeAlias = dict[TaskId, Task]
 """Maps task ids to a worker's open tasks.
 
-The tasks close their windows in the order in which this mapping lists them.
+The order of the mapping matters: the tasks close their windows in this order.
 """

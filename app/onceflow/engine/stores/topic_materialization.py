@@ -117,7 +117,10 @@ def _resolve_source_topic_codecs(table: StoredTable, channel: Any) -> TopicCodec
 
 
 def _check_key_partitioning(table: StoredTable, batch: RecordBatch) -> None:
-    """Check that a batch's keys are in the partitions where foreign-key joins look for them."""
+    """Check that each key in a batch hashes to the batch's partition.
+
+    A foreign-key join looks for a key only in that partition.
+    """
     count = table.partition_count
     if {*map(partition_for, batch.keys, repeat(count))} == {batch.partition}:
         return

@@ -133,8 +133,8 @@ def canonicalize_row(row: bytes) -> bytes:
 def _faust_decodable_type(value_type: Any) -> Any:
     """Return ``value_type`` if it is a scalar or a class with fields; otherwise None.
 
-    Faust cannot decode other types, such as ``list[int]``. Stock Faust returns such values as they
-    were set, but only until it restarts.
+    Faust cannot decode other types, such as ``list[int]``. In stock Faust, such a value keeps its
+    type only until the worker restarts.
     """
     if value_type in _SCALARS or has_fields(value_type):
         return value_type

@@ -57,9 +57,9 @@ class ExpiringPartition:
 
     @abstractmethod
     def horizon_key(self, watermark_ms: int | None) -> bytes:
-        """Return the store key that ends the range of entries due at a watermark.
+        """Return the store key that separates due entries from the others at a watermark.
 
-        All entries with smaller keys are ready to expire or fire.
+        Entries with smaller keys are due: they are ready to expire or fire.
         """
 
     @abstractmethod
@@ -183,12 +183,13 @@ class ExpiryScanner:
         return rows
 
     def scan_ttl_index(self, horizon: bytes, extra: int) -> tuple[list[bytes], list[bytes]]:
-        """Return the oldest entries of the TTL index whose keys are below ``horizon``.
+        """Return the oldest entries of the TTL index, up to the key ``horizon`` (exclusive).
 
-        The scan may cover ``extra`` more index keys than the limit of `scan_expired`.
+        One stored entry can pack several index keys. The scan has the same limit as `scan_expired`,
+        plus ``extra`` index keys.
 
         Returns:
-            The store keys of the entries, and the index keys. An entry can hold several index keys.
+            The store keys of the entries, and the index keys packed in them.
         """
         stored: list[bytes] = []
         keys: list[bytes] = []
@@ -251,11 +252,10 @@ class ExpiryScanner:
 
 
 class _ClosedWindowsRow(NamedTuple):
-    """The stored entry that records up to which time a partition's windows are closed.
+    """A partition's last store entry. It holds the time up to which windows are closed.
 
-    It is the last entry in the store. The time cannot be derived from the watermark. An earlier
-    application version may have closed more windows, because it had a shorter grace period or read
-    other topics.
+    This time cannot be derived from the watermark. An earlier application version may have closed
+    more windows, because it had a shorter grace period or read other topics.
 
     Fields:
         grace_ms: the grace period at the time of writing. Only earlier onceflow versions need it.
@@ -286,7 +286,7 @@ class WindowCloseTimeStore:
 
     @cached_property
     def _closed_before_ms(self) -> int | None:
-        """The event time up to which windows are closed, including uncommitted closings."""
+        """The event time up to which windows are closed, counting the current transaction."""
         stored = self._read_row()
         return None if stored is None else stored.closed_ms
 
@@ -307,7 +307,7 @@ class WindowCloseTimeStore:
 
     @property
     def is_new(self) -> bool:
-        """Whether the current transaction may have closed windows without this being stored yet."""
+        """Whether the current transaction may have a new window close time to store."""
         return self._closed_ms is not None and not self._is_stored
 
     def on_abort(self) -> None:
@@ -316,9 +316,9 @@ class WindowCloseTimeStore:
         vars(self).pop("_closed_before_ms", None)  # It is read from the store again.
 
     def add_to(self, rows: PartitionRowChanges, changelog_key: bytes) -> None:
-        """Add the time up to which windows are closed to a transaction's changes.
+        """Add the window close time to ``rows``, the current transaction's changes.
 
-        Nothing is added if the stored time is up to date.
+        Windows are closed up to this time. Nothing is added if the stored time is up to date.
         """
         if self._is_stored:
             return

@@ -25,7 +25,7 @@ class WindowRowFormat(Enum):
     BLOCK = auto()
     """One entry per key and time span. It holds many values, in a table-specific format."""
     SESSIONS = auto()
-    """Each key's entries list its open sessions, whose bounds depend on the records."""
+    """A key's stored entries contain its open session windows, including their bounds."""
 
 
 class LatenessPolicy(Protocol):
@@ -59,9 +59,9 @@ class WindowType:
 
     @property
     def lookback_ms(self) -> int:
-        """How far into the past a read needs entries, in milliseconds.
+        """The length of history that a read of the table needs, in milliseconds.
 
-        For example, a sliding window looks back by its size. Entries are retained that much longer.
+        For a sliding window, this is the window size. Entries are retained that much longer.
         """
         return 0
 
@@ -70,7 +70,10 @@ class WindowType:
         return {}
 
     def late_before_ms(self, policy: LatenessPolicy, watermark_ms: int) -> float:
-        """Return the event time before which a record is late for at least one of its windows."""
+        """Return the event-time cutoff for late records at a watermark.
+
+        An earlier record is late for at least one of its windows.
+        """
         return policy.bounds(watermark_ms).late_before_s * 1000
 
     def query_results(self, rows: Sequence[FoundRow], at_ms: int | None) -> Iterable[FoundRow]:

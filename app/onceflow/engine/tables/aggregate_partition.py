@@ -121,7 +121,7 @@ class AggregatePartition(ExpiringPartition):
         return self.store.get_many(self.name, keys)
 
     def on_commit(self) -> None:
-        """Move the scan for expired windows past those that the committed transaction deleted."""
+        """Make later expiry scans skip the windows that this commit deleted."""
         self.expiry.on_commit()
 
     def on_abort(self) -> None:
@@ -221,9 +221,10 @@ class FixedWindowPartition(AggregatePartition):
     def _close_windows(
         self, rows: PartitionRowChanges, latest_ms: int | None, watermark_ms: int | None
     ) -> dict[bytes, bytes]:
-        """Add deletions of closed or expired windows to ``rows``, and return their entries.
+        """Delete the closed or expired windows, and return the deleted store entries.
 
-        ``latest_ms`` is the newest event time in the current transaction.
+        The deletions are added to ``rows``, the current transaction's changes. ``latest_ms`` is the
+        newest event time in that transaction.
         """
         if latest_ms is not None:
             seen_ms = self.stream_time_ms
@@ -317,7 +318,7 @@ class SessionAggregatePartition(AggregatePartition):
     """One partition of an aggregate with session windows."""
 
     event_time_s = None
-    """The partition's newest event time, which is always None (unknown) for sessions.
+    """Always None: the newest event time is unknown for a partition of session windows.
 
     Sessions are stored in the order of their keys, not in the order of time.
     """
@@ -395,7 +396,10 @@ class SessionAggregatePartition(AggregatePartition):
         )
 
     def horizon_key(self, watermark_ms: int | None) -> bytes:
-        """Return the index key below which sessions are due to close at ``watermark_ms``."""
+        """Return the boundary between closed and open sessions in the index of closing times.
+
+        Sessions with smaller index keys are due to close at ``watermark_ms``.
+        """
         return b"" if watermark_ms is None else encode_window_key_prefix(watermark_ms + 1)
 
     def _first_index_time_ms(self) -> int | None:

@@ -46,12 +46,15 @@ _WARNING_INTERVAL_S: Final = 60
 
 
 class Verdict(Enum):
-    """Whether deduplication found a record to be new, a duplicate, or too late to check."""
+    """The result of a record's deduplication check: new, duplicate, or too late to check."""
 
     FIRST = auto()
     DUPLICATE = auto()
     LATE = auto()
-    """The record is too late to check: its id is not stored, but may have expired."""
+    """The record is too late to check for duplicates.
+
+    Its id is not in the table, but it may have been there and expired.
+    """
 
 
 class DeduplicationInterval(NamedTuple):

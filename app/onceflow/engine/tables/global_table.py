@@ -136,9 +136,10 @@ class ReplicatedTable(Table[K, V]):
     def _find_equal_replica_key(
         self, replica: GlobalTableReplica, key: Any, store_key: bytes
     ) -> bytes | None:
-        """Return a store key to try in ``replica`` besides ``store_key``, or None.
+        """Return another encoding of ``key`` to look up in ``replica``, or None.
 
-        Equal keys can have different encodings: the key 1 may be stored as 1.0.
+        Equal keys can have different encodings: the key 1 may be stored as 1.0. ``store_key`` is
+        the key's own encoding.
         """
         codec = self.shared_codec
         variety = codec.variety(key[0] if codec.windowed else key)

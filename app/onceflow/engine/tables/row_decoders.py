@@ -68,7 +68,10 @@ _SAFE_DEPTH = 100
 """The JSON nesting depth up to which a decoded value can safely be encoded again."""
 
 _FOREVER_MS = 253_402_300_799_000
-"""The end of the year 9999, shown as the end time of a versioned table's current value."""
+"""The end of the year 9999, used to display "valid forever".
+
+In a versioned table, it is the end time of a key's current value.
+"""
 
 
 class WindowBounds(NamedTuple):
@@ -145,12 +148,12 @@ class TableRowDecoder:
         return build_set_key_prefix(quote_raw_bytes(form)) if self.has_members else form
 
     def bounds_prefix(self, start_ms: int) -> bytes:
-        """Return the lowest store key prefix of windows that start at or after ``start_ms``."""
+        """Return the store key prefix to seek to for windows from ``start_ms`` onwards."""
         return encode_sortable_seconds(start_ms / 1000)
 
     @property
     def metadata_keys(self) -> tuple[bytes, ...]:
-        """The store keys that hold facts about the table, such as its grace period, not entries."""
+        """The store keys reserved for the table's metadata, such as its grace period."""
         return (GRACE_KEY, SIDES_KEY) if self.layout is StoreKeyLayout.WINDOWED else ()
 
     def split_key(self, store_key: bytes) -> RowKeyParts:
@@ -273,7 +276,10 @@ class JoinBufferDecoder(TableRowDecoder):
 
 @dataclass(frozen=True, slots=True)
 class VersionedRowDecoder(TableRowDecoder):
-    """Decodes the rows of versioned tables. Each row may hold several versions."""
+    """Decodes the stored entries of versioned tables, which keep each key's past values.
+
+    One entry may hold several versions of a value.
+    """
 
     open_ms: int = 1
     has_one_value_per_key: ClassVar[bool] = True  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -286,7 +292,8 @@ class VersionedRowDecoder(TableRowDecoder):
     def split_key(self, store_key: bytes) -> RowKeyParts:
         """Split a versioned table's store key into its parts.
 
-        ``member`` holds the prefix that distinguishes the stored entries of one table key.
+        One table key can have several stored entries, each with its own prefix. The result's
+        ``member`` field holds that prefix.
         """
         bounds, inner = store_key[:BOUNDS_BYTES], split_window_key(store_key).inner
         return RowKeyParts(inner, _ALL_TIME, bounds)
@@ -328,7 +335,7 @@ class AggregateRowDecoder:
         return self.rows_from + form
 
     def bounds_prefix(self, start_ms: int) -> bytes:
-        """Return the lowest store key prefix of windows that start at or after ``start_ms``."""
+        """Return the store key prefix to seek to for windows from ``start_ms`` onwards."""
         return self.rows_from + encode_window_key_prefix(start_ms)
 
     def split_key(self, store_key: bytes) -> RowKeyParts:
@@ -486,9 +493,9 @@ def decode_for_display(raw: bytes | None, *, is_json: bool) -> Any:
 
 
 def _restore_special_floats(row: bytes) -> bytes:
-    """Restore the NaN and infinity values in a row.
+    """Restore the NaN and infinity values in an encoded table value.
 
-    These values are stored as JSON null, together with a type hint.
+    Each of them is stored as JSON null, with a type hint that identifies the original.
     """
     try:
         return write_json(decode_typed_value(row))

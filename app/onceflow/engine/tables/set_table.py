@@ -80,7 +80,10 @@ class SetTableCodec:
         return (now,) if now == former else (now, former)
 
     def variety(self, key: Any) -> KeyEncodingCount:
-        """Classify a set's key by whether equal keys can be encoded differently, like 1 and 1.0."""
+        """Return how many encodings a set's key may be stored under.
+
+        Equal keys can be encoded differently, like 1 and 1.0.
+        """
         return self._plain.variety(key[0] if self.is_windowed else key)
 
     def iter_equal_prefixes(self, key: Any, seek: Seek) -> Iterator[bytes]:
@@ -175,10 +178,10 @@ class SetTablePartition(TablePartition):
     def __init__(self, codec: Any, number: int, store: Any) -> None:
         super().__init__(codec, number, store)
         self._changed: dict[bytes, dict[bytes, TableCacheEntry]] = {}
-        """The set members that the current transaction has changed, by the set's key prefix.
+        """The set members changed in the current transaction, grouped by their set's key prefix.
 
-        `iter_member_keys` fills it on demand from ``dirty``. ``_sorted`` counts the entries of
-        ``dirty`` that were already added.
+        `iter_member_keys` fills this dict on demand from ``dirty``, the list of changed cache
+        entries. ``_sorted`` is the number of entries already copied from that list.
         """
         self._sorted = 0
 
@@ -187,8 +190,8 @@ class SetTablePartition(TablePartition):
     ) -> bytes:
         """Return the store key to use for ``key``, which is a (set key, member) pair.
 
-        An equal set key or member, such as 1.0 for 1, keeps its stored encoding. The default is
-        ``store_key``.
+        If an equal set key or member is already stored (such as 1.0 for 1), its encoding is reused.
+        Otherwise return ``store_key``.
         """
         (of_set, member), codec = key, cast("SetTableCodec", self.codec)
         own = codec.encode_prefix(of_set)
@@ -203,16 +206,17 @@ class SetTablePartition(TablePartition):
         return store_key if own in prefixes else prefixes[0] + text
 
     def find_equal_prefixes(self, key: Any, seek: Seek) -> list[bytes]:
-        """Return the store key prefixes of the sets whose key equals ``key``, such as 1.0 for 1.
+        """Return the store key prefixes of all sets stored under a key equal to ``key``.
 
-        The list is empty if ``key`` has only one possible encoding.
+        For example, the key 1 may be stored as 1.0. The list is empty if ``key`` has only one
+        possible encoding.
         """
         codec = cast("SetTableCodec", self.codec)
         is_varied = self.store_keys.may_have_other_key_encoding(codec.variety(key))
         return [*codec.iter_equal_prefixes(key, seek)] if is_varied else []
 
     def seal(self) -> PartitionRowChanges:
-        """Return one changelog operation (add or discard) per changed set member."""
+        """Return the changes to commit, with one add or discard operation per changed member."""
         rows = PartitionRowChanges()
         codec = cast("SetTableCodec", self.codec)
         rows.changelog_values = []

@@ -52,10 +52,10 @@ if TYPE_CHECKING:
 
 _RECORDS_PER_STEP: Final = 2_048
 _PAIRS_PER_STEP: Final = 1_024
-"""The number of matched pairs after which a join yields to the event loop.
+"""A join yields to the event loop each time it has matched this many pairs.
 
-The join also yields after ``_RECORDS_PER_STEP`` input records. The work between two yields (a step)
-takes about 10 ms. Larger steps cost less per record.
+It also yields after ``_RECORDS_PER_STEP`` input records. The work between two yields (a step) takes
+about 10 ms. Larger steps cost less per record.
 """
 
 _UNESCAPED_BYTES: Final = bytes(range(0x20, 0x7F)).translate(None, b'"\\')
@@ -94,9 +94,10 @@ class StreamJoinResults:
     def add_pairs(
         self, side: JoinSide, run: RecordRun, indexes: list[int], matches: list[BufferedRecord]
     ) -> None:
-        """Append each new record ``indexes[i]`` of ``run``, paired with ``matches[i]``.
+        """Append matched pairs of new and buffered records to the results.
 
-        ``side`` is the join side of the new records.
+        ``run`` is a batch of new records from the join side ``side``. Its record at ``indexes[i]``
+        is paired with ``matches[i]``.
         """
         own, others = self.get_own_and_other_values(side)
         for index, (match_ms, _, value) in zip(indexes, matches, strict=True):
@@ -266,10 +267,11 @@ class StreamJoinBufferTable(Table):
         texts: list[bytes],
         results: StreamJoinResults,
     ) -> int:
-        """Match new records against the buffer, buffer them, and return the next record's index.
+        """Match and buffer new records, and return the index of the first unprocessed record.
 
-        ``texts`` holds the encoded keys of the records from ``index`` on. All these records must
-        use the time spans (segments) of the buffer that ``searches`` specifies.
+        The join buffer is divided into time spans (segments). All the new records must use the same
+        segments, given by ``searches``. ``texts`` holds the records' encoded keys, starting at
+        ``index`` in the batch ``run``.
         """
         # In a self-join, each record must also match the earlier records of the same run.
         step = len(texts) if len(searches) == 1 else 1
@@ -299,11 +301,12 @@ class StreamJoinBufferTable(Table):
     ) -> list[str]:
         """Match new records against buffered records, and add the pairs to ``results``.
 
-        ``texts`` holds the encoded keys of the records from ``start`` on. Matching stops early at
-        `_PAIRS_PER_STEP` results.
+        ``texts`` holds the new records' encoded keys, starting at index ``start`` in the batch
+        ``run``. Matching stops early at `_PAIRS_PER_STEP` results.
 
         Returns:
-            Per processed record, the name of the timer that emits it as unmatched, or "".
+            One timer name per processed record, or "" if the record has no timer. An outer join
+            uses the timer to emit the record if it stays unmatched.
         """
         role, timers, times_ms = search.role, self.unmatched_timers, run.event_times
         segments = [segment for segment in search.others if segment.rows]
@@ -340,9 +343,10 @@ class StreamJoinBufferTable(Table):
         text: bytes,
         matches: list[BufferedRecord],
     ) -> str:
-        """Set or cancel the timers that emit unmatched records, for one new record.
+        """Update an outer join's timers after a new record has searched for matches.
 
-        ``text`` is the record's encoded key.
+        These timers emit records that stay unmatched. If the new record has matches, their timers
+        are cancelled. Otherwise it may get a timer itself. ``text`` is its encoded key.
 
         Returns:
             The name of the new record's timer, or "" if it needs none.
@@ -373,8 +377,9 @@ class StreamJoinBufferTable(Table):
                 block[place] = (at_ms, "", value)
 
     def _set_unmatched_timer(self, role: JoinSideSpec, run: RecordRun, index: int) -> str:
-        """Set a timer that emits a record as unmatched once no match can arrive. Return the timer's
-        name.
+        """Set an outer join's timer for a record without a match, and return the timer's name.
+
+        The timer emits the record as unmatched once no match can arrive.
         """
         name = f"{role.side}/{run.topic}/{run.offsets[index]}"
         at_ms = run.event_times[index]

@@ -116,10 +116,10 @@ class Timers(Table[K, Timer[V]]):
 
     @property
     def callback_delay_ms(self) -> int:
-        """How long a timer's callback is delayed in event time: ``grace`` plus ``ahead_ms``.
+        """The event-time delay between a timer's time and its callback.
 
-        In an outer join, the delay counts from the time of the record that set the timer. Otherwise
-        it counts from the timer's time.
+        It is ``grace`` plus the constructor's ``ahead_ms``, a fixed extra delay. In an outer join,
+        a timer's time is the timestamp of the record that set it.
         """
         return self._ahead_ms + self._grace_ms
 

@@ -67,7 +67,7 @@ _TIMESTAMP_S_MAX: Final = 253_402_300_800.0
 """The year 10000 in Unix seconds. A larger timestamp is probably in milliseconds."""
 
 _INEXACT_S: Final = 5e-7
-"""The floating-point error that is ignored when a time is rounded down to milliseconds.
+"""The tolerance for floating-point error when a time is rounded down to milliseconds.
 
 No clock is precise enough for such a small difference to be real.
 """
@@ -231,9 +231,9 @@ class VersionedPartition(GraceWindowPartition):
     # -- expiry --
 
     def purge_deleted_key(self, text: bytes, end_ms: int) -> None:
-        """Remove a deleted key's last stored entry if all its versions ended by ``end_ms``.
+        """Remove what remains of a deleted key, if all its past values ended by ``end_ms``.
 
-        ``text`` is the key, encoded as JSON.
+        This deletes the key's last stored entry. ``text`` is the key, encoded as JSON.
         """
         head: VersionTreeHead | None = self._read_decoded_row(HEADS_FROM + text)
         if head is not None and head.is_expired(end_ms):
@@ -242,10 +242,9 @@ class VersionedPartition(GraceWindowPartition):
             )
 
     def take_missed_keys(self) -> Iterator[bytes]:
-        """Yield the store key of the last lookup that found nothing, and forget that key.
+        """Yield the store key of the latest lookup miss, if any, and then forget it.
 
-        At most one key is yielded. The caller checks whether the lookup went to the wrong
-        partition.
+        The caller checks whether that lookup went to the wrong partition.
         """
         missed, self._missed = self._missed, b""
         if missed:

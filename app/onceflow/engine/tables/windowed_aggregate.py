@@ -333,9 +333,10 @@ class WindowedAggregate(LookupMixin):
 
     @cached_property
     def _metadata_rows(self) -> dict[bytes, bytes]:
-        """The store entries that record what this aggregate computes, and its window size.
+        """The store entries that describe this aggregate: what it computes, and its window size.
 
-        They reveal incompatible state, which the stored windows alone cannot.
+        They are used to detect incompatible stored state. The stored windows alone are not enough
+        for that.
         """
         numbers = ",".join(("count", *self.spec.numbers)).encode()
         return {NUMBERS_KEY: numbers, SIZE_KEY: b"windows of %d ms" % self.spec.size_ms}
@@ -506,9 +507,10 @@ def _parse_outputs(name: str, output: Any) -> dict[Emit, Output]:
 
 
 def _build_no_output_records(windows: ChangedWindows) -> list[bytes]:
-    """Return an empty list, so that no records are built for changed windows.
+    """Return an empty list, so that changed windows produce no output records.
 
-    It replaces the key and value functions if an aggregate has no ``emit="changes"`` output.
+    An aggregate without an ``emit="changes"`` output uses this function to build both record keys
+    and record values.
     """
     del windows
     return []

@@ -111,7 +111,11 @@ class TaskManager:
     def record_if_keys_misplaced(
         self, table: Any, number: int, store_keys: Iterable[bytes]
     ) -> None:
-        """Add the table to ``scattered`` if a sampled key does not hash to partition ``number``."""
+        """Check a sample of a table's keys, and remember the table if one is misplaced.
+
+        A key is misplaced if it does not hash to partition ``number``, where it is stored. The
+        table's name is then added to the set ``scattered``.
+        """
         name = table.name
         if name not in self.scattered:
             shape = self._shapes.get(name) or self._shapes.setdefault(
@@ -168,16 +172,20 @@ class TaskManager:
         ]
 
     def list_tables_needing_no_backfill(self, partition: Partition) -> tuple[str, ...]:
-        """Return the names of the tables materialized from this partition that lack no records."""
+        """Return the names of this input partition's materialized tables that need no backfill.
+
+        These tables have missed none of the partition's records.
+        """
         tables = self._get_materialized_tables(partition)
         return tuple(each.name for each in tables if not self.backfill.is_pending(each, partition))
 
     def find_tables_to_backfill(
         self, partition: Partition, complete: Collection[str] | None
     ) -> list[Any]:
-        """Return the tables materialized from this partition that lack its earlier records.
+        """Return the materialized tables that have missed records of this input partition.
 
-        ``complete`` names the tables that have missed no records; None if that is unknown.
+        ``complete`` holds the names of the tables that have missed no records. It is None if that
+        is unknown.
         """
         count = self._context.partition_counts[partition.topic]
         store = self.get_store(TaskId(count, partition.number))

@@ -75,7 +75,7 @@ amount.
 _RECORD_INTERVAL_S: Final = 10.0
 """How often a blue/green upgrade saves a table copy's progress, except during a cutover.
 
-The interval is long, because every worker reads all of these records from Kafka.
+Each save writes a Kafka record that every worker reads, so the interval is long.
 """
 
 _MEASURE_S: Final = 5.0
@@ -130,7 +130,11 @@ class _ChangelogPartitionCopy:
     def compute_position_after(
         self, known: ChangelogCopyPosition, runs: int
     ) -> ChangelogCopyPosition:
-        """Return the position that follows ``known`` once ``runs`` buffered batches commit."""
+        """Return the copy's position in the source changelog after the next commit.
+
+        ``known`` is the current position. ``runs`` is the number of buffered record batches in that
+        commit.
+        """
         offset = self.runs[runs].offsets[0] if runs < len(self.runs) else self.read_to
         if self.end is not None and offset >= self.end[0]:
             return replace(known, offset=offset, complete_ms=self.end[1])
@@ -149,7 +153,10 @@ class _ChangelogPartitionCopy:
         return position.offset != recorded.offset and (is_awaited or is_old)
 
     def may_miss_tombstones(self, position: ChangelogCopyPosition, end: int) -> bool:
-        """Return whether compaction may have removed tombstones from ``position`` to ``end``."""
+        """Return whether compaction may have removed tombstones that were not copied yet.
+
+        The uncopied part of the source changelog runs from ``position`` to the offset ``end``.
+        """
         is_old = wall_ms() - position.complete_ms > self.trusted_ms
         return is_old and 0 < position.offset < end and not self.layout.has_sets
 
@@ -408,9 +415,9 @@ class UpgradeTableCopier(EpochListener):
         return self._count_buffered_epochs() >= 1
 
     def is_clearing(self) -> bool:
-        """Return whether any table that receives a copy may still have old entries to delete.
+        """Return whether a destination table may still have old entries to delete.
 
-        Such a table must be emptied before copying begins.
+        A blue/green upgrade must empty each destination table before copying into it.
         """
         return any(each.recorded is None or each.is_outdated for each in self._copies.values())
 
@@ -458,7 +465,7 @@ class UpgradeTableCopier(EpochListener):
         ]
 
     def _find_keys_to_clear(self, copy: _ChangelogPartitionCopy) -> list[bytes]:
-        """Return the next batch of old keys to delete from the table that receives a copy.
+        """Return the next batch of old keys to delete from the copy's destination table.
 
         The table must be empty before copying begins.
         """

@@ -58,9 +58,9 @@ Functions, classes and other values all count.
 """
 
 _VALUES_MAX: Final = 100_000
-"""The maximum size of a collection that is searched for tables and topics.
+"""The largest collection, in items, that code inspection searches for tables and topics.
 
-This many items take tens of milliseconds, and a program's cache may have millions.
+Searching this many items takes tens of milliseconds. An application's cache may have millions.
 """
 
 _COLLECTIONS = (dict, list, tuple, set, frozenset)
@@ -69,19 +69,19 @@ _LEAF_TYPES = (
     *(str, bytes, int, float, complex, Decimal, date, time, timedelta, tzinfo, UUID, Enum),
     *(type(None), Logger, re.Pattern, BuiltinFunctionType, ModuleType, FieldDescriptorT),
 )
-"""The types that the search for an agent's tables and topics does not look inside.
+"""The types that code inspection does not look inside when it seeks tables and topics.
 
-Their values cannot refer to tables or topics, except for modules. Only the module attributes that
-the code loads are inspected.
+Most of them, such as ``str``, cannot refer to a table or topic. A module can, but its attributes
+are inspected only if the agent's code loads them.
 """
 
 _LIBRARIES: Final = sys.stdlib_module_names | {
     *("faust", "mode", "orjson", "msgspec", "pydantic", "attr"),
     *("numpy", "pyarrow", "polars", "pandas", "duckdb"),
 }
-"""The top-level packages that the search for an agent's tables and topics skips.
+"""The top-level packages to skip when searching an agent's code for tables and topics.
 
-Their code is assumed not to use the application's objects.
+These libraries are assumed not to use the application's objects.
 """
 
 _UNBOUNDED_NAMES: Final = frozenset(
@@ -153,7 +153,10 @@ class ObjectsUsedByCode:
 
 
 def find_objects_used_by(function: Callable[..., Any]) -> ObjectsUsedByCode:
-    """Return the objects that a function uses, directly or through functions of its package."""
+    """Return the objects that a function uses, directly or through helper functions.
+
+    Only helpers in the same top-level package are inspected.
+    """
     found = ObjectsUsedByCode()
     root = inspect.unwrap(function)
     if not isinstance(root, FunctionType):
@@ -518,7 +521,7 @@ def _get_values_loaded_by_function(function: FunctionType) -> list[Any] | None:
 
 
 def _has_non_library_import(code: CodeType) -> bool:
-    """Return whether the code imports a module at run time that is not a known library."""
+    """Return whether the code imports anything but known libraries at run time."""
     return not all(map(_is_known_library_module, _scan_bytecode(code).imports))
 
 

@@ -295,10 +295,11 @@ class DataflowGraph:
         )  # the edges are reversed
 
     def _find_result_topics(self, source: Any, seen: set[int]) -> set[str]:
-        """Return the topics to which a table's callback or an aggregate sends its results.
+        """Return the topics that receive the results of ``source``, a table or an aggregate.
 
-        The tables that the callback uses are searched too. ``seen`` holds the ``id()`` of each
-        visited source.
+        A table sends its results from its window-close or timer callback. If the callback uses
+        other tables, their result topics are included. ``seen`` holds the ``id()`` of each source
+        already visited.
         """
         seen.add(id(source))
         if source in self._state.aggregates:
@@ -319,7 +320,7 @@ class DataflowGraph:
 
     @cached_property
     def result_topics(self) -> frozenset[str]:
-        """The topics that the callbacks of windows, sessions, timers and joins send to."""
+        """The topics written by the callbacks of windows, sessions, timers and joins."""
         tables = [each for each in self._state.list_tables() if each.follows_clock]
         return frozenset[str]().union(
             *(self._find_result_topics(each, set()) for each in tables),
@@ -478,9 +479,9 @@ def _transitive_closure(topics: Iterable[str], *sources: Mapping[str, Iterable[s
 
 
 def is_onceflow_function(function: Any) -> bool:
-    """Return whether a callback is None or part of onceflow.
+    """Return True if a table's callback is onceflow's own code, or if it is None.
 
-    Such a callback needs no code inspection, because it uses only its own table.
+    Such a callback needs no code inspection, because it uses no other table.
     """
     if function is None:
         return True

@@ -23,9 +23,10 @@ _TRIMMED_TOPIC_ROLES = frozenset({TopicRole.OUTBOX, TopicRole.REPARTITION})
 def check_optional_broker_features(
     versions: Mapping[int, int], settings: Settings, facts: AppKafkaState | None
 ) -> Iterator[Finding]:
-    """Report the needed optional features that the brokers lack or that ACLs deny.
+    """Report optional broker features that the application needs but cannot use.
 
-    ``versions`` has the brokers' API versions. ``facts`` is None if no application was named.
+    Either the brokers lack such a feature, or ACLs deny it. ``versions`` has the brokers' API
+    versions. ``facts`` is None if ``onceflow check`` was run without an application.
     """
     problems = {
         feature: problem
@@ -90,7 +91,8 @@ def _build_feature_warning(feature: BrokerFeature, problem: str) -> Finding:
 async def check_history_retention(admin: KafkaAdmin, facts: AppKafkaState, keep_ms: int) -> Finding:
     """Check that compaction leaves old table values in the changelogs for ``keep_ms``.
 
-    Also check that workers may raise ``min.compaction.lag.ms`` where it is too low.
+    If a changelog's ``min.compaction.lag.ms`` is too low, also check that workers are allowed to
+    increase it.
     """
     changelogs = {
         t.name: t.config for t in facts.topology.topics if COMPACTION_LAG_CONFIG in t.config

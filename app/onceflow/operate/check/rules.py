@@ -142,14 +142,14 @@ _MIN_API_VERSIONS = {_TXN_OFFSET_COMMIT: 3, _OFFSET_FETCH: 7}
 
 _DAY_MS = 86_400_000
 _SKEW_WARNING_S = 2.0
-"""The clock skew between this machine and a broker above which the check warns.
+"""``onceflow check`` warns if the local clock and a broker's differ by more than this.
 
-A larger skew makes record ages and log timestamps misleading.
+A larger difference makes record ages and log timestamps misleading.
 """
 _SKEW_FAILURE_S = 1_800.0
-"""The clock skew between this machine and a broker above which ``onceflow check`` fails.
+"""``onceflow check`` fails if the local clock and a broker's differ by more than this.
 
-It is half of the hour by which Kafka lets timestamps be in the future by default.
+By default, Kafka accepts timestamps up to one hour in the future. This limit is half of that.
 """
 
 INTERNAL_TOPICS = ("__transaction_state", CONSUMER_OFFSETS_TOPIC)
@@ -440,9 +440,9 @@ class AppKafkaState:
 
 
 _RETAINED_TOPIC_ROLES = frozenset({TopicRole.REPARTITION, TopicRole.OUTBOX, TopicRole.DEAD_LETTER})
-"""The kinds of internal topics from which Kafka's retention must not delete records.
+"""The kinds of internal topics that need unlimited retention.
 
-Only the application or an operator may delete these records.
+Only the application or an operator may delete their records.
 """
 
 _ARRIVAL_TIME_WARNING = "windows use each record's arrival time instead of its event time"
@@ -665,7 +665,7 @@ def _check_source_retention(facts: AppKafkaState, name: str) -> Iterator[Finding
 def _check_materialized_topic_retention(
     facts: AppKafkaState, name: str, materialized: list[TableNode]
 ) -> Finding:
-    """Check that a topic retains enough records to rebuild its materialized tables."""
+    """Check that the topic ``name`` keeps enough records to rebuild the tables that it feeds."""
     config, tables = facts.configs.get(name) or {}, ", ".join(each.name for each in materialized)
     retention_ms = _get_retention_ms(facts, name)
     report = CheckFindingFactory("retention", name)

@@ -409,7 +409,7 @@ class _PreflightCheckRunner:
     async def _create_probe_topic(
         self, admin: KafkaAdmin, cluster: ClusterInspectionResult, name: str
     ) -> tuple[str | None, bool]:
-        """Create the temporary topic for the test transaction, or add a warning.
+        """Create a temporary topic for testing a transaction. Add a warning if that fails.
 
         Returns:
             The topic's name (None if it was not created), and whether it uses ``LogAppendTime``.
@@ -496,7 +496,7 @@ class _PreflightCheckRunner:
 
 
 def merge_duplicate_findings(findings: Iterable[Finding]) -> list[Finding]:
-    """Merge findings that are the same except for their subject, keeping their order."""
+    """Merge check results that differ only in their subject, such as a topic. Keep the order."""
     subjects: dict[Finding, list[str]] = {}
     for each in findings:
         subjects.setdefault(replace(each, subject=""), []).append(each.subject)

@@ -199,9 +199,9 @@ class RedriveReceipt(NamedTuple):
 class RedriveVersionRouter:
     """Decides which version of a blue/green upgrade receives a replayed dead letter.
 
-    ``owner`` is the version in which the record failed. The record goes to the active version,
-    unless it failed in shadow mode: then it goes back to ``owner``. See
-    `engine.clients.cross_version_dead_letters`.
+    ``owner`` is the version in which the record failed. The record normally goes to the active
+    version. But if it failed in shadow mode, where output is suppressed, it goes back to ``owner``.
+    See `engine.clients.cross_version_dead_letters`.
     """
 
     family: AppVersionFamily
@@ -213,7 +213,7 @@ class RedriveVersionRouter:
 
     @cached_property
     def is_shared(self) -> bool:
-        """Whether the application has other versions that may read the replayed records."""
+        """Whether other versions in a blue/green upgrade may also read the replayed records."""
         family = self.family
         return len({self.owner, *family.former, *family.list_standbys()}) > 1
 
@@ -223,7 +223,10 @@ class RedriveVersionRouter:
         return _is_marked_as_shadow_failure(dead_letter) or not self.family.was_active(self.owner)
 
     def is_stale_shadow_failure(self, dead_letter: DeadLetter) -> bool:
-        """Return whether a record failed in shadow mode, in a version that is now active."""
+        """Return whether a record failed in shadow mode, and its version is now active.
+
+        In a blue/green upgrade, a version in shadow mode processes input but emits no output.
+        """
         return _is_marked_as_shadow_failure(dead_letter) and self.owner == self.family.active
 
     def get_recipient_version(self, dead_letter: DeadLetter) -> str:
@@ -241,7 +244,10 @@ class RedriveVersionRouter:
         return self.get_recipient_version(dead_letter)
 
     def is_topic_read_by_recipient(self, dead_letter: DeadLetter, topic: str) -> bool:
-        """Return whether the version that would receive the record has ever read ``topic``."""
+        """Return whether the dead letter's recipient has ever read ``topic``.
+
+        The recipient is the application version that would process the replayed record.
+        """
         return topic in self._topics_by_version[self.get_recipient_version(dead_letter)]
 
     @cached_property
@@ -249,10 +255,10 @@ class RedriveVersionRouter:
         return {name: find_known_topics(metadata) for name, metadata in self.family.notes.items()}
 
     def redirect_to_recipient(self, dead_letter: DeadLetter) -> DeadLetter:
-        """Redirect a dead letter to the repartition topic of the version that will process it.
+        """Point a dead letter at the repartition topic of the version that will process it.
 
-        Each version has its own repartition topics. The result is a copy with a new ``origin``, or
-        the same dead letter if it cannot be redirected.
+        In a blue/green upgrade, each version has its own repartition topics. Return a copy with
+        that topic as its ``origin``, or the same dead letter if it cannot be redirected.
         """
         origin = dead_letter.origin
         topic = None if origin is None else self._repartition_topic_map.get(origin.topic)
@@ -271,9 +277,10 @@ class RedriveVersionRouter:
 
     @cached_property
     def _repartition_topic_map(self) -> dict[str, str]:
-        """Maps the repartition topics of the version ``owner`` to those of the active version.
+        """Maps each repartition topic of ``owner`` to its counterpart in the active version.
 
-        The map is empty if the active version rebuilt a table by reprocessing the input.
+        ``owner`` is the version of a blue/green upgrade in which the records failed. The map is
+        empty if the active version rebuilt a table by reprocessing the input.
         """
         active, metadata = self.family.active, self.family.notes
         plan = find_standby_plan(metadata[active])
@@ -288,9 +295,9 @@ class RedriveVersionRouter:
         return {old[each]: new[each] for each in old.keys() & new.keys()}
 
     def _index_repartition_topics(self, version: str) -> dict[tuple[str, int], str]:
-        """Return the repartition topics of an application version.
+        """Return the names of an application version's repartition topics, as a dict.
 
-        Each key is a pair: the topic's name without the version prefix, and its partition count.
+        Each key is ``(name without the version prefix, partition count)``.
         """
         manifest, known = (
             find_manifest(self.family.notes[version]),
@@ -311,9 +318,10 @@ def _is_marked_as_shadow_failure(dead_letter: DeadLetter) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterQueue:
-    """Reads an application's dead-letter topic, and the receipts that mark replayed records.
+    """Reads an application's dead-letter topic, and the receipts of replayed records.
 
-    ``app_id`` is the id of the application version whose code this process has imported.
+    A receipt marks a dead letter as replayed. ``app_id`` identifies the application that this
+    process has imported. In a blue/green upgrade, the queue may belong to another version.
     """
 
     app_id: str
@@ -334,7 +342,7 @@ class DeadLetterQueue:
         return self.routing if self.routing is not None and self.routing.is_shared else None
 
     def is_reprocessed_by_reset(self, dead_letter: DeadLetter) -> bool:
-        """Return whether a dead letter's original record was processed again after a reset."""
+        """Return whether an application reset caused the failed record to be processed again."""
         routing = self.routing
         if routing is None or not dead_letter.agent:
             return False
@@ -391,7 +399,10 @@ class DeadLetterQueue:
 
 
 async def open_dead_letter_queue(app: Any, version: str | None = None) -> DeadLetterQueue:
-    """Look up the dead-letter queue of an application, or of another ``version`` of it."""
+    """Return an application's dead-letter queue.
+
+    ``version`` selects the queue of another version in a blue/green upgrade.
+    """
     runtime = get_runtime(app)
     family = await read_version_family(runtime, version or "")
     return await open_dlq_of_version(runtime, family, version or app.conf.id)
@@ -434,7 +445,7 @@ class LateRecordOutcome(StrEnum):
 
 
 class LateDeadLetterSummary(NamedTuple):
-    """The number of dead letters that would be late for one table, and what happens to them."""
+    """How many dead letters would be late for one table if replayed, and what would happen."""
 
     table: str
     letters: int
@@ -456,7 +467,7 @@ class LateRedriveReport(NamedTuple):
 async def find_late_dead_letters(
     app: Any, dead_letters: Sequence[DeadLetter], time_ms: int | None = None
 ) -> LateRedriveReport:
-    """Determine the tables for which each dead letter would be late if it were replayed now.
+    """Predict which dead letters would be late if replayed now, and for which tables.
 
     ``time_ms``, if given, replaces the event time of every record.
     """
@@ -548,7 +559,7 @@ def _parse_committed_watermarks(
 
 @dataclass(frozen=True, slots=True)
 class _LateRedriveChecker:
-    """Finds the tables for which a replayed dead letter would be late, by their watermarks."""
+    """Uses watermarks to predict whether a replayed dead letter would be late for a table."""
 
     ways: Sequence[TopologyEdge]
     sources: Mapping[str, Any]
@@ -596,9 +607,9 @@ class _LateRedriveChecker:
         return number if users and not is_repartitioned else None
 
     def _find_late_threshold_ms(self, name: str, number: int | None) -> float:
-        """Return the event time below which records are late for partition ``number`` of a table.
+        """Return the earliest event time that is not late for the table ``name``.
 
-        None selects the partition with the highest watermark.
+        ``number`` selects the table's partition. None selects the one with the highest watermark.
         """
         source = self.sources[name]
         count = self.counts.get(source.changelog_topic_name, 0)
@@ -618,9 +629,10 @@ class _LateRedriveChecker:
 
 
 def compute_late_threshold_ms(source: Any, watermark_ms: int) -> float:
-    """Return the event time below which a record is late for the table or timers ``source``.
+    """Return the earliest event time that is not late, given the watermark.
 
-    For a windowed table, one closed window is enough to make a record late.
+    ``source`` is a table or a `Timers` object. For a windowed table, a record is late if any of its
+    windows has closed.
     """
     if isinstance(source, Timers):
         return watermark_ms

@@ -59,7 +59,7 @@ REPLAY_HEADER = "onceflow-replay-of"
 
 
 class RedriveStatus(StrEnum):
-    """Whether a selected dead letter can be replayed, and if not, why."""
+    """The status of a dead letter: ready to be replayed, or the reason why it is not."""
 
     READY = "ready"
     REPLAYED = "replayed"
@@ -78,9 +78,10 @@ class RedriveStatus(StrEnum):
     REPROCESSED = "reprocessed"
     """The dead letter is obsolete: an application reset has reprocessed the original record."""
     SHADOW_MODE = "shadow_mode"
-    """The record needs no replay, because another application version has emitted its output.
+    """The record needs no replay: the other version in a blue/green upgrade emitted its output.
 
-    The record failed in shadow mode, in a version that is now active.
+    The record failed in a version that was then in shadow mode (output suppressed) and is now
+    active.
     """
 
 
@@ -102,7 +103,8 @@ def plan_redrive(
     """Decide which of the selected dead letters can be replayed.
 
     ``is_retained`` returns whether a record is still in its original topic. ``orphaned_topics`` are
-    the topics that the application no longer reads. With ``dlq``, resets and upgrades count too.
+    the topics that the application no longer reads. If ``dlq`` is given, an application reset or a
+    blue/green upgrade can also rule out a replay.
     """
 
     def determine_redrive_status(dead_letter: DeadLetter) -> RedriveStatus:
@@ -167,9 +169,10 @@ async def fetch_source_partition_counts(
 async def fetch_max_record_ages_ms(
     config: ClientConfig, dead_letters: Iterable[DeadLetter]
 ) -> dict[str, int | None]:
-    """Return how old a replayed record's timestamp may be, for each source topic.
+    """Return the maximum safe age of a replayed record, for each topic that it may go to.
 
-    Retention could delete an older record before it is read; see `max_safe_record_age_ms`.
+    If the record's timestamp is older, retention could delete the record before it is read. See
+    `max_safe_record_age_ms`.
     """
     topics = _collect_source_topics(dead_letters)
     with closing(KafkaAdmin(config)) as admin:
@@ -297,9 +300,9 @@ def _commit_redrive_unless_cutting_over(
     copies: Mapping[DeadLetterId, OutgoingRecord],
     receipt: RedriveReceipt,
 ) -> None:
-    """Commit the replayed ``copies`` of dead letters and their receipts in one transaction.
+    """Send the failed records (``copies``) again, and mark their dead letters as replayed.
 
-    Abort and raise if a blue/green cutover has begun.
+    Both happen in one transaction. Abort it and raise if a blue/green cutover has begun.
     """
 
     def deliver_and_yield_receipts() -> Iterator[OutgoingRecord]:

@@ -18,9 +18,9 @@ _NULLS: Final = ("null", "NULL")
 """The strings that the console consumer and ``kcat -Z`` print for a null key or value."""
 
 _KEY_CHARACTERS_MAX: Final = 1024
-"""How far past a line's first separator to search for another that could end the key.
+"""How many characters after a line's first separator are searched for more separators.
 
-The limit keeps the search cheap.
+Another separator can make it unclear where the key ends. The limit keeps the search cheap.
 """
 
 _NO_HEADERS: Final = "NO_HEADERS"
@@ -121,7 +121,10 @@ class ConsoleLineSplitter:
         return [(name, None if v in self._nulls else v.encode()) for name, _, v in pairs], rest
 
     def _split_key_and_value(self, line: InputLine, text: str) -> tuple[str, str]:
-        """Split at the first separator that is not inside a JSON key."""
+        """Split ``text`` into the record's key and value, at the first separator.
+
+        If the key is JSON, separators inside it are skipped.
+        """
         key_end = _find_json_end(text) if text.startswith(("{", "[", '"')) else 0
         at = text.find(self._separator, key_end)
         if at < 0:

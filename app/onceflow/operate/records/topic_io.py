@@ -137,7 +137,7 @@ async def send_lines_as_records(
 
 
 async def _fetch_retention_ms(target: CommandTarget, topic: str) -> int:
-    """Return the topic's retention, or Kafka's default if the ACL to read it is missing."""
+    """Return a topic's retention in ms. If ACLs forbid reading it, return Kafka's default."""
     with closing(KafkaAdmin(target.config)) as admin:
         try:
             return get_retention_ms((await admin.fetch_topic_configs([topic]))[topic])

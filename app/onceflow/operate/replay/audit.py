@@ -47,7 +47,11 @@ class AuditResult:
     def exclude_nondeterministic(
         self, second_differences: Iterable[Mapping[str, Any]]
     ) -> AuditResult:
-        """Return a copy without the tables for which a second audit recomputed other values."""
+        """Return a copy of this result without the differences in nondeterministic tables.
+
+        ``second_differences`` comes from running the audit again. A table is nondeterministic if
+        the two audits recomputed different values for it.
+        """
         second_run = {_build_entry_identity(each): each["replayed"] for each in second_differences}
         first_run = {
             _build_entry_identity(each.to_document()): each.replayed for each in self.differences

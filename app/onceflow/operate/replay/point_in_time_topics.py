@@ -105,7 +105,7 @@ def slice_polled_records(run: RecordRun, first: int, end: int) -> RecordRun:
 
 
 class BoundedChangelogReader:
-    """Reads changelog partitions only up to the offsets at which the replay starts."""
+    """Reads changelogs, but only the records written before the replayed period began."""
 
     def __init__(
         self,
@@ -247,7 +247,7 @@ class ReplayLog(MemoryLog):
     def add(
         self, entries: Iterable[PendingRecord], offsets: Mapping[Partition, OffsetAndMetadata]
     ) -> list[tuple[int, int]]:
-        """Append what the replayed application writes, and return each (partition, offset).
+        """Append the replayed application's writes, and return their partitions and offsets.
 
         Changelog records are collected in ``self.changed``, and output records in ``self.sent``.
         """

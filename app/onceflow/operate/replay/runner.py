@@ -436,10 +436,10 @@ class ReplayRunner:
     def _iter_commit_input_split_by_key(
         self, step: ReplayStep
     ) -> Iterator[tuple[list[RecordRun], ReplayedInputRecord | None]]:
-        """Yield the input batches of one replayed commit, topic by topic.
+        """Yield the input of one replayed commit, topic by topic, as ``(records, decoded)``.
 
-        A record with the key that the user selected is yielded alone, paired with its decoded form.
-        Other batches are paired with None.
+        If the user selected a key, each record with that key is yielded alone, and ``decoded`` is
+        its display form. For all other records, ``decoded`` is None.
         """
         partitions = sorted(step.offsets.keys() & self._recorded.partitions)
         by_topic = groupby(partitions, key=attrgetter("topic"))
@@ -469,9 +469,11 @@ class ReplayRunner:
     def _take_new_results(
         self, *, is_of_key: bool = False
     ) -> list[DecodedOutputRecord | DecodedDeadLetter]:
-        """Return the output records sent since the last call, filtered by the user's key, if any.
+        """Return the output records that were sent since the last call.
 
-        ``is_of_key`` disables the filter, for the output of an input record that has this key.
+        If the user selected a key, only records with that key are returned. ``is_of_key`` turns
+        this filter off. It is set when the input record that caused the output has the selected
+        key.
         """
         dead_letters = get_runtime(self._app).context.dead_letter_topic
         sent, self.log.sent = self.log.sent, []
@@ -499,7 +501,11 @@ def _describe_processed_record(run: RecordRun, index: int) -> ReplayedInputRecor
 
 
 def _matches_requested_key(key: bytes | None, encodings: frozenset[bytes] | set[bytes]) -> bool:
-    """Return whether ``key`` is one of ``encodings``, alone or combined with a window."""
+    """Return whether a record's key is the key that the user selected for the replay.
+
+    ``encodings`` has the serialized forms of the selected key. A windowed key, such as ``[key,
+    window]``, also matches.
+    """
     return key is not None and (
         key in encodings or any(key.startswith(b"[" + f + b",") for f in encodings)
     )

@@ -166,7 +166,11 @@ def compare_replayed_tables(
 
 
 def _find_expired(versions: Iterable[RowsByKey], cutoff_ms: int | None) -> set[bytes]:
-    """Return the keys whose TTL has passed in any of the given versions of a table."""
+    """Return the table keys whose TTL has passed.
+
+    ``versions`` has the stored entries and the replayed entries. A key is returned if it has
+    expired in either.
+    """
     return {
         key
         for rows in versions
@@ -182,9 +186,10 @@ def _find_unequal_rows(
     span: tuple[int, int],
     replayed: RowsByKey,
 ) -> tuple[RowsByKey, RowsByKey]:
-    """Return the stored and the replayed values of the entries whose bytes differ.
+    """Find the table entries that differ between the changelog and the replay, byte for byte.
 
-    ``span`` is the range of changelog offsets that the replay covers.
+    Return their stored values and their replayed values. ``span`` is the range of changelog offsets
+    that the replay covers.
     """
     stored = _read_changelog_range(config, partition, layout, span)
     unequal = {
@@ -223,7 +228,10 @@ def _compute_entry_expiry_cutoff_ms(
 
 
 def _is_same_value(decoder: RowDecoder, stored: Any, replayed: Any) -> bool:
-    """Return whether a stored value equals the replayed value, ignoring missing type hints."""
+    """Return whether a stored table value equals the value that the replay computed.
+
+    Old releases stored no hints about a value's Python types. That difference is ignored.
+    """
     if stored == replayed or not (isinstance(stored, bytes) and isinstance(replayed, bytes)):
         return stored == replayed
     # Old onceflow releases stored no hints about a value's Python types.
@@ -234,10 +242,11 @@ def _is_same_value(decoder: RowDecoder, stored: Any, replayed: Any) -> bool:
 
 
 def find_duplicates_in_wrong_partition(app: Any, replay: ReplayRunner) -> Iterator[EntryDifference]:
-    """Yield the entries that have a second copy in a partition that their key does not hash to.
+    """Yield the table entries that also exist in a second, wrong partition.
 
-    Comparing values cannot reveal such a copy, because the replay reproduces both. This call does
-    blocking I/O.
+    A partition is wrong if the entry's key does not hash to it. Comparing stored and replayed
+    values cannot reveal this, because the replay reproduces both copies. This call does blocking
+    I/O.
     """
     runtime = get_runtime(app)
     for table in runtime.state_registry.list_state_sources():

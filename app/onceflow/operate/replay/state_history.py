@@ -53,7 +53,10 @@ _ENABLE_HISTORY_ADVICE: Final = (
 )
 
 _REPEAT_MARGIN_MS: Final = 60_000
-"""Added to a replay's earliest start, so that it stays repeatable while history expires."""
+"""A safety margin that is added to the earliest time at which a replay can start.
+
+Old history expires continuously. With the margin, the same replay still works a minute later.
+"""
 
 _CONCURRENT_SCANS: Final = 4
 """Number of changelog partitions that are scanned concurrently."""
@@ -75,7 +78,7 @@ class HistoryStartLimit(NamedTuple):
 
 
 class StateHistory(NamedTuple):
-    """The checkpoints from which an application's past can be replayed, and their limits.
+    """The checkpoints for replaying an application's past, and how far back they are usable.
 
     Attributes:
         notes: the replay checkpoints, oldest first. Each checkpoint records a worker's offsets at
@@ -95,7 +98,11 @@ class StateHistory(NamedTuple):
 
     @property
     def earliest_replay_start(self) -> HistoryStartLimit:
-        """The earliest start from which a replay can still be repeated a minute later."""
+        """The earliest time at which a replay can start, including a safety margin.
+
+        Old history expires continuously. With the margin, the same replay still works a minute
+        later.
+        """
         return max(
             HistoryStartLimit(each.from_ms + each.margin_ms, each.reason) for each in self.limits
         )
@@ -146,11 +153,11 @@ def find_changelog_end_offsets_at_time(
 ) -> dict[Partition, int]:
     """Return the end offsets that a table's changelog had at a past time, with blocking I/O.
 
-    A partition without later records is omitted. A record counts from its append time, which can be
-    up to one transaction before its commit.
+    A partition is omitted if it has no records after that time. A record's time is when it was
+    appended, which can be up to one transaction earlier than its commit.
 
     Raises:
-        ConfigError: Kafka may no longer have the values that the selected entries had at that time.
+        ConfigError: Kafka may have deleted the past values of the entries in ``selection``.
     """
     history = _load_history(app, None)
     history.check_reaches_back_to(timestamp_ms)
@@ -173,7 +180,10 @@ def find_changelog_end_offsets_at_time(
 def rewind_ttl_cutoffs(
     app: Any, source: TableChangelogSource, timestamp_ms: int
 ) -> TableChangelogSource:
-    """Return ``source`` with the table's TTL applied as of a past time, using blocking I/O."""
+    """Return ``source``, adjusted to hide the entries that had expired by ``timestamp_ms``.
+
+    A table without a TTL needs no adjustment. This call does blocking I/O.
+    """
     runtime = get_runtime(app)
     table = next(
         each for each in runtime.state_registry.list_state_sources() if each.name == source.table

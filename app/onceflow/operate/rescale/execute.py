@@ -129,10 +129,10 @@ ImportFunction = Callable[[str], Any]
 
 
 async def is_rescale_unfinished(app: Any) -> bool:
-    """Return whether a running or killed rescale has begun to move entries and not finished.
+    """Return whether a rescale has begun to move table entries and has not finished.
 
-    True implies that no sink transaction is in doubt: none was when the rescale began, and no
-    worker has started since.
+    The rescale command may still be running, or may have been killed. If the result is True, no
+    sink transaction is in doubt: none was when the rescale began, and no worker has started since.
     """
     config = get_runtime(app).clients.config
     async with open_admin_clients(config) as (admin, offsets):
@@ -260,9 +260,10 @@ def _find_unread_misrouted_record(
     rescale: RescaleState | None,
     request: RescaleRequest,
 ) -> str:
-    """Describe an unread record that the rescale would separate from its key's state.
+    """Look for an unread record whose key would move to another partition in the rescale.
 
-    Return "" if none is found. This call does blocking I/O.
+    The record would stay behind, separated from its key's state. Return a description of the
+    record, or "" if none is found. This call does blocking I/O.
     """
     if rescale is not None and rescale.stage is not RescaleStage.SETTLING:
         return ""
@@ -297,7 +298,8 @@ def _compute_producer_refresh_deadline_ms(
 ) -> float:
     """Return the time by which all input producers should know the new partition count.
 
-    Workers forward later misrouted records, so these records do not block the rescale.
+    A record that is sent to the wrong partition after this time does not block the rescale, because
+    workers forward it to the right partition.
     """
     if rescale is None or request.producers is InputProducerRunState.STOPPED:
         return inf
@@ -596,9 +598,10 @@ class _RescaleExecutor:
             )
 
     def _build_reset_plan(self) -> ResetPlan:
-        """Return the offsets at which workers resume, as a `ResetPlan` that empties no tables.
+        """Return the offsets at which workers resume after the rescale, as a `ResetPlan`.
 
-        The rescale commits its offsets with the code of ``onceflow reset``.
+        A rescale reuses the code of ``onceflow reset`` to commit the offsets. The plan keeps all
+        table contents.
         """
         moves: list[CommittedOffsetChange] = []
         preserved: dict[Partition, PreservedOffsetMetadata] = {}
@@ -764,7 +767,10 @@ class _RescaleExecutor:
 
 
 def _get_offset_without_guard(state: StoppedAppState, partition: Partition) -> OffsetBackupRecord:
-    """Return a partition's offset and metadata, without the prefix that locks out workers."""
+    """Return a partition's committed offset and its metadata, without the lockout prefix.
+
+    A rescale adds this prefix to the metadata, so that no worker can start.
+    """
     at, backup = state.committed[partition], state.kept.get(partition)
     tables = None if backup is None else backup.tables
     # An interrupted rescale may have left its prefix in the metadata.

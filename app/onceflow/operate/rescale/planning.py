@@ -34,21 +34,22 @@ from onceflow.operate.reset.planning import (
 )
 
 SAME_AS_RECORD_KEY = "same"
-"""The ``--record-key`` value that declares a table's keys equal to Kafka record keys.
+"""The value of ``--record-key`` that means "table keys need no conversion".
 
-That is, each table entry has the same key as the Kafka record that wrote the entry.
+With it, the user declares that each table entry has the same key as the Kafka record that wrote the
+entry.
 """
 
 
 class InputProducerRunState(StrEnum):
-    """Whether the producers that write to the input topics keep running during a rescale."""
+    """The state of the input topics' producers during a rescale: running or stopped."""
 
     RUNNING = "go on"
     STOPPED = "stopped"
 
 
 class RescaleDirection(StrEnum):
-    """Whether a rescale moves table rows to the new partitions, or back to the old ones."""
+    """The direction in which a rescale moves table rows: to the new partitions, or back."""
 
     FORWARD = "forth"
     """Move rows from the old partitions into the new ones."""
@@ -334,7 +335,7 @@ def _find_unclean_stop_blockers(facts: RescaleFacts) -> Iterator[str]:
 def _iter_committed_offsets(
     facts: RescaleFacts,
 ) -> Iterator[tuple[Partition, OffsetAndMetadata | None]]:
-    """Yield (partition, committed offset) for the input partitions of the rescaled topics.
+    """Yield ``(partition, committed offset)`` for the input topics that are being rescaled.
 
     The partitions that the rescale adds are left out.
     """

@@ -41,9 +41,10 @@ def is_outer_join_timer_table(runtime: EngineRuntime, source: Any) -> bool:
 
 
 def explain_why_producers_must_stop(runtime: EngineRuntime, source: Any, settle_s: float) -> str:
-    """Return why producers must be stopped to rescale the table ``source``, or "" if they need not.
+    """Return why input producers must be stopped before the table ``source`` is rescaled.
 
-    ``settle_s`` is how long producers may keep using the old partition count.
+    Return "" if they can keep running. ``settle_s`` is how long producers may keep using the old
+    partition count.
     """
     if is_outer_join_timer_table(runtime, source):
         return "would still hold unmatched records of an outer join when the state is moved"
@@ -137,9 +138,10 @@ def find_misplaced_record(
 def find_unread_record_with_moving_key(
     config: ClientConfig, starts: Mapping[Partition, int], count: int, before_ms: float = inf
 ) -> str:
-    """Describe an unread record whose key moves to another of ``count`` partitions, or return "".
+    """Look for an unread record whose key would move if there were ``count`` partitions.
 
-    Only records from ``starts`` on and older than ``before_ms`` count. This call does blocking I/O.
+    Return a description of the record, or "" if there is none. The search begins at the offsets in
+    ``starts``, and considers only records older than ``before_ms``. This call does blocking I/O.
     """
     for partition, start in starts.items():
         for run in _read_partition_records(config, partition, start):

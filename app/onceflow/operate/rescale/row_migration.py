@@ -89,7 +89,8 @@ _WINDOWED_KEY_FORMS: Final[Mapping[str, KeyForm]] = {
 _TEXT_ONLY_KEY_FORMS: Final[Mapping[str, KeyForm]] = {"only text": _unquote_text_keys}
 """A conversion from table keys to Kafka record keys that treats every key as text.
 
-A set table needs it, because it stores the string ``"b'3'"`` and the bytes ``b'3'`` alike.
+A set table needs this. It stores the string ``"b'3'"`` and the bytes ``b'3'`` in the same form, so
+a key that looks like bytes may be a string.
 """
 
 
@@ -177,7 +178,7 @@ class RowCopyBatch(NamedTuple):
 class MovedKeyCache:
     """Caches the keys that a rescale has copied and must still delete from their old partition.
 
-    Keys beyond its memory limit must be read from the changelog again.
+    Keys that do not fit into the cache must be read from the changelog again.
     """
 
     def __init__(self, at: PartitionCopyProgress | None) -> None:
@@ -263,10 +264,10 @@ class RowPartitionMover:
     def iter_undo_writes(
         self, number: int, *, was_interrupted: bool
     ) -> Iterator[OutgoingPartitionBatch]:
-        """Yield the records that write the moved rows back to their old partition ``number``.
+        """Yield changelog records that undo a rescale by copying rows back to partition ``number``.
 
-        If ``was_interrupted`` is True, first yield tombstones for the rows in that partition whose
-        keys hash to new partitions. This call does blocking I/O.
+        If ``was_interrupted`` is True, the partition may still hold rows that were meant to move.
+        Tombstones for those rows are then yielded first. This call does blocking I/O.
         """
         if was_interrupted:
             yield from self._scan_for_tombstones(number)

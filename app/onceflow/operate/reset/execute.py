@@ -175,9 +175,9 @@ def find_store_directories(app: Any) -> list[Path]:
 
 
 RESET_WRITER_NAME = "reset"
-"""The name in the transactional id that all resets and rescales of an application share.
+"""The name from which the transactional id of a reset or rescale is built.
 
-A later command therefore fences an earlier command.
+All resets and rescales of an application share this id, so a later command fences an earlier one.
 """
 
 
@@ -339,7 +339,8 @@ def take_over_reset_transactional_id(
 ) -> None:
     """Acquire the transactional id that resets and rescales share, fencing earlier commands.
 
-    Raise `DataAtRisk` if a newer command has replaced ``guard`` with its own.
+    ``guard`` is the offset metadata that this command committed to lock out workers. Raise
+    `DataAtRisk` if a newer command has overwritten it.
     """
     # If another reset has set its guard, end here without fencing that reset.
     guard.check_still_held()

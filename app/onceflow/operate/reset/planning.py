@@ -78,9 +78,9 @@ See `RESET_GUARD` for the format.
 """
 
 EMPTYING_SUFFIX = "emptying tables"
-"""The text that marks an unfinished reset as one that empties the tables.
+"""A suffix in offset metadata that shows that an unfinished reset empties the tables.
 
-It ends the offset metadata that the reset commits to lock out workers; see `RESET_GUARD`.
+The reset commits this metadata to lock out workers; see `RESET_GUARD`.
 """
 
 _OPEN_TRANSACTION_ADVICE = (
@@ -124,7 +124,7 @@ class ResetRequest:
 
 
 class OffsetBounds(NamedTuple):
-    """The offsets of a partition to which a reset can move the application.
+    """The range within which a reset can set a partition's committed offset.
 
     ``low`` and ``high`` are the start and end offsets. ``at_time`` is the first offset at or after
     the time that the user requested, or None.
@@ -340,7 +340,8 @@ def _choose_start_offset(
 ) -> int | None:
     """Return the offset at which the application will read a partition after the reset.
 
-    ``known`` is the committed or backed-up offset. None means that there is no offset to keep.
+    ``known`` is the partition's committed or backed-up offset, or None if it has neither. The
+    result is None if the offset should be kept but is unknown.
     """
     bounds, topic = state.bounds[partition], partition.topic
     is_internal = topic in state.between or topic.endswith(REPARTITION_SUFFIX)
@@ -413,7 +414,11 @@ def _parse_marker_or_none(metadata: str) -> CommitMarker | None:
 def _get_preserved_metadata(
     partition: Partition, state: StoppedAppState
 ) -> PreservedOffsetMetadata:
-    """Return a partition's commit marker and table names, for a reset that keeps the tables."""
+    """Return the metadata that a partition retains if a reset does not empty the tables.
+
+    It consists of the committed offset's metadata (commit marker) and the table names from the
+    offset backup.
+    """
     committed, backup = state.committed[partition], state.kept.get(partition)
     last = committed if committed.offset is not None or backup is None else backup
     # Keep the marker: without its watermark, closed windows would reopen. A table-table join also
@@ -474,9 +479,10 @@ def _find_unfinished_run_blockers(request: ResetRequest, state: StoppedAppState)
 def block_reset_if_redrives_duplicate(
     plan: ResetPlan, redriven: Iterable[tuple[Partition, int]]
 ) -> ResetPlan:
-    """Add a refusal to ``plan`` if it would read both a failed record and its replayed copy.
+    """Block the reset if it would process both a failed record and its copy from a DLQ replay.
 
-    ``redriven`` has the partition and offset of each record that a DLQ replay has copied.
+    Return ``plan``, with the reason added to its ``refusals`` in that case. ``redriven`` has the
+    partition and offset of each record that a DLQ replay has copied.
     """
     starts = {partition: after for partition, _, after in plan.moves}
     duplicates = [at for partition, at in redriven if at >= starts.get(partition, at + 1)]

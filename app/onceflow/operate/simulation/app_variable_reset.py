@@ -1,10 +1,10 @@
-"""Finds the Python variables of a simulated application, and resets them like a restart.
+"""Finds a simulated application's Python variables, and resets them as a restart would.
 
-These count as the application's variables: module globals, class attributes, closure variables,
-default arguments, and the local variables of agents.
+The variables are module globals, class attributes, closure variables, default arguments, and the
+local variables of agents.
 
-A variable also counts as changed when an object that it refers to is modified. This applies to
-containers, and to instances of the application's classes.
+A variable counts as changed if it is reassigned, or if its value is modified in place. In-place
+changes are detected in containers, and in instances of the application's classes.
 """
 
 from __future__ import annotations
@@ -157,9 +157,10 @@ def get_agent_frames(agent: Any, code: UserCodeDetector) -> list[FrameType]:
 
 
 def _find_variable_bindings(definition: Any, code: UserCodeDetector) -> list[_VariableBinding]:
-    """Return the attributes, defaults and closure variables of an app's class or function.
+    """Return the variables that one of the application's classes or functions holds.
 
-    For a bound method, the only variable is ``self``.
+    These are attributes, default arguments and closure variables. For a bound method, the only
+    variable is ``self``.
     """
     kind = _get_real_type(definition)
     if issubclass(kind, type) and _is_user_class(definition, code):

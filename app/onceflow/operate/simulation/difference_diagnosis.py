@@ -22,7 +22,7 @@ from onceflow.operate.simulation.sandbox_messages import (
 )
 
 SUSPECTS_MAX: Final = 12
-"""Maximum possible causes of nondeterminism that are tested one by one.
+"""How many possible causes of nondeterminism are tested one by one, at most.
 
 The limit applies separately to variables, clock reads and random draws.
 """

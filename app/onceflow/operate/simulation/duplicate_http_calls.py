@@ -35,7 +35,10 @@ _IDEMPOTENT_METHODS: Final = frozenset({"PUT", "DELETE"})
 
 @dataclass(slots=True)
 class _AttemptHttpRequests:
-    """The requests that one line of code has made in one attempt to process a record."""
+    """The HTTP requests that one line of code sent while a record was processed once.
+
+    Each attempt to process the record gets a separate instance.
+    """
 
     event: RecordEvent
     requests: list[HttpRequest] = field(default_factory=list[HttpRequest])
@@ -81,9 +84,10 @@ class HttpCallRecorder:
     def _get_first_and_latest_attempts(
         self, event: RecordEvent, origin: OperationOrigin
     ) -> tuple[_AttemptHttpRequests, _AttemptHttpRequests]:
-        """Return one code line's HTTP requests in the first and the current attempt at a record.
+        """Return the HTTP requests of the first and the current attempt to process a record.
 
-        A new attempt is tracked from this call on.
+        Only requests from the line of code in ``origin`` are included. If the current attempt is
+        new, this call starts tracking it.
         """
         if isinstance(event, AheadEvent):
             records: object = tuple(event.offsets)
@@ -152,7 +156,11 @@ class HttpCallRecorder:
 def _find_repeated_request(
     request: HttpRequest, first: _AttemptHttpRequests, current: _AttemptHttpRequests
 ) -> HttpRequest | None:
-    """Return the request from the first attempt at a record that ``request`` repeats, or None."""
+    """Return the earlier HTTP request that ``request`` repeats, or None.
+
+    ``first`` has the requests from the first attempt to process the record. ``current`` has those
+    from the current attempt.
+    """
     key = _get_idempotency_key(request)
     for earlier in first.requests:  # concurrent requests may be made in another order
         if (_get_idempotency_key(earlier) == key) if key else (earlier.url == request.url):

@@ -45,9 +45,10 @@ These packages use the clock and random numbers only internally.
 """
 
 _SHIFT_S: Final = 400 * 86_400 + 11_843.567
-"""How far the clock is set back to test whether results depend on it.
+"""How far the simulation sets the clock back, to test whether results depend on the time.
 
-This value changes every field of the date and time. Brokers would reject future timestamps.
+The amount is chosen to change every field of the date and time. The clock is not set forward,
+because brokers would reject future timestamps.
 """
 
 _DRIFT_S: Final = 0.0013
@@ -55,7 +56,9 @@ _DRIFT_S: Final = 0.0013
 
 
 class NondeterminismCallPatcher:
-    """Patches clock and random functions, to record the application's calls and alter results.
+    """Patches the clock and random functions in a simulated application.
+
+    The patches record each call from the application, and can alter the value that it returns.
 
     Attributes:
         reads: Where the application read the clock or drew a random number. The outer key is the
@@ -82,7 +85,8 @@ class NondeterminismCallPatcher:
     ) -> tuple[bool, bool]:
         """Record a call that reads the clock or draws a random number.
 
-        Return whether the application made the call, and whether this run must alter its result.
+        Return two flags: whether the call came from the application, and whether this simulated run
+        must alter the call's return value.
         """
         frame = self._origins.code.find_calling_frame(_IGNORED_PACKAGES)
         if frame is None:
@@ -133,7 +137,10 @@ class NondeterminismCallPatcher:
         _set_class_method(dt.date, today)
 
     def _get_random_generator(self, function: str) -> random.Random | None:
-        """Return the generator for a call of ``function``, or None if the app is not the caller."""
+        """Return the random number generator to use for a call of ``function``.
+
+        Return None if the call does not come from the simulated application.
+        """
         is_user, is_varied = self._record_clock_or_random_call(NondeterminismCause.RANDOM, function)
         if not is_user:
             return None

@@ -37,9 +37,9 @@ _TIMED_METHODS: Final = frozenset(
     {"take", "take_events", "take_with_timestamp", "noack_take", "noack", "batches"}
     | {"group_by", "through", "ask", "lookup", "wait_for", "timeout"}
 )
-"""The names of the methods that make an application's results depend on timing.
+"""The names of methods, such as ``take``, that make an application's results depend on timing.
 
-This includes a dependence on the order of records between partitions.
+Timing includes the order in which records from different partitions arrive.
 """
 
 
@@ -119,7 +119,10 @@ def list_input_topics(topology: Topology) -> list[str]:
 
 
 def is_order_independent(runtime: EngineRuntime) -> bool:
-    """Return whether the results certainly depend only on the record order within partitions."""
+    """Return whether the application's results are certain not to depend on timing.
+
+    The results then depend only on the order of records within each partition.
+    """
     app: Any = runtime.app
     topology = describe_topology(runtime)
     if len(app.agents) != 1 or len(topology.read_topics) != 1 or not list_input_topics(topology):

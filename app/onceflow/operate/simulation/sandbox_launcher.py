@@ -116,7 +116,7 @@ def build_blocked_operation_finding(operation: str, origin: OperationOrigin) -> 
 
 
 def build_input_error(error: ConfigError, file: str) -> ConfigError:
-    """Reword the line parser's error for ``onceflow simulate``, and add the file name."""
+    """Adapt an error about an input line for ``onceflow simulate``, and add the file name."""
     text = str(error).replace("The preceding lines were processed", "Nothing was simulated")
     return ConfigError(text if file in text else f"{file}: {text}")
 

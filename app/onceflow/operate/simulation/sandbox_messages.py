@@ -75,7 +75,10 @@ class RunSchedule(StrEnum):
 
 
 class Inspect(Struct, tag=True):
-    """A request to the sandbox to list the app's input topics and encode the input lines."""
+    """A task for the sandboxed process that prepares a simulation.
+
+    The process finds the application's input topics, and encodes the input lines as records.
+    """
 
     responses: list[StubResponse]
     files: list[InputFile] = field(default_factory=list[InputFile])
@@ -91,10 +94,10 @@ class SimulationWorkload(Struct):
 
 
 class Run(Struct, tag=True):
-    """A request to the sandboxed process to simulate the application once.
+    """A task for the sandboxed process: simulate the application once.
 
-    ``cause``, if set, is the kind of nondeterminism to test. ``suspects`` then names the variables
-    or calls whose values the run alters.
+    A run can test whether results depend on variables, the clock or random numbers. ``cause`` then
+    says which of the three, and ``suspects`` names the variables or calls whose values are altered.
     """
 
     workload: SimulationWorkload
@@ -118,7 +121,7 @@ class SandboxTaskRequest(Struct):
 class OperationOrigin(Struct, frozen=True):
     """Where a simulated application performed an operation, such as reading the clock.
 
-    ``step`` is the number of the current group of input records.
+    The input is fed in numbered groups of records. ``step`` is the number of the current group.
     """
 
     code: str | None

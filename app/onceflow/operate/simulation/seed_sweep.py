@@ -47,10 +47,10 @@ code as a larger input.
 
 _YEAR_S: Final = 365 * 86_400
 _DEFAULT_RECORD_AGE_S: Final = 86_400
-"""The age that the simulation gives to input records that have no timestamp.
+"""Simulated input records without a timestamp are dated this many seconds in the past.
 
-For records this old, the watermark does not follow the wall clock. So a simulated outage closes no
-windows.
+With such old records, the watermark does not advance with the wall clock. So a simulated outage
+closes no windows.
 """
 
 

@@ -73,12 +73,15 @@ _FAULT_POINTS: Final = (
     CrashPoint.AFTER_APPLY,
 )
 _FAULT_DURATIONS_S: Final = (0.2, 0.2, 0.2, 1.0, 12.0)
-"""Possible fault durations. The longest exceeds the session timeout and causes a rebalance."""
+"""The possible durations of a simulated fault.
+
+The longest one exceeds the consumer's session timeout, and so causes a rebalance.
+"""
 
 _STALL_S: Final = 1.0
-"""How long the simulation waits for a stalled application before it feeds more input.
+"""The simulation feeds more input if the application makes no progress for this long.
 
-The unprocessed records may be waiting for input that comes later.
+The application may need later input before it can finish the pending records.
 """
 
 _STAGGER_S: Final = (0.0, 0.03, 0.25)

@@ -1,4 +1,4 @@
-"""Finds the application's source line and input record behind a simulated operation.
+"""Finds which source line and input record caused an operation in a simulated application.
 
 An operation is, for example, a clock read or an HTTP request.
 """

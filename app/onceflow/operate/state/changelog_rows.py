@@ -40,7 +40,10 @@ A set table has one row per member, identified by its state store key instead.
 Keys = Sequence[bytes]
 
 KeyForm = Callable[[Keys], Keys]
-"""A function that converts table keys to the keys of the input records that wrote them."""
+"""A function that converts table keys to Kafka record keys.
+
+For each table entry, it returns the key of the input record that wrote the entry.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +68,11 @@ class ChangelogRowAccessor:
         return self.shape.layout
 
     def collect_latest_values(self, runs: Sequence[RecordRun]) -> tuple[ChangedRows, ChangedRows]:
-        """Return the latest values in these changelog records, as (metadata rows, entries)."""
+        """Return the latest value of each key in these changelog records.
+
+        The result is two dicts: first the partition's internal metadata rows, then the table
+        entries.
+        """
         rows: dict[bytes, bytes | None] = {}
         for run in runs:
             if self.layout in SET_LAYOUTS or None in run.keys:
@@ -107,9 +114,9 @@ class ChangelogRowAccessor:
     def build_records(
         self, number: int, rows: Keys, values: Sequence[bytes | None]
     ) -> OutgoingPartitionBatch:
-        """Return the records that write the keys ``rows`` to changelog partition ``number``.
+        """Return changelog records that set the keys ``rows`` to ``values``.
 
-        A value of None deletes its row.
+        The records are for partition ``number``. A value of None deletes its row.
         """
         if self.layout not in SET_LAYOUTS:
             return OutgoingPartitionBatch(self.topic, number, rows, values)

@@ -28,10 +28,10 @@ from onceflow.operate.lag import (
 async def fetch_ttl_cutoffs_ms(
     runtime: EngineRuntime, table: object, partition_count: int
 ) -> dict[int, int]:
-    """Return the latest write time that a table's TTL has expired, for each partition with one.
+    """Return the TTL cutoff time of each table partition that has one.
 
-    Call this before reading the changelog. Otherwise an entry that was renewed after the read could
-    appear expired.
+    An entry has expired if it was last written at or before the cutoff. Call this before reading
+    the changelog. Otherwise an entry that was renewed after the read could appear expired.
     """
     if not isinstance(table, StoredTable) or (ttl_ms := table.kind.ttl_ms) is None:
         return {}

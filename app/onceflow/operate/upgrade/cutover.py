@@ -72,26 +72,26 @@ _PAUSED_POLL_MS: Final = 30
 """How often a cutover polls the old and the new version while the output is paused."""
 
 _POLL_S: Final = 0.2
-"""How often a cutover polls the old and the new version while the standby catches up."""
+"""How often a blue/green cutover polls both versions while the inactive one catches up."""
 
 _CAUGHT_UP_S: Final = 2.0
 _CAUGHT_UP_COMMITS: Final = 3
-"""A version is ready for a cutover if it clears its backlog within this many commits.
+"""A blue/green cutover may start if a version clears its backlog within this many commits.
 
-Clearing it within `_CAUGHT_UP_S` also suffices. One commit is too few, because a record needs a
-commit for each topic that it passes through.
+Clearing it within `_CAUGHT_UP_S` seconds also suffices. One commit is too few, because a record
+needs a commit for each topic that it passes through.
 """
 
 _ROUND_S_MAX: Final = 10.0
-"""How long one attempt of a cutover waits for both versions to clear their current backlog."""
+"""How long a blue/green cutover waits per attempt for both versions to clear their backlog."""
 
 _REPORT_INTERVAL_S: Final = 5.0
 """Interval at which a waiting cutover reports why it is waiting."""
 
 _WATERMARK_STALL_S: Final = 12.0
-"""How long the watermark may stall while a cutover waits for a common window boundary.
+"""A blue/green cutover fails if it waits for the watermark, and that stalls for this long.
 
-The cutover then fails.
+The cutover waits for the watermark to reach a window boundary that both versions share.
 """
 
 _TRANSIENT_ERRORS: Final = (Unreachable, OffsetsPending, OutcomeUnknown, TransactionAborted)
@@ -101,10 +101,12 @@ _TRANSIENT_ERRORS: Final = (Unreachable, OffsetsPending, OutcomeUnknown, Transac
 class CutoverOptions:
     """The options of a blue/green cutover or rollback.
 
+    The standby is the application version that is about to become active.
+
     Attributes:
         accept: Whether to proceed even if the checks find that results could be wrong.
-        now: Whether to switch without waiting for a common window boundary. The standby's first
-            windows may then overlap a period that was already emitted.
+        now: Whether to switch without waiting for a window boundary that both versions share. The
+            standby's first windows may then overlap a period that was already emitted.
         wait_s: How long to wait for the standby to start and to catch up.
         with_calls: Whether an inactive version may call external services while it catches up.
     """
@@ -148,7 +150,10 @@ async def roll_back(runtime: EngineRuntime, options: CutoverOptions, report: Pri
 def is_cutover_needed(
     direction: CutoverDirection, active: VersionSnapshot, standby: VersionSnapshot
 ) -> bool:
-    """Return whether the version that should become active is currently the standby."""
+    """Return whether the requested version of a blue/green upgrade is still inactive.
+
+    ``direction`` requests either the new or the old version.
+    """
     return active.descends_from(standby.name) == (direction is CutoverDirection.OLD)
 
 
@@ -180,9 +185,9 @@ async def activate_version(
 
 
 class CutoverExecutor:
-    """Performs a blue/green cutover: activates the standby, and deactivates the other version.
+    """Performs a blue/green cutover, in which the active and the inactive version swap roles.
 
-    Close the executor after use.
+    The inactive version is called the standby. Close the executor after use.
     """
 
     def __init__(
@@ -200,7 +205,7 @@ class CutoverExecutor:
         self._warnings: set[str] = set()
 
     def close(self) -> None:
-        """Close the Kafka clients, including the producer that writes the versions' roles."""
+        """Close the Kafka clients that the blue/green cutover uses, including its producer."""
         self._risk_checker.close()
         self._release_transactional_id()
 
@@ -307,10 +312,10 @@ class CutoverExecutor:
         return await self._verify_roles_unchanged(*await self._versions.read_both_versions())
 
     async def _read_progress_while_paused(self, stability: OffsetReadConsistency) -> Progress:
-        """Read the state of both versions, and return the upgrade's progress.
+        """Read both versions' state while the output is paused, and return the upgrade's progress.
 
-        ``stability`` applies to the active version's committed offsets, at which the standby takes
-        over.
+        ``stability`` says how to read the active version's committed offsets. The other version
+        takes over at these offsets.
         """
         versions = self._versions
         # The output is paused, so read both versions concurrently to save time.
@@ -377,9 +382,10 @@ class CutoverExecutor:
         check_no_blockers(progress.active.name, risks.blockers)
 
     async def _wait_for_catch_up(self, *, is_final: bool) -> Progress:
-        """Wait until the standby has caught up with the active version.
+        """Wait until the upgrade's inactive version has caught up with the active one.
 
-        With ``is_final``, also wait for a common window boundary, unless ``--now`` was given.
+        With ``is_final``, also wait for a window boundary that both versions share, unless
+        ``--now`` was given.
         """
         stall_detector = _WatermarkStallDetector()
         while True:
@@ -498,7 +504,10 @@ class CutoverExecutor:
             await asyncio.sleep(env.limit("cutover_poll_ms", _PAUSED_POLL_MS) / 1000)
 
     async def _build_handover_records(self, progress: Progress) -> dict[str, list[MetadataRecord]]:
-        """Return the metadata records to write when the standby becomes active, by version."""
+        """Return the metadata records that a blue/green cutover writes when it swaps the roles.
+
+        The result is keyed by each version's application id.
+        """
         admin, period = self._versions.runtime.clients.admin, self._role_number + 1
         plan = progress.standby.plan or StandbyPlan()
         topics = await admin.describe_topics(
@@ -532,7 +541,7 @@ def _has_standby_become_active(standby: VersionSnapshot, active: VersionSnapshot
 
 
 def _describe_unacked_workers(version: VersionSnapshot) -> Iterator[str]:
-    """Describe each worker that has not acknowledged its version's latest upgrade stage."""
+    """Describe each worker that has not yet confirmed the current step of a blue/green cutover."""
     acked = {name for name, at in version.reports.items() if at.number == version.role.number}
     return describe_busy_workers(version, {*version.owners.values()} - acked)
 
@@ -540,7 +549,11 @@ def _describe_unacked_workers(version: VersionSnapshot) -> Iterator[str]:
 def _clip_ranges_to_end_offsets(
     targets: Mapping[tuple[str, Partition], int], ranges: list[BacklogRange]
 ) -> list[BacklogRange]:
-    """Cut backlog ranges off at their earlier end offsets, ``targets``."""
+    """Shorten each range of unprocessed offsets, so that it ends no later than its target.
+
+    ``targets`` has the end offsets from an earlier check, so records that arrived since are left
+    out.
+    """
     return [
         each._replace(end=min(each.end, targets.get((each.subject, each.partition), 0)))
         for each in ranges
@@ -560,7 +573,10 @@ def _describe_unfinished_workers(progress: Progress) -> list[str]:
 
 
 def _describe_changing_versions(before: Progress, after: Progress) -> list[str]:
-    """Describe each version that changed between two snapshots although it should be stopped."""
+    """Describe each version that is still changing although the cutover has stopped it.
+
+    ``before`` and ``after`` are two snapshots of the blue/green upgrade.
+    """
     pairs = [(before.active, after.active)]
     if after.standby.role.stage is UpgradeStage.READY:
         pairs.append((before.standby, after.standby))
@@ -579,7 +595,7 @@ def _describe_error(error: OnceflowError) -> str:
 
 
 class _WatermarkStallDetector:
-    """Detects that a version closes no more windows, because its watermark is stalled."""
+    """Detects a stalled watermark during a blue/green cutover: no more windows are closing."""
 
     def __init__(self) -> None:
         self._closed: Mapping[str, WindowClosingProgress] = {}

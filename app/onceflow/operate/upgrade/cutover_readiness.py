@@ -17,13 +17,13 @@ from onceflow.limits import OFFSETS_S_MAX, RESTORE_POLL_S
 from onceflow.operate.upgrade.version_state_reader import VersionPairReader, VersionSnapshot
 
 _NAMED_MAX: Final = 5
-"""Maximum number of partitions that a message lists for each cause."""
+"""Maximum number of partitions to name when reporting why a blue/green cutover must wait."""
 
 
 class VersionPairOffsets(NamedTuple):
-    """The offsets that an upgrade's two versions have committed in one input partition.
+    """The committed offsets of both versions of a blue/green upgrade, in one input partition.
 
-    The two versions are the active version and the standby.
+    One version is active, and the other (the standby) is waiting to take over.
     """
 
     partition: Partition
@@ -36,9 +36,9 @@ class VersionPairOffsets(NamedTuple):
 
 
 def find_shared_topics(active: VersionSnapshot, standby: VersionSnapshot) -> set[str]:
-    """Return the input topics that both the active and the standby version read.
+    """Return the input topics that both versions of a blue/green upgrade read.
 
-    Only in these topics does the standby take over at the active version's offsets.
+    Only in these topics does ``standby`` continue from the offsets of ``active`` after a cutover.
     """
     plan = standby.plan or StandbyPlan()
     planned = plan.skipped.union(*(table.inputs for table in plan.tables.values()))
@@ -66,28 +66,30 @@ class BacklogKind(Enum):
     """The kind of work that remains to be done before an upgrade's cutover."""
 
     PROCESS = auto()
-    """The standby must process input that the active version has already committed."""
+    """The upgrade's inactive version must process input that the active one has committed."""
     SKIP = auto()
-    """The standby must jump to the active version's offset, without fetching records."""
+    """The upgrade's inactive version must jump to the active one's offset, fetching nothing."""
     OVERTAKE = auto()
-    """The standby is ahead in the input, so the active version must catch up."""
+    """The upgrade's inactive version has read further, so the active one must catch up."""
     DRAIN = auto()
     """A version must process the remaining records of one of its internal topics."""
     BEGIN_COPY = auto()
-    """The standby must save the offset at which it starts copying a table's changelog.
+    """The upgrade's inactive version must save the changelog offset where a table copy starts.
 
-    This is required even if the changelog is empty.
+    It copies the table from the active version. The offset is required even if the changelog is
+    empty.
     """
     COPY = auto()
-    """The standby must copy more of a table from the active version's changelog.
+    """The upgrade's inactive version must copy more of a table from the active one.
 
-    This applies to tables that are carried over instead of being rebuilt.
+    It reads the active version's changelog. This applies to tables that are carried over instead of
+    being rebuilt.
     """
     UNASSIGNED_COPY = auto()
-    """No worker of the standby can copy a table from the active version.
+    """The upgrade's inactive version needs to copy a table, but none of its workers can.
 
-    None of the standby's input topics has the table's partition count. The cutover can proceed only
-    if the table is empty or unchanged.
+    The reason is that none of its input topics has the same partition count as the table. The
+    cutover can proceed only if the active version's table is empty or unchanged.
     """
 
 
@@ -106,12 +108,13 @@ _CAUSES: Final = {
 
 
 class BacklogRange(NamedTuple):
-    """A range of offsets that must be processed before a cutover. ``end`` is exclusive.
+    """A range of offsets that must be processed before a blue/green cutover.
+
+    ``end`` is exclusive.
 
     Attributes:
-        subject: The table's name, if the range is in a changelog that is being copied. The name of
-            the application version that reads the topic, if the range is in an internal topic.
-            Otherwise "".
+        subject: For a changelog that is being copied, the table's name. For an internal topic, the
+            name of the application version that reads it. Otherwise "".
     """
 
     work: BacklogKind

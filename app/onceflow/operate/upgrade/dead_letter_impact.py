@@ -1,4 +1,7 @@
-"""Finds the dead-letter records that affect a cutover, a reset or a version's removal."""
+"""Finds the dead-letter records that matter for a reset or a blue/green upgrade.
+
+In an upgrade, they can affect the cutover and the removal of a version.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
 
 _REPAIR_S_MAX: Final = 5.0
-"""How long to wait for an upgrade's standby to process records replayed from the DLQ."""
+"""How long to wait for an upgrade's inactive version to process records from a DLQ replay."""
 
 _REPAIR_POLL_S: Final = 0.1
 
@@ -73,9 +76,10 @@ async def _read_redrive_receipts(
 
 
 async def count_shadow_failures(runtime: EngineRuntime, standby: str) -> int:
-    """Count the records that failed in an upgrade's standby, and are missing from its state.
+    """Count the records that an upgrade's inactive version (``standby``) failed to process.
 
-    A record that was replayed from the DLQ counts until the standby has processed the copy.
+    Its state lacks these records. A record that was replayed from the DLQ counts until ``standby``
+    has processed the copy.
     """
     failures = await DeadLetterReader(runtime.clients, standby).read_new_dead_letters()
     if not failures:
@@ -168,7 +172,8 @@ def _build_lineage_reset_records(
 ) -> Iterator[tuple[bytes, bytes | None]]:
     """Yield tombstones for the blue/green upgrade metadata that a reset makes obsolete.
 
-    If the reset empties the tables of a standby version, also yield a record that says so.
+    If the reset empties the tables of the upgrade's inactive version, also yield a metadata record
+    that notes this reset.
     """
     outdated = [*iter_first_offset_keys(metadata)]
     if tables is TableResetMode.EMPTIED:

@@ -299,7 +299,7 @@ def _is_generated_topic(version: str, topic: str) -> bool:
 def _list_topics_in_use(
     runtime: EngineRuntime, family: AppVersionFamily, removed: Collection[str]
 ) -> set[str]:
-    """Return the topics that are used by the versions that are not being removed."""
+    """Return the topics that the remaining versions of a blue/green upgrade still use."""
     found = set[str]()
     if runtime.app.conf.id == family.active:
         found |= {each.name for each in describe_topology(runtime).topics}
@@ -311,9 +311,10 @@ def _list_topics_in_use(
 
 
 def _find_topics_with_id_prefix(version: str, topics: Collection[str]) -> set[str]:
-    """Return the topics whose names begin with a version's application id.
+    """Return the topics whose names begin with the application id ``version``.
 
-    The result for ``shop`` omits the topics of the application ``shop-v2``.
+    Topics of an application with a longer id are left out. For example, the result for ``shop``
+    omits the topics of ``shop-v2``.
     """
     ids = [
         each.removesuffix(POSITIONS_SUFFIX) for each in topics if each.endswith(POSITIONS_SUFFIX)
@@ -442,9 +443,9 @@ async def execute_upgrade_finish(
 async def _retire_versions(
     runtime: EngineRuntime, plan: UpgradeFinishPlan, report: Callable[[str], None]
 ) -> Sequence[VersionRemovalPlan]:
-    """Fence the planned versions' workers, and mark these versions as never to run again.
+    """Retire the application versions in ``plan``, so that they can never run again.
 
-    Return the updated removal plans.
+    Their workers are fenced. Return the updated removal plans.
     """
     config, versions = runtime.clients.config, [each.version for each in plan.removals]
     seen = await read_version_family(runtime, *versions)

@@ -35,9 +35,10 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
 
 _SKEW_MS: Final = 250
-"""The clock skew between workers and brokers that is tolerated when detecting manual edits.
+"""The tolerated difference between worker and broker clocks when finding manual table edits.
 
-Stopping the workers and editing a table entry takes longer than this.
+An edit is recognized by a timestamp at which all workers were stopped. Stopping the workers and
+making an edit takes longer than this tolerance.
 """
 
 
@@ -49,10 +50,11 @@ class AppDowntime(NamedTuple):
 
 
 def find_downtimes(clients: KafkaClients, app_id: str) -> list[AppDowntime]:
-    """Return the periods in which all workers of an application were stopped. Blocks.
+    """Return the periods in which all workers of an application were stopped.
 
-    This covers only earlier onceflow releases, which did not record manual table edits. Periods
-    with a reset or a rescale are left out.
+    They are used to find manual table edits, which earlier onceflow releases did not record. So
+    only the time under those releases is covered. Periods with a reset or a rescale are left out.
+    This call does blocking I/O.
     """
     found, held, since_ms = list[AppDowntime](), set[bytes](), None
     for key, metadata, at_ms in _read_backed_up_markers(clients, app_id):
@@ -73,7 +75,10 @@ def find_downtimes(clients: KafkaClients, app_id: str) -> list[AppDowntime]:
 
 
 def _read_backed_up_markers(clients: KafkaClients, app_id: str) -> Iterator[tuple[bytes, str, int]]:
-    """Yield (key, commit marker, timestamp) of each offset backup from an earlier release."""
+    """Yield the offset backups that earlier onceflow releases wrote.
+
+    Each item is ``(record key, offset metadata, timestamp)``.
+    """
     manifest_key = encode_backup_record(*build_manifest_record(Manifest())).key
     start = {Partition(offset_backup_topic_name(app_id), 0): LOG_START}
     with closing(clients.open_reader(start)) as reader:
@@ -89,9 +94,10 @@ def _read_backed_up_markers(clients: KafkaClients, app_id: str) -> Iterator[tupl
 def find_corrections_during(
     downtimes: Sequence[AppDowntime], run: RecordRun
 ) -> Iterator[StateCorrection]:
-    """Yield the changelog records written while all workers were stopped, as manual edits.
+    """Yield a manual table edit for each changelog record written during a downtime.
 
-    The changelog must belong to a non-windowed table.
+    All workers were stopped then, so no worker wrote the record. The changelog must belong to a
+    non-windowed table.
     """
     times_ms = run.kafka_timestamps
     for from_ms, until_ms in downtimes:

@@ -1,8 +1,9 @@
-"""Finds input that an upgrade's standby needs to rebuild a table, but can no longer read.
+"""Finds deleted input that a blue/green upgrade needs in order to rebuild a table.
 
-Retention and DeleteRecords remove the beginning of a partition. Compaction removes records from the
-middle. A removed record does not matter in three cases: the active version never read it, the
-standby read it before the removal, or its windows are closed.
+The upgrade's inactive version (the standby) rebuilds the table. Retention and DeleteRecords remove
+the beginning of a partition. Compaction removes records from the middle. A removed record does not
+matter in three cases: the active version never read it, the standby read it before the removal, or
+its windows are closed.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _NAMED_MAX: Final = 3
 """Maximum number of offset ranges that a message lists."""
 
 _UNBOUNDED: Final = frozenset({"table", "set", "timers", "wall-clock timers", "versioned"})
-"""The kinds of tables whose entries can depend on records of any age."""
+"""The kinds of tables that have no time limit: any past input record can affect an entry."""
 
 
 def has_windows(table: StandbyTablePlan) -> bool:
@@ -42,7 +43,10 @@ def has_windows(table: StandbyTablePlan) -> bool:
 
 
 class RebuildInputChecker:
-    """Checks whether a standby can still read all the input that a rebuilt table needs."""
+    """Checks that Kafka still has all the input that is needed to rebuild a table.
+
+    In a blue/green upgrade, the inactive version (the standby) rebuilds tables from the input.
+    """
 
     def __init__(self, clients: KafkaClients) -> None:
         self._clients = clients
@@ -50,16 +54,17 @@ class RebuildInputChecker:
         self._standby: VersionSnapshot
         self._log_starts: Mapping[Partition, int] = {}
         self._first_seen: dict[Partition, int] = {}
-        """The log start offset of each input partition when `refresh` first saw that partition.
+        """The log start offset that each input partition had when `refresh` first saw it.
 
-        The standby began to read at these offsets or earlier.
+        The upgrade's inactive version began to read at these offsets or earlier.
         """
         self._is_compacted: dict[str, bool] = {}
         self._first_times_ms: dict[Partition, int] = {}
         self._covered: set[str] = set()
-        """The changelog names of the tables that are unaffected by missing input records.
+        """The tables that can be rebuilt correctly although input records are missing.
 
-        A table is unaffected if all of its open windows began after the missing records.
+        All open windows of such a table began after the missing records. Each table is identified
+        by its changelog's name.
         """
 
     async def refresh(
@@ -102,9 +107,9 @@ class RebuildInputChecker:
         return False
 
     def describe_deleted_input(self, table: StandbyTablePlan) -> str:
-        """Describe a table's input records that Kafka deleted before the standby read them.
+        """Describe the input that Kafka deleted before it could be read to rebuild ``table``.
 
-        Return "" if there are no such records.
+        The upgrade's inactive version rebuilds the table. Return "" if no such records exist.
         """
         active, standby = self._active.offsets, self._standby.offsets
         ranges = {
@@ -123,14 +128,15 @@ class RebuildInputChecker:
         *,
         is_paused: bool,
     ) -> str:
-        """Describe the input records that the standby lacks for rebuilding one table.
+        """Describe the input records that are missing for rebuilding one table.
 
-        Return "" if no records are missing.
+        In a blue/green upgrade, the inactive version (the standby) rebuilds the table. Return "" if
+        no records are missing.
 
         Args:
             table: The standby's plan for filling the table.
             closed: The watermarks that the standby has reported for the table.
-            comparison: The comparator of this table and the active version's table, or None.
+            comparison: Compares this table with the active version's table; may be None.
             is_paused: Whether a cutover has paused the output. If so, this method reads no records.
         """
         causes: list[str] = []
@@ -156,7 +162,7 @@ class RebuildInputChecker:
         return ", and ".join(causes)
 
     def _find_unread_ranges(self, table: StandbyTablePlan) -> dict[Partition, range]:
-        """Return the offset ranges that the active version read, but the standby skipped."""
+        """Return the input offsets that an upgrade's active version read, but the other missed."""
         active, manifest = self._active, self._active.manifest
         source = None if manifest is None else manifest.tables.get(table.source)
         # A carried table also contains the input of earlier versions.
@@ -185,9 +191,10 @@ class RebuildInputChecker:
         closed: WindowClosingProgress | None,
         comparison: RebuiltTableComparator | None,
     ) -> bool:
-        """Return whether all open windows of a table begin after the missing input. Blocks.
+        """Return whether all open windows of a rebuilt table begin after its missing input.
 
-        ``ranges`` has the offsets of the missing input. ``closed`` has the standby's watermarks.
+        ``ranges`` has the offsets of the missing input. ``closed`` has the watermarks of the
+        version that rebuilds the table. This call does blocking I/O.
         """
         if not self._first_times_ms.keys() >= ranges.keys():
             return False

@@ -67,7 +67,10 @@ if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
 
 _CATCH_UP_S: Final = 10.0
-"""How long a table comparison waits for an upgrade's two versions to reach each other's offsets."""
+"""How long a table comparison waits for both versions of a blue/green upgrade to catch up.
+
+Each version must reach the other's offsets.
+"""
 
 _POLL_S: Final = 0.1
 
@@ -104,7 +107,9 @@ class RebuiltTableReport(NamedTuple):
 
 @dataclass(eq=False)
 class _RebuiltTableCheckState:
-    """A table that the standby rebuilds from the input, and the results of checking it.
+    """A table that a blue/green upgrade rebuilds from the input, and the results of checking it.
+
+    The inactive version (the standby) rebuilds the table.
 
     Attributes:
         comparison: Compares the table with the active version's table. None if the active version
@@ -142,7 +147,7 @@ class _RebuiltTableCheckState:
 
     @property
     def may_close_more_entries(self) -> bool:
-        """Whether the standby may have yet to close windows that the active version has closed."""
+        """Whether an upgrade's inactive version may lag the active one in closing windows."""
         definition = self.plan.definition
         # An outer join emits its unmatched records through timers, which are not compared.
         is_outer_join = bool(definition.owner) and definition.traits["kind"] == "timers"
@@ -154,10 +159,11 @@ class _RebuiltTableCheckState:
 
 
 class RebuiltTableChecker:
-    """Compares the standby's rebuilt tables with the active version's, before a cutover.
+    """Compares rebuilt tables with the active version's tables, before a blue/green cutover.
 
-    It reports the differences that block the cutover. It keeps the keys of both versions' tables in
-    memory, so that each `refresh` reads only new changelog records. Close it after use.
+    The inactive version (the standby) rebuilds the tables from the input. The checker reports the
+    differences that block the cutover. It keeps the keys of both versions' tables in memory, so
+    that each `refresh` reads only new changelog records. Close it after use.
     """
 
     def __init__(
@@ -219,9 +225,9 @@ class RebuiltTableChecker:
 
     @property
     def _was_standby_active_before(self) -> bool:
-        """Whether the standby was the active version earlier, as in a rollback.
+        """Whether the upgrade's inactive version was active earlier, as in a rollback.
 
-        Such a standby only needs to process the input that arrived since it was deactivated.
+        Such a version only needs to process the input that arrived since it was deactivated.
         """
         was_deactivated = self._plan is not None and self._plan.period > 0
         return was_deactivated or self._active.descends_from(self._standby.name)
@@ -370,19 +376,22 @@ class RebuiltTableChecker:
     def _get_ttls(
         self, table: _RebuiltTableCheckState
     ) -> tuple[TtlDefinition | None, TtlDefinition | None]:
-        """Return a table's TTL in the active version and in the standby."""
+        """Return a table's TTL in both versions of a blue/green upgrade, the active one first."""
         manifest = self._active.manifest
         source = None if manifest is None else manifest.tables.get(table.plan.source)
         return None if source is None else source.ttl, table.plan.definition.ttl
 
     def _has_on_expire(self, table: _RebuiltTableCheckState) -> bool:
-        """Return whether both the active version and the standby set a table's ``on_expire``."""
+        """Return whether a table sets ``on_expire`` in both versions of a blue/green upgrade."""
         return all(each is not None and each.has_callback for each in self._get_ttls(table))
 
     def _get_reported_watermarks(
         self, table: _RebuiltTableCheckState
     ) -> tuple[WindowClosingProgress | None, WindowClosingProgress | None]:
-        """Return the watermarks that the active version and the standby reported for a table."""
+        """Return a table's watermarks, as reported by both versions of a blue/green upgrade.
+
+        The active version's watermarks come first.
+        """
         return (
             merge_closed_windows(self._active.reports.values(), {}).get(table.plan.source),
             merge_closed_windows(self._standby.reports.values(), {}).get(table.name),
@@ -411,10 +420,10 @@ class RebuiltTableChecker:
             )
 
     def _must_equal_predecessor(self, table: _RebuiltTableCheckState) -> bool:
-        """Return whether a rebuilt table must equal the active version's table for a cutover.
+        """Return whether a cutover requires a rebuilt table to equal the active version's table.
 
-        Equality is required if a difference could have a cause other than the new code, such as
-        missing input.
+        The new code may change a table on purpose. So equality is required only if a difference
+        could have another cause, such as missing input.
         """
         has_cause = (
             bool(table.missing)
@@ -581,10 +590,10 @@ def _compute_ttl_cutoffs_ms(
     now_ms: int,
     number: int,
 ) -> tuple[int | None, int | None]:
-    """Return the TTL cutoffs of partition ``number`` as (active version, standby).
+    """Return the TTL cutoff of partition ``number`` in both versions of a blue/green upgrade.
 
-    An entry has expired if it was last written at or before the cutoff. ``ttls`` and the watermarks
-    are pairs in the same order.
+    An entry has expired if it was last written at or before the cutoff. The result, ``ttls`` and
+    the watermarks are all pairs, with the active version first.
     """
 
     def compute_cutoff_ms(ttl: TtlDefinition | None, watermark_ms: int | None) -> int | None:
@@ -602,9 +611,10 @@ def _compute_due_times_ms(
     least_ms: int | None,
     number: int,
 ) -> tuple[int | None, int | None]:
-    """Return the times up to which windows or timers count as closed in partition ``number``.
+    """Return the time up to which windows are closed, or timers due, in partition ``number``.
 
-    The result is (active version, standby). ``least_ms`` is a lower limit for the watermark.
+    The result has one time per version of the blue/green upgrade: ``(active, standby)``.
+    ``least_ms`` is a lower limit for the watermark.
     """
     active, standby = active or standby, standby or active
     if active is None or standby is None:

@@ -124,9 +124,10 @@ def _has_unread_records(runtime: EngineRuntime, starts: Mapping[Partition, int])
 async def delete_bookkeeping(
     runtime: EngineRuntime, version: str, report: Callable[[str], None]
 ) -> None:
-    """Delete one application version's marker rows and outbox progress from the sinks.
+    """Delete onceflow's bookkeeping for one application version from the sinks.
 
-    A failure is only reported, because leftover bookkeeping is harmless.
+    The bookkeeping consists of rows that mark committed transactions, and of the outbox progress. A
+    failure is only reported, because leftover bookkeeping is harmless.
     """
     scope = Scope.of(await runtime.clients.admin.fetch_cluster_id(), version)
     for name, sink in get_app_sinks(runtime).items():

@@ -1,4 +1,8 @@
-"""Reports an upgrade's status: the standby's progress, and the risks of a cutover."""
+"""Reports the status of a blue/green upgrade.
+
+The status shows how far the inactive version (the standby) has caught up, and the risks of a
+cutover.
+"""
 
 from __future__ import annotations
 
@@ -111,7 +115,7 @@ def compute_upgrade_progress(
 
 
 def describe_window_overlap(progress: Progress) -> str:
-    """Return a message that explains why a cutover waits for a common window boundary."""
+    """Explain why a blue/green cutover waits for a window boundary that both versions share."""
     return (
         f"windows of {', '.join(progress.overlap_ms)} would overlap a period that "
         f"{progress.active.name} has already emitted, until the window boundaries of both versions "
@@ -239,9 +243,9 @@ class CutoverRiskChecker:
         return risks
 
     async def _count_shadow_failures(self, standby: str) -> int:
-        """Count the records that failed in the standby's shadow mode.
+        """Count the records that the upgrade's inactive version (``standby``) failed to process.
 
-        A count of zero is cached until the standby's dead-letter topic grows.
+        A count of zero is cached until that version's dead-letter topic grows.
         """
         admin = self._runtime.clients.admin
         topics = await admin.describe_topics([dead_letter_topic_name(standby)])
@@ -276,7 +280,9 @@ def report_accepted_blockers(blockers: Iterable[str], report: Callable[[str], No
 
 
 class TableUpgradeStatus(NamedTuple):
-    """The status of one table in a blue/green upgrade: how the standby fills it, and progress.
+    """The status of one table in a blue/green upgrade.
+
+    The inactive version (the standby) fills the table before it takes over.
 
     Attributes:
         treatment: How the standby fills the table, as a `TableTreatment` value. "dropped" if the

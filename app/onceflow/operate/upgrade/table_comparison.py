@@ -52,7 +52,10 @@ _EXAMPLE_BYTES: Final = 60
 """Number of bytes of a value that are shown in an example of a difference."""
 
 _DIGEST_PREFIX: Final = b"\xff\x00digest"
-"""The bytes that mark a large value as shortened to its digest and first bytes."""
+"""The prefix that marks a shortened table value.
+
+To save memory in a comparison, a large value is replaced by its digest and its first bytes.
+"""
 
 _DIGEST_BYTES: Final = 16
 
@@ -84,14 +87,14 @@ _DECODE_ERRORS: Final = (DeserializationError, TaskCorrupted, ValueError, TypeEr
 def select_row_decoder(
     table: StandbyTablePlan, declared: Iterable[RowDecoder]
 ) -> RowDecoder | None:
-    """Return the row decoder for comparing a standby's table with the active version's.
+    """Return the row decoder for comparing a table between the versions of a blue/green upgrade.
 
     Return None if the table's rows cannot be compared.
 
     Args:
-        table: The standby's plan for filling the table.
-        declared: The candidate decoders from the imported application. They belong to tables that
-            have this table's name in the standby or in the active version.
+        table: The inactive version's plan for filling the table.
+        declared: The candidate decoders from the imported application. Each belongs to a table that
+            has this table's name in either version.
     """
     kind = table.definition.traits.get("kind", "")
     if (interval := get_join_interval(table)) is not None:
@@ -113,13 +116,21 @@ def is_user_timer_table(table: StandbyTablePlan) -> bool:
 
 
 def get_window_lookback_ms(table: StandbyTablePlan) -> int:
-    """Return `WindowType.lookback_ms` from a table's published definition, or 0."""
+    """Return how far into the past a read of this table needs entries, or 0.
+
+    For a sliding window, this is the window size. See `WindowType.lookback_ms`. The value comes
+    from the table definition that was published for a blue/green upgrade.
+    """
     window_type = WINDOW_TYPES.get(table.definition.traits["kind"])
     return 0 if window_type is None else get_table_duration_ms(table, window_type.lookback_trait)
 
 
 def get_table_duration_ms(table: StandbyTablePlan, trait: str) -> int:
-    """Return the duration named ``trait`` in a table's published definition, or 0."""
+    """Return a duration from a table's definition, or 0 if the table has no such duration.
+
+    ``trait`` names the duration, for example ``"window size"``. The definition is the one that was
+    published for a blue/green upgrade.
+    """
     return int(table.definition.traits.get(trait, "0").removesuffix(" ms"))
 
 
@@ -135,7 +146,8 @@ def get_join_interval(table: StandbyTablePlan) -> JoinInterval | None:
 class RowLocation(NamedTuple):
     """The partition number and the store key of a table row.
 
-    If the two compared tables have different partition counts, the number is always 0.
+    It identifies the row when two tables are compared. If their partition counts differ, the number
+    is always 0.
     """
 
     number: int
@@ -156,14 +168,14 @@ class VersionEntryDifference(NamedTuple):
 
 
 class RebuildComparisonResult(NamedTuple):
-    """The result of comparing the standby's rebuilt table with the active version's table.
+    """The result of comparing a rebuilt table with the active version's, in a blue/green upgrade.
 
     Attributes:
         compared: The number of entries that were compared.
         differences: The entries that differ, in no particular order.
         unsettled: The number of rows that were skipped because they changed during the comparison.
-        has_due: Whether the standby still has windows or timers that the active version has already
-            closed.
+        has_due: Whether the rebuilt table still has windows or timers that the active version has
+            already closed.
     """
 
     compared: int
@@ -314,7 +326,7 @@ class RebuiltTableComparator:
     def _get_open_entries(
         self, rows: dict[bytes, bytes], store_keys: Collection[bytes], closed_ms: int | None
     ) -> tuple[dict[EntryKey, Any], int]:
-        """Return the entries still unexpired at ``closed_ms``, and how many have expired."""
+        """Return the entries that have not expired by ``closed_ms``, and how many have."""
         stored = {key: rows[key] for key in store_keys if key in rows}
         if self._has_simple_rows and self._decoder.layout is StoreKeyLayout.PLAIN:
             live = [each for each in stored.items() if not is_row_expired(each[1], 0, closed_ms)]

@@ -304,7 +304,11 @@ class VersionPairReader:
         )
 
     async def _find_active_version(self, version: VersionSnapshot) -> str:
-        """Follow the upgrade metadata from ``version`` to the active version, and return its id."""
+        """Return the id of the active version in a blue/green upgrade.
+
+        The search starts at ``version``, and follows the upgrade metadata from one version to the
+        next.
+        """
         name, role, seen = version.name, version.role, set[str]()
         while role.stage in SHADOW_STAGES and name not in seen:
             seen.add(name)
@@ -374,9 +378,9 @@ async def open_version_pair(
 
 
 def _have_version_workers_started(metadata: MetadataRecords) -> bool:
-    """Return whether the workers of a version have started and own partitions.
+    """Return whether an application version's workers have started and own partitions.
 
-    A standby must also have published its plan for filling its tables.
+    The inactive version of a blue/green upgrade must also have published how it fills its tables.
     """
     is_planning = (
         find_role(metadata).stage in SHADOW_STAGES

@@ -188,9 +188,9 @@ class ClassicConsumerGroup(ConsumerGroup[_BrokerSideClassicMember]):
     def _add_static_member(
         self, member_id: str, subscription: MemberSubscription
     ) -> tuple[_BrokerSideClassicMember, bool]:
-        """Add a static member, and return it and whether the rebalance can be skipped.
+        """Add a static member, replacing any member with the same instance id.
 
-        The new member replaces any member with the same instance id.
+        Return (the new member, whether the group can skip the rebalance).
         """
         member = _BrokerSideClassicMember(member_id, subscription)
         former = self._find_static_member(subscription.instance_id)

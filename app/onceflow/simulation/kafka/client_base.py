@@ -151,9 +151,10 @@ class SimulatedClientCore:
         handle: Callable[[ReplyHandle[T]], None],
         timeout_s: float | None,
     ) -> T:
-        """Send a request that ``handle`` processes on the broker, and wait for the response.
+        """Send a request to the simulated broker, and wait for the response.
 
-        Raise ``KafkaException`` if the request fails or times out.
+        ``handle`` is the function that processes the request on the broker. Raise
+        ``KafkaException`` if the request fails or times out.
         """
         outcome = PendingResponse[T](self)
         request = connection.send(Request(name, handle, outcome.succeed, outcome.fail))

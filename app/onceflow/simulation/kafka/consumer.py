@@ -256,7 +256,10 @@ class Consumer(AssignableConsumer):
     def _run_rebalance_callback(
         self, change: RebalanceCallbackKind, partitions: list[Partition]
     ) -> None:
-        """Run the application's rebalance callback, and update the assignment if it did not."""
+        """Run the application's rebalance callback.
+
+        If the callback does not assign or unassign the partitions, this method does so.
+        """
         rows = [TopicPartition(*each) for each in partitions]
         callback = self._callbacks[change]
         self._was_assignment_called = False

@@ -224,7 +224,10 @@ class ClientSideMembership(ABC):
         )
 
     def _send_leave_request(self, leave: Callable[[], None]) -> None:
-        """Send a LeaveGroup request that runs ``leave`` on the broker, without waiting."""
+        """Send a LeaveGroup request, without waiting for the response.
+
+        The simulated broker handles the request by calling ``leave``.
+        """
         # As in librdkafka, a disconnected client sends nothing.
         if self._client.coordinator.is_up:
 

@@ -90,7 +90,7 @@ class _PartitionFetchState:
 
 
 class _PrefetchedChunk(NamedTuple):
-    """Prefetched messages of one partition, and the position after them."""
+    """Prefetched messages of one partition, and the next offset after these messages."""
 
     cursor: _PartitionFetchState
     version: int
@@ -110,8 +110,8 @@ class _LongPollFetchRequest:
     """A Fetch request that waits on the broker until records arrive or end offsets change.
 
     Attributes:
-        unchanged_until_s: The time at which a log change last woke this request. Until then, the
-            consumer had nothing new to fetch.
+        unchanged_until_s: When this request was last woken by a change in a partition log. Until
+            then, the consumer had nothing new to fetch.
     """
 
     def __init__(

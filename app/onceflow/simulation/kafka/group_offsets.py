@@ -22,7 +22,8 @@ Offsets = dict[Partition, OffsetAndMetadata]
 class _OffsetCommitRecord(NamedTuple):
     """A record in the ``__consumer_offsets`` topic, which commits one partition's offset.
 
-    The record with the highest ``position`` in that topic wins, whichever transaction commits last.
+    ``position`` is the record's place in that topic. For each partition, the record written last
+    wins. The order in which the transactions commit does not matter.
     """
 
     position: int
@@ -69,7 +70,10 @@ class GroupOffsets:
         return {partition: write.committed for partition, write in writes.items()}
 
     def apply_control_record(self, producer_id: int, *, is_commit: bool) -> None:
-        """Apply a transaction marker to the producer's pending offsets; answer waiting reads."""
+        """Make a producer's pending offsets visible on a commit, or drop them on an abort.
+
+        Then answer the offset requests that were waiting for the transaction to end.
+        """
         writes = self._pending.pop(producer_id, {})
         if is_commit:
             _merge_offset_commit_records(self._visible, writes)

@@ -261,7 +261,10 @@ class Connection:
             self.process.call_later(self._network.draw_latency_s(), self._handle_disconnect)
 
     def is_awaiting_reply(self, reply: ReplyHandle[Any]) -> bool:
-        """Return whether the reply's request is still pending on the same, unbroken connection."""
+        """Return whether the client is still waiting for this reply from the broker.
+
+        The result is False if the connection has broken since the request was sent.
+        """
         return reply.socket == self._socket and reply.request in self._pending_requests
 
     def respond(self, reply: ReplyHandle[Any], callback: Callable[[T], object], value: T) -> None:

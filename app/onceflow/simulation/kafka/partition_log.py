@@ -211,7 +211,11 @@ class PartitionLog:
         return self.high_watermark
 
     def deduplicate_batch(self, batch: ProducerBatch) -> int | None:
-        """Return a duplicate batch's original offset, or record a new batch and return None."""
+        """Check whether a producer has already appended this batch.
+
+        If so, return the offset of the original batch. Otherwise remember the batch, and return
+        None.
+        """
         state = self._producers.get(batch.producer.producer_id)
         if state is not None and batch.producer.number < state.epoch_number:
             raise BrokerError(KafkaError.INVALID_PRODUCER_EPOCH)

@@ -470,9 +470,10 @@ class Producer:
     def _wait_for_transaction_state(
         self, during: _TransactionState, after: _TransactionState, deadline_s: float
     ) -> None:
-        """Wait for a background operation to move the producer from ``during`` to ``after``.
+        """Wait until the transaction state changes from ``during`` to ``after``.
 
-        The producer is then ready for the next transaction. Raise on failure and at ``deadline_s``.
+        Then mark the producer as ready for the next transaction. Raise if the background operation
+        fails, or if ``deadline_s`` passes.
         """
         manager = self._transaction_manager
         if not self._client.wait(lambda: manager.state is not during, deadline_s):

@@ -153,10 +153,10 @@ class TransactionCoordinator:
         producer: ProducerEpoch,
         participant: PartitionLog | GroupOffsets,
     ) -> TransactionalIdState:
-        """Check that a producer may write to a partition or group, and return its transaction.
+        """Check that a producer may write to ``participant``; return the transaction's state.
 
-        Raise ``BrokerError`` if the producer is fenced, or if ``participant`` has not been added to
-        the producer's open transaction.
+        ``participant`` is a partition, or the offsets of a consumer group. Raise ``BrokerError`` if
+        it has not been added to the open transaction, or if the producer is fenced.
         """
         transaction = self._require_current_epoch(transactional_id, producer)
         if (

@@ -71,9 +71,9 @@ class BufferFileFooter(msgspec.Struct, frozen=True):
 
 
 class BufferFileSectionLocation(NamedTuple):
-    """One output directory's section of a buffer file, and the byte offset at which it starts.
+    """A section of a buffer file, and the byte offset at which the section starts.
 
-    This is a tuple for speed.
+    A section holds the rows for one output directory. This class is a tuple for speed.
     """
 
     section: BufferFileSection

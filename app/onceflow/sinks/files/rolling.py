@@ -136,9 +136,10 @@ class FileRoller:
         create_directory_durably(self._rolling)
 
     def adopt_rows_of_worker_instance(self, incarnation: Incarnation) -> None:
-        """Take responsibility for writing a worker instance's buffered rows to output files.
+        """Make this worker responsible for the buffered rows of the instance ``incarnation``.
 
-        The rows of a fenced instance are taken over without this call.
+        This worker will write those rows to output files. The rows of a fenced worker instance are
+        taken over automatically, without this call.
         """
         # Without the lock: a roll may take seconds, and a prepare must not wait for it.
         self._own_incarnations |= {incarnation}
@@ -227,11 +228,11 @@ class FileRoller:
     ) -> None:
         """Record how old each buffer file is, and how long each work directory has been idle.
 
-        Names that no longer exist on disk are removed from both sets.
+        Names that no longer exist on disk are removed from ``rolls`` and ``segments``.
 
         Args:
             rolls: The names of the work directories, which hold unfinished output files.
-            segments: The names of the buffer files.
+            segments: The names of the buffer files, which hold committed rows.
             now_s: The current time.
         """
         touched_ns = self._read_work_directory_mtimes(rolls)
@@ -291,7 +292,10 @@ class FileRoller:
         return roll_dir
 
     def _write_buffer_files_to_output(self, names: Iterable[str]) -> None:
-        """Write these buffer files to output files, skipping any that another worker has taken."""
+        """Write the rows of the buffer files ``names`` to output files.
+
+        Skip any buffer file that another worker has taken.
+        """
         ordered = sorted(names, key=_parse_buffer_file_name_or_raise)
         if not ordered:
             return
@@ -356,9 +360,10 @@ class FileRoller:
         sync_directory(self._rolling)
 
     def _write_files_and_manifest(self, roll_dir: Path, names: list[str]) -> None:
-        """Write the buffer files ``names`` to output files, then a manifest that lists the output.
+        """Copy the rows of the buffer files ``names`` to output files, then write a manifest.
 
-        The manifest marks the output as complete. If it already exists, nothing is written.
+        The manifest lists the output files, and marks them as complete. If the manifest already
+        exists, nothing is written.
         """
         # The roll's last worker may have been about to rename its temporary manifest. With that
         # file removed it cannot, and without a manifest its output files are not needed.
@@ -404,9 +409,10 @@ class FileRoller:
             yield read_section(roll_dir / name, location)
 
     def _renew_work_directory_lease(self, roll_dir: Path) -> None:
-        """Touch the work directory if that is due, so that other workers do not take it over.
+        """Update the modification time of ``roll_dir``, to show that this worker still uses it.
 
-        The touch raises if another worker already has.
+        Other workers take over a work directory that looks idle. The update is skipped if the last
+        one was recent. It raises if another worker has already taken over the directory.
         """
         at_s = env.monotonic()
         if at_s - self._last_touch_s >= FILES_ROLL_CHECK_S:

@@ -234,7 +234,8 @@ class Files(Participant):
     def delete_bookkeeping(self) -> bool:
         """Write all buffered rows to output files, then delete the sink's internal files.
 
-        Only the files of this application and this sink are deleted. The sink is closed afterwards.
+        The internal files of other applications and other sinks are kept. The sink is closed
+        afterwards.
         """
         opened = self._require_open()
         opened.stop()
@@ -251,7 +252,7 @@ class Files(Participant):
         return True
 
     def close(self) -> None:
-        """Write the buffered rows to files, and stop the background thread that rolls files."""
+        """Write the buffered rows to output files, and stop the sink's background thread."""
         if self._opened is not None:
             self._opened.stop()
 
@@ -264,7 +265,7 @@ class Files(Participant):
     def _translate_os_errors(self, action: str) -> Generator[None]:
         """Convert an OSError in the ``with`` block to `ParticipantUnavailable`.
 
-        ``action`` is a past participle for the error message, such as ``"fenced"``.
+        ``action``, such as ``"fenced"``, completes the error message "... could not be <action>".
         """
         try:
             yield

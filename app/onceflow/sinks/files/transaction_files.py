@@ -217,7 +217,10 @@ def _probe_file_system(hidden: Path) -> None:
 
 
 def _load_or_create_directory_info(path: Path, ours: SinkDirectoryInfo) -> SinkDirectoryInfo:
-    """Return the directory info in the file ``path``, first storing ``ours`` if it is missing."""
+    """Read the description of a sink's directory from the file ``path``.
+
+    If the file does not exist, first create it from ``ours``.
+    """
     temporary = path.with_name(f".{path.name}.{ours.identity}")
     replace_durably(temporary, msgspec.json.encode(ours))
     try:
@@ -390,7 +393,7 @@ class PreparedTransactionFiles:
         self._remove_unprepared_buffer_files(incarnation)
 
     def _remove_unprepared_buffer_files(self, incarnation: Incarnation) -> None:
-        """Delete the files of rows that a fenced worker began to write but never prepared."""
+        """Delete the temporary files that a fenced worker left when it did not finish a prepare."""
         for directory in self._fenced.glob(f"{incarnation}.*"):
             for entry in _list_entries(directory):
                 if entry.name.endswith(_STAGED):
@@ -401,9 +404,10 @@ class PreparedTransactionFiles:
                 continue  # branches are left in it
 
     def _iter_prepared_file_paths(self, branch: BranchId) -> Iterator[Path]:
-        """Yield the current path of a prepared transaction's file, until the file is gone.
+        """Yield the path of a prepared transaction's file, looking it up again each time.
 
-        Another process may move the file at any time.
+        Another process may move the file at any time, so the caller may need several attempts. The
+        iteration ends when the file no longer exists.
         """
         name = str(branch.commit_epoch)
         for _ in range(FILES_MOVES_MAX):
@@ -420,7 +424,10 @@ class PreparedTransactionFiles:
         )
 
     def _record_committed_epoch(self, branch: BranchId) -> None:
-        """Create the marker file for a worker instance's commit, and delete its earlier ones."""
+        """Record that a transaction is committed, by creating an empty marker file.
+
+        Then delete the earlier marker files of the same worker instance.
+        """
         directory = self._markers / branch.incarnation
         if branch.incarnation not in self._marked:
             directory.mkdir(exist_ok=True)

@@ -257,9 +257,9 @@ class StatementColumns:
 
 
 DELETION = StatementColumns(())
-"""Replaces the column names of an encoded row to mark the row as a deletion.
+"""An empty tuple of column names, which marks an encoded row as a deletion.
 
-The row's SQL text is then a WHERE condition.
+An encoded row is a pair (column names, SQL text). For a deletion, the text is a WHERE condition.
 """
 
 EncodedRow: TypeAlias = tuple[StatementColumns, str]

@@ -56,7 +56,7 @@ _DATA_ERRORS: Final = frozenset(
         4078,  # no cast to the column's type, MariaDB
     }
 )
-"""The codes of MySQL errors that are caused by the written rows, so that a retry fails too.
+"""The MySQL error codes that mean the rows are invalid, so a retry would fail too.
 
 Source: https://mariadb.com/kb/en/mariadb-error-code-reference/
 """

@@ -270,9 +270,10 @@ class MySQL(Participant):
             self._write_session.execute_update(statement)
 
     def _build_marker_update(self, branch: BranchId) -> str:
-        """Return the SQL statement that stores this epoch as the worker's last commit.
+        """Return the SQL statement that records ``branch`` as the worker's last commit.
 
-        The statement never lowers the stored epoch, and has no effect for a fenced worker.
+        The statement stores the transaction's number (its epoch). It never lowers the stored
+        number, and has no effect for a fenced worker.
         """
         scope, _, markers = self._require_open()
         passes = "standing = 'active' AND commit_epoch < VALUES(commit_epoch)"
@@ -356,7 +357,8 @@ class MySQL(Participant):
     ) -> _T:
         """Call ``attempt``, and retry it after a lost connection until the timeout expires.
 
-        If the connection of the worker instance ``incarnation`` blocks the call, kill it and retry.
+        ``incarnation`` identifies a worker instance. If that instance's connection blocks the call,
+        kill the connection and retry.
         """
 
         def should_retry(error: MySQLError) -> bool:

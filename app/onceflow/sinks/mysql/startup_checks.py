@@ -52,7 +52,10 @@ _SYNONYMS: Final = {
 _SETTINGS: Final = (
     *("read_only", "innodb_flush_log_at_trx_commit", "log_bin", "binlog_format", "sync_binlog"),
 )
-"""The server settings that are checked because prepared transactions depend on them."""
+"""The names of the server settings to check at startup.
+
+Prepared transactions depend on these settings.
+"""
 
 _GENERATED: Final = ("STORED GENERATED", "VIRTUAL GENERATED")
 
@@ -255,7 +258,8 @@ class MySQLTableValidator:
     def _check_upsert_key(self, names: set[str], auto_increment: set[str]) -> set[str]:
         """Check that the table's unique indexes allow upserts on the sink's key.
 
-        ``names`` has all column names. Return the auto-increment columns that rows must omit.
+        ``names`` holds the table's column names. Return the auto-increment columns outside the key;
+        rows must not set these. Return an empty set if the sink has no key.
         """
         if not self._key:
             return set()

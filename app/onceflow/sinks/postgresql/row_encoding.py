@@ -64,10 +64,14 @@ class RowEncodingPlan:
     nulls: int
     """The number of None values in each row that this plan formats.
 
-    COPY writes one backslash per None, so any further backslash in a line needs escaping.
+    Each None adds one backslash to the COPY text. If the text has more backslashes than that, a
+    value needs escaping.
     """
     conversions: tuple[tuple[int, Callable[[Any], str]], ...]
-    """The (index, converter) pairs for the values in a row that ``str()`` cannot format."""
+    """Converters for the values that ``str()`` cannot format.
+
+    Each item is a pair: (position of the value in the row, converter function).
+    """
     string_indexes: tuple[int, ...]
     """The positions of the string values in a row. They are used to estimate the row's size."""
 
@@ -168,9 +172,10 @@ class PostgreSQLRowEncoder:
         )
 
     def _is_formatted_by_arrow(self, name: str, python: type) -> bool:
-        """Return whether Arrow converts values to text that the column ``name`` accepts.
+        """Return whether Arrow's own conversion to text can be used for the column ``name``.
 
-        ``python`` is the Python type of the values.
+        It can be used if PostgreSQL accepts the resulting text. ``python`` is the Python type of
+        the values.
         """
         kind = self._columns[name].kind
         # Arrow's instants are in UTC already, and its times have no zone.
@@ -260,7 +265,10 @@ class PostgreSQLRowEncoder:
 def build_text_row(
     columns: tuple[str, ...], texts: tuple[str | None, ...], *, is_delete: bool
 ) -> ShapedRow:
-    """Return ``(encoding plan, texts)`` for a row of strings. None in ``texts`` means NULL."""
+    """Pair a row of strings with the `RowEncodingPlan` that describes how to format it.
+
+    Return ``(plan, texts)``. None in ``texts`` means NULL.
+    """
     return _get_text_row_plan(columns, tuple([text is None for text in texts]), is_delete), texts
 
 
@@ -341,14 +349,14 @@ class StatementBatch:
     A batch uses either ``tables`` or ``rows``, never both.
     """
     starts: list[int]
-    """The row index in this batch at which each yielded value begins.
+    """For each yielded value in this batch, the index of its first row.
 
     One value that an agent yields can contain several rows.
     """
     yields: list[int]
-    """The indexes of the yielded values that this batch's rows came from.
+    """For each yielded value in this batch, its position in the whole transaction.
 
-    The indexes count all values that agents yielded to the sink during the transaction.
+    Agents yield values to the sink, and the values of one transaction are numbered in order.
     """
 
     def find_yielded_value_for_row(self, row: int) -> int:

@@ -25,7 +25,7 @@ _T = TypeVar("_T")
 _ResultRows: TypeAlias = "list[tuple[Any, ...]]"
 
 _DATA_CLASSES: Final = ("20", "21", "22", "23", "38", "44", "45", "54", "P0")
-"""The SQLSTATE classes of errors that the written rows cause, including errors from triggers.
+"""The SQLSTATE classes that mean a row was rejected, by PostgreSQL or by a trigger.
 
 Source: https://www.postgresql.org/docs/current/errcodes-appendix.html
 """
@@ -43,7 +43,10 @@ Errors from unique keys, foreign keys and triggers are excluded: they may depend
 """
 
 _SYNTAX_ERROR: Final = "42601"
-"""The SQLSTATE for a syntax error, which here means a malformed value, such as a bad tsquery."""
+"""The SQLSTATE for a syntax error.
+
+When the sink writes rows, this error means that a value is malformed, such as a bad tsquery.
+"""
 
 _SEQUENCE_EXHAUSTED: Final = "2200H"
 """The SQLSTATE for an exhausted sequence, which is not the fault of any row."""
@@ -69,10 +72,11 @@ _CONNECT_REJECTIONS: Final = (
     "permission denied",
     "pg_hba.conf",
 )
-"""Fragments of the English messages with which a server permanently rejects a connection.
+"""Fragments of the error messages that mean a connection is permanently rejected.
 
-libpq reports no SQLSTATE for these errors. A rejection in another language counts as an unreachable
-server, which changes only the worker's exit code.
+The text is matched because libpq reports no SQLSTATE for these errors. Only English is recognized.
+After a rejection in another language, the server counts as unreachable. This changes only the
+worker's exit code.
 """
 
 _PORTS: Final = re.compile(r"[\d,\s]*")

@@ -286,10 +286,10 @@ class PostgreSQL(Participant):
             self._session.execute(statement)
 
     def _advance_marker_row(self, branch: BranchId) -> None:
-        """Store this epoch as the worker's last commit, within the open transaction.
+        """Record ``branch`` as the worker's last commit, within the open transaction.
 
-        Raise `Superseded` if the worker is fenced, or if the stored epoch is not lower than this
-        epoch.
+        This stores the transaction's number (its epoch). Raise `Superseded` if the same or a higher
+        number is already stored, or if the worker is fenced.
         """
         scope = self._require_open()[0]
         changed = self._session.execute_update(
@@ -348,7 +348,8 @@ class PostgreSQL(Participant):
     def _should_retry_busy_transaction(self, gid: str, error: psycopg.Error) -> bool:
         """Return whether ``error`` means that another session is using the prepared transaction.
 
-        After half of the timeout, also terminate that session, because its client is probably gone.
+        If half of the caller's time limit has passed, also terminate that session. Its client is
+        probably gone.
         """
         if not isinstance(error, pg_errors.ObjectNotInPrerequisiteState):
             return False

@@ -55,7 +55,10 @@ _MIDNIGHT: Final = re.compile(
 _DATED: Final = re.compile(r"\s*\d+[-/.]\d+[-/.]\d+[\sT]", re.ASCII | re.IGNORECASE)
 
 _SPECIAL_TIME_WORDS: Final = frozenset({"now", "allballs"})
-"""PostgreSQL's special time values, which the sink must send without a suffix."""
+"""PostgreSQL's special words for times, such as ``now``, which are sent unchanged.
+
+Other time strings may get a time zone or a time of day appended before they are sent.
+"""
 
 
 def format_local_timestamp(value: Any) -> str:
@@ -113,10 +116,11 @@ def format_naive_time(value: Any) -> str:
 
 
 def _append_suffix_to_prevent_truncation(text: str, suffix: str) -> str:
-    """Append a time zone or a time of day, so that PostgreSQL rejects a lossy value.
+    """Append ``suffix`` to a date or time string, so that PostgreSQL cannot drop part of it.
 
-    For example, a ``timestamp`` column silently drops the zone of ``2024-05-01 10:00 CET``, but
-    rejects a string with two zones.
+    For example, a ``timestamp`` column silently drops the zone of ``2024-05-01 10:00 CET``. With a
+    second zone appended, PostgreSQL rejects the string instead. ``suffix`` is a time zone or a time
+    of day.
     """
     return text if text.strip().lower() in _SPECIAL_TIME_WORDS else text + suffix
 
@@ -184,9 +188,10 @@ class PostgreSQLColumn:
     type_name: str
     """The column's type, with its length or precision: ``character varying(10)``."""
     value_type: str
-    """The SQL type to which values are cast, so that keys are compared in their stored form.
+    """The SQL type to which this column's values are cast in upserts and deletes.
 
-    The cast rounds as the column does, but never truncates. For a domain, this is the base type.
+    The cast makes keys compare in their stored form. It rounds as the column does, but never
+    truncates. For a domain, this is the base type.
     """
     kind: ColumnTypeCategory
     is_required: bool

@@ -61,10 +61,11 @@ It fixes the time zone and date formats, so that server settings do not affect p
 """
 
 _TEXT_ARRAY_KINDS: Final = frozenset({ColumnTypeCategory.ARRAY, ColumnTypeCategory.OTHER})
-"""The column kinds that an upsert or delete sends as ``text[]``, not as an array of their type.
+"""The kinds of column whose values must be sent to PostgreSQL as ``text[]``.
 
-``unnest`` would split their nested arrays and composite values. Some types also use an array
-delimiter other than a comma.
+An upsert or delete sends one array per column, normally of the column's own type. For these kinds,
+``unnest`` would split nested arrays and composite values. Some types also use an array delimiter
+other than a comma.
 """
 
 _COPY_LINE_NUMBER: Final = re.compile(r"^COPY \S.*?, \w+ (\d+)")

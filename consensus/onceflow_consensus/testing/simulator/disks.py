@@ -39,7 +39,11 @@ It is smaller than most write batches, so that a crash can leave a batch partly 
 """
 
 _CUTS = (0, 1, 1, 1, 2, 3, 4, 5, 6, 7)
-"""The possible numbers of disk operations before a power cut. Most writes need two operations."""
+"""The choices for how many disk operations succeed before a simulated power cut.
+
+One number is drawn at random. Small numbers dominate, because most log writes need only two
+operations.
+"""
 
 
 class AtomicMemoryLog(InMemoryEntries):
@@ -79,7 +83,7 @@ class AtomicMemoryLog(InMemoryEntries):
 
 
 class AtomicWriteDisk:
-    """A disk on which a request is written whole or not at all."""
+    """A simulated disk that stores each write request either completely or not at all."""
 
     torn_bytes = 0
 

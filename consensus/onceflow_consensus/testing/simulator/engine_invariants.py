@@ -78,8 +78,9 @@ def _build_raft_options(peer_id: PeerId, setup: SimulationSetup) -> RaftOptions:
 class EngineInvariantChecker:
     """Starts simulated replicas, and checks their log, term and quorum invariants.
 
-    ``disks`` keeps a destroyed disk's last content, because the cluster had counted it as durable.
-    ``trace`` receives the replicas' state traces.
+    ``disks`` holds each replica's disk. A destroyed disk stays there with its last content, because
+    earlier commits relied on that content. ``trace``, if given, receives each replica's state
+    changes.
     """
 
     def __init__(
@@ -131,7 +132,7 @@ class EngineInvariantChecker:
             node.forget_leader()
 
     def get_log_adoption_sources(self) -> set[PeerId]:
-        """Return the replicas from which a Paxos proposer is currently copying the log."""
+        """Return the replicas whose log is being copied by a would-be Paxos leader."""
         states = [node.state for node in self._nodes.values() if isinstance(node, PaxosNode)]
         return {state.proposal.source for state in states if state.phase is ProposerPhase.PREPARE}
 
@@ -185,7 +186,7 @@ class EngineInvariantChecker:
             check_candidate_applied_changes(state)
 
     def _check_acked_entries_kept(self, state: _EngineState) -> None:
-        """Check that the log still contains the entries acknowledged in the current term."""
+        """Check that a replica still has the log entries that it acknowledged in this term."""
         term, index = self._acknowledged.get(state.peer_id, (0, 0))
         if index > state.log.last_index and term == state.term:
             raise SafetyViolation(
@@ -236,7 +237,11 @@ class EngineInvariantChecker:
     def _check_cannot_be_elected(
         self, peer_id: PeerId, configuration: MembershipConfiguration, index: LogIndex
     ) -> None:
-        """Raise ``SafetyViolation`` if ``peer_id`` could be elected without the entry ``index``."""
+        """Check that a replica that lacks a committed entry cannot win an election.
+
+        ``peer_id`` is that replica, and ``index`` is the entry's index. Raise ``SafetyViolation``
+        if a quorum could vote for the replica.
+        """
         ranks = {
             voter: _get_log_rank(self._disks[voter].log)
             for voter in configuration.voters.peer_ids

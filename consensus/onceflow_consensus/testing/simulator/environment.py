@@ -75,7 +75,10 @@ class SimulatedNetwork:
         self.end_lossy_period()
 
     def disable_faults(self) -> None:
-        """Heal the network, and stop losing, duplicating, delaying and replacing messages."""
+        """Restore all links, and make the network fully reliable from now on.
+
+        Messages are no longer lost, duplicated, randomly delayed or rewritten.
+        """
         self.heal()
         self.loss = self.duplication = self.below_share = 0.0
         self._has_losses = False
@@ -108,10 +111,10 @@ class SimulatedNetwork:
             self._arrive(self._rng.choice(self._sent), 1)
 
     def get_link_delay(self, link: Link, now_ms: int) -> int | None:
-        """Return how a link's fault affects a message that arrives now.
+        """Return the extra delay, in milliseconds, for a message that arrives on a faulty link.
 
-        None means that the link has no fault. Zero means that the link is cut, so the message is
-        lost. A positive number is the further delay in milliseconds.
+        There are two special results. None means that the link has no fault. Zero means that the
+        link is cut, so the message is lost.
         """
         if self.cuts and self.cuts.get(link, 0) > now_ms:
             self._counts["messages cut off"] += 1

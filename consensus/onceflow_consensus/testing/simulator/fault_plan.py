@@ -174,9 +174,10 @@ _SCENARIOS = {
         _adjust_setup_for_slow_disks,
     ),
 }
-"""The predefined mixes of faults and settings, keyed by ``seed % _SCENARIO_PERIOD``.
+"""The predefined simulation scenarios. Each is a mix of faults and settings.
 
-A seed without an entry uses the default scenario.
+A random seed selects its scenario with the key ``seed % _SCENARIO_PERIOD``. If that key is missing,
+the default scenario is used.
 """
 
 Action = tuple[ActionKind, int]
@@ -187,7 +188,8 @@ Action = tuple[ActionKind, int]
 class SimulationPlan:
     """The setup and the actions of one repeatable simulation run.
 
-    Each action keeps its number from the full plan, even after other actions are removed.
+    The actions are numbered. When a failing plan is shrunk by removing actions, the remaining
+    actions keep their numbers.
     """
 
     engine: str

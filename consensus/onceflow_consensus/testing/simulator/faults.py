@@ -83,7 +83,11 @@ def _maybe_request_read(world: SimulatedCluster, replica: SimulatedReplica) -> N
 def _request_reads_around_network_fault(
     world: SimulatedCluster, replica: SimulatedReplica, delay_ms: int
 ) -> None:
-    """Request reads around a network fault, to detect stale data from a lagging replica."""
+    """Request a read from ``replica`` after ``delay_ms``, and possibly another one now.
+
+    This is used when a network fault is injected, to catch a lagging replica that returns stale
+    data.
+    """
     _maybe_request_read(world, replica)
     world.schedule(delay_ms, partial(requests.request_read_from_replica, world), replica)
 

@@ -112,7 +112,8 @@ class SimulatedProcess:
     def tick(self, incarnation: int) -> SimulatedProcess | None:
         """Tick the engine unless paused, and schedule the next tick. Return self if it ticked.
 
-        ``incarnation`` is the crash count at scheduling time. A later crash cancels the call.
+        Do nothing if the process has crashed since this call was scheduled. ``incarnation`` is the
+        process's crash count at that time.
         """
         if incarnation != self.incarnation:
             return None
@@ -154,7 +155,8 @@ class SimulatedProcess:
     def resume(self, incarnation: int) -> SimulatedProcess | None:
         """Resume a paused process, and deliver the events that it missed. Return self if resumed.
 
-        ``incarnation`` is the crash count at scheduling time. A later crash cancels the call.
+        Do nothing if the process has crashed since this call was scheduled. ``incarnation`` is the
+        process's crash count at that time.
         """
         if incarnation != self.incarnation or self.life is not ProcessState.PAUSED:
             return None
@@ -170,9 +172,10 @@ class SimulatedProcess:
         return self
 
     def crash(self, requests: list[WriteRequest] | None = None) -> None:
-        """Crash the process. Any part of the writes in progress may survive.
+        """Crash the process while the disk writes in ``requests`` are in progress.
 
-        ``requests`` has those writes. By default, they are the process's unsynced writes.
+        Any part of these writes may survive. ``requests`` defaults to all unsynced writes of the
+        process.
         """
         requests = self.unsynced if requests is None else requests
         environment = self.environment
@@ -194,7 +197,8 @@ class SimulatedProcess:
     def restart(self, incarnation: int) -> SimulatedProcess | None:
         """Restart the process from its disk if it is down. Return self if restarted.
 
-        ``incarnation`` is the crash count at scheduling time. A later crash cancels the call.
+        Do nothing if the process has crashed again since this call was scheduled. ``incarnation``
+        is the process's crash count at that time.
         """
         if incarnation != self.incarnation or self.life is not ProcessState.DOWN:
             return None

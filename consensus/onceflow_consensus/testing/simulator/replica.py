@@ -45,7 +45,10 @@ _NO_LIMIT = 2**62
 def send_overlapping_append(
     state: RaftState | PaxosState, message: PeerMessage, distance: int, count: int
 ) -> None:
-    """Send an append of up to ``count`` entries, from up to ``distance`` before ``message``."""
+    """Make a leader send a variant of the append ``message`` that starts earlier in the log.
+
+    The variant starts up to ``distance`` entries earlier, and carries up to ``count`` entries.
+    """
     log, to = state.log, message.to
     index = max(log.first_index - 1, message.index - distance)
     previous = EntryId(log.term_at(index) or 0, index)
@@ -164,9 +167,9 @@ class SimulatedReplica(SimulatedProcess):
             self.schedule_snapshot_report(message, PeerSendResult.SNAPSHOT_FAILED)
 
     def _maybe_replace_append(self, message: PeerMessage) -> bool:
-        """At random, replace an append with an append that starts at an earlier index.
+        """At random, send a variant of an append message that starts earlier in the log.
 
-        Return True if the message was replaced.
+        Return True if the variant was sent in place of ``message``.
         """
         rules, fuzz = self.environment.rules, self.rng
         is_append = bool(message.entries) and rules.is_leading(self.peer_id)
@@ -178,9 +181,10 @@ class SimulatedReplica(SimulatedProcess):
         return True
 
     def _check_snapshot_includes_receiver(self, message: PeerMessage) -> bool:
-        """Return False if the message has a snapshot from before its receiver joined the cluster.
+        """Return whether ``message`` may be sent.
 
-        The transfer is then reported as failed, and a new snapshot is taken.
+        It may not be sent if it carries a snapshot that does not yet list the receiver as a member.
+        In that case, report the transfer as failed and take a new snapshot.
         """
         received = message.raft_snapshot
         if received is None or message.to in received.configuration.peer_ids:

@@ -110,7 +110,11 @@ _OPERATIONS = (
 
 
 def replace_lost_replica(world: SimulatedCluster) -> None:
-    """Propose the next membership change for replacing a replica whose disk is lost."""
+    """Take the next step in replacing a replica that has lost its disk.
+
+    The first step proposes to remove that replica and to add a non-voting one. The second step
+    proposes to make the new replica a voter.
+    """
     lost = world.get_lost_members()
     members = world.members
     if lost:
@@ -191,7 +195,10 @@ def race_writes_with_campaign(world: SimulatedCluster) -> None:
 
 
 def report_random_send_result(world: SimulatedCluster) -> None:
-    """Tell a random replica that a message to a peer was delivered or lost, true or not."""
+    """Give a replica a made-up report that its message to a peer was delivered or lost.
+
+    The replica, the peer and the result are random, so the report may be false.
+    """
     replica = world.pick_replica(0.8)
     if replica is not None:
         peer_id = world.choice.choice(sorted(world.replicas))

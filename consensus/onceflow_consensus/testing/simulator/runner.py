@@ -109,7 +109,7 @@ def _heal_all_faults(world: SimulatedCluster) -> None:
 def _stop_removed_voters(world: SimulatedCluster) -> None:
     """Stop the replicas that were removed from the cluster but still think they are voters.
 
-    Call this only when the other replicas need no more messages from them.
+    Call this only when the remaining members no longer need messages from the removed replicas.
     """
     # With neither option, such a replica starts elections forever (Raft thesis, 4.2.3).
     if world.setup.pre_vote or world.setup.check_quorum:
@@ -122,7 +122,10 @@ def _stop_removed_voters(world: SimulatedCluster) -> None:
 
 
 def _submit_probe_write_and_read(world: SimulatedCluster, marker: bytes, request: bytes) -> bool:
-    """Send the write ``marker`` and the read ``request``; return whether a leader took both."""
+    """Send a test write and a test read to the leader, and return whether it accepted both.
+
+    ``marker`` is the data to write. ``request`` is the id of the read.
+    """
     replica = world.get_leader()
     if replica is None:
         return False
@@ -138,9 +141,10 @@ def _submit_probe_write_and_read(world: SimulatedCluster, marker: bytes, request
 
 
 def _has_converged(world: SimulatedCluster, marker: bytes, absent: PeerId) -> bool:
-    """Return whether the write ``marker`` is committed, and the members have applied the log.
+    """Return whether a test write is committed and all members have applied the whole log.
 
-    The member ``absent`` and members with lost disks are exempt.
+    ``marker`` is the data of the test write. The member ``absent`` and members that lost their
+    disks are not checked.
     """
     highest = world.ledger.highest_index
     if world.members.auto_leave:
@@ -167,9 +171,10 @@ def _check_acknowledged_writes_kept(world: SimulatedCluster) -> None:
 
 
 def _is_quorum_in_all_configurations(world: SimulatedCluster, alive: dict[PeerId, int]) -> bool:
-    """Return whether the replicas in ``alive`` form a quorum in every known membership.
+    """Return whether the replicas in ``alive`` form a quorum in every replica's view.
 
-    ``alive`` maps each replica's id to 1.
+    Replicas may disagree on who the members are. ``alive`` is used as a set of replica ids: all its
+    values are 1.
     """
     # During a membership change, replicas may disagree on who the members are.
     configurations = {item.node.status.configuration for item in world.running}
@@ -361,7 +366,10 @@ def _init_pool_process(mutation: str | None) -> None:
 def find_seed_that_detects_bug(
     mutation: str, engine: str, steps: int, seeds: range
 ) -> tuple[int, str] | None:
-    """Return the first seed that detects the bug ``mutation`` and the violation, or None."""
+    """Inject the known bug ``mutation``, and run simulations until one fails.
+
+    Return the failing seed and a description of the violation, or None if no seed fails.
+    """
     with _create_process_pool(1, mutation) as pool:
         return pool.submit(_find_first_failing_seed, engine, steps, seeds).result()
 
@@ -425,7 +433,10 @@ def parse_number_ranges(text: str) -> list[int]:
 
 
 def format_repro_command(plan: SimulationPlan, steps: int, mutation: str | None) -> str:
-    """Return the command line that repeats a plan, which had ``steps`` actions before shrinking."""
+    """Return the command line that runs a simulation plan again.
+
+    ``steps`` is the plan's original number of actions, before any were removed to shrink it.
+    """
     parts = [PROGRAM, f"--engine {plan.engine} --seed {plan.seed} --steps {steps}"]
     if len(plan.actions) < steps:
         parts.append(f"--only {format_number_ranges(plan.numbers)}")
@@ -435,7 +446,10 @@ def format_repro_command(plan: SimulationPlan, steps: int, mutation: str | None)
 
 
 def format_timeline(plan: SimulationPlan) -> str:
-    """Run a plan and return its timeline: each action, with the replicas whose state changed."""
+    """Run a simulation plan, and return a timeline with one line per action.
+
+    Each line shows the replicas whose state changed.
+    """
     lines = [str(plan.setup)]
     kinds = {number: action[0] for number, action in plan.actions}
     last: dict[int, str] = {}

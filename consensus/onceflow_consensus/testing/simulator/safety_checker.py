@@ -199,9 +199,9 @@ class SafetyPropertyChecker:
             )
 
     def acknowledge_write(self, peer_id: PeerId, entry: Entry) -> None:
-        """Record that a client's write is acknowledged, because its replica has applied it.
+        """Count a client's write as acknowledged, because the replica ``peer_id`` applied it.
 
-        Do nothing unless ``peer_id`` is the replica to which the client sent the write.
+        Do nothing if the client sent the write to a different replica.
         """
         if self.pending_writes.get(entry.data) == peer_id:
             del self.pending_writes[entry.data]
@@ -237,7 +237,10 @@ def check_leader_has_majority(
 
 
 def check_own_vote_is_durable(peer_id: PeerId, term: Term, disk: SimulatedDisk) -> None:
-    """Check that a leader's own vote is durable, so that it cannot win the same term twice."""
+    """Check that a leader's vote for itself is on its disk.
+
+    Otherwise it could forget the election in a crash, and win the same term again.
+    """
     durable = disk.log.hard_state
     if durable.term < term or (durable.term == term and durable.vote != peer_id):
         raise SafetyViolation(
@@ -251,9 +254,9 @@ def check_match_indices(
     disks: Mapping[PeerId, SimulatedDisk],
     counted: AbstractSet[PeerId],
 ) -> None:
-    """Check that the followers in ``counted`` have on disk what the leader counts as replicated.
+    """Check that followers really have on disk the entries that the leader thinks they have.
 
-    ``state`` and ``term`` belong to the leader.
+    ``state`` and ``term`` belong to the leader. ``counted`` is the set of followers to check.
     """
     for peer_id in counted:
         index = state.tracker.progress[peer_id].match_index
@@ -343,10 +346,10 @@ class ChecksumStateMachine:
         return RaftSnapshot(self.index, self.term, self.configuration, data)
 
     def apply(self, entries: tuple[Entry, ...]) -> None:
-        """Apply committed entries to the checksum.
+        """Add committed entries to the running checksum.
 
-        The engine may have handed out entries before a snapshot was restored. Entries that the
-        snapshot already covers are skipped.
+        Entries that a restored snapshot already covers are skipped. They can occur if the engine
+        handed them out before the restore.
         """
         for entry in entries:
             # Skip entries that were delivered before a snapshot arrived.
