@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 
 class OnceflowError(Exception):
-    """Base class of the errors that onceflow reports to users. It is never raised itself.
+    """Base class of the errors that onceflow reports to users.
 
     Attributes:
         exit_code: the exit code of a worker or command that ends with this error.
@@ -173,7 +173,7 @@ class ApplicationEnded(OnceflowError):
 class OutsideRecord(OnceflowError):
     """An operation was called where it cannot be part of a Kafka transaction.
 
-    The operation has no effect. This error has three causes:
+    The operation has no effect. The main causes are:
 
     - A table is written while no input record is being processed. Examples are writes from a web
       view or a periodic task, and writes after the record is finished.

@@ -46,7 +46,7 @@ Such a response has about 100 KB, which the event loop encodes in a millisecond.
 STATE_ROWS_SCANNED_MAX = 20_000
 """Maximum table entries that an interactive query scans for one page of results.
 
-The scan takes about 50 ms. The response tells the client where to continue.
+The scan takes about 50 ms. The response contains the position at which the next page begins.
 """
 
 STATE_TIME_SLICE_S = 0.001
@@ -95,9 +95,9 @@ HTTP_BODY_BYTES_MAX = 16_384
 """Maximum size of a request body. It is small because the status server only serves reads."""
 
 HTTP_PORTS_TRIED_MAX = 64
-"""How many consecutive ports the status server tries, starting at its default port.
+"""How many higher ports the status server tries if its default port is in use.
 
-If a host runs more workers than this, the additional workers need explicit ports.
+If a host runs more workers than these ports allow, the additional workers need explicit ports.
 """
 
 HTTP_START_S_MAX = 10.0
@@ -257,7 +257,7 @@ HOLD_S = 5.0
 """How long the poll thread waits for slow agents to catch up before it pauses partitions.
 
 Pausing is expensive, because librdkafka discards its prefetched records, up to a full backlog. The
-wait lets an agent that processes 40,000 records a second clear half of a full backlog.
+wait lets an agent that processes 10,000 records a second clear half of a full backlog.
 """
 
 HOLD_OTHERS_S = 0.5
@@ -467,7 +467,10 @@ PRODUCER_STOP_S = 10.0
 """Timeout for flushing non-transactional sends when the process exits."""
 
 RETRY_BACKOFF_S_MAX = 5.0
-"""Maximum delay before a failing record is retried. Its partition is paused meanwhile."""
+"""Limit on the growing delay before a failing record is retried.
+
+Its partition is paused meanwhile. A longer configured backoff replaces this limit.
+"""
 
 DEAD_LETTER_HEADER_BYTES_MAX = 8_000
 """Maximum size of the traceback in a dead letter's header. The end, with the error, is kept."""
@@ -600,7 +603,7 @@ Each process that calls Faust's ``ask()`` has a separate reply topic.
 TOPICS_CHECK_INTERVAL_S = 10.0
 """How often a worker checks that its topics have not changed since it started.
 
-Each check costs two Kafka requests.
+Each check costs several Kafka requests.
 """
 
 TOPICS_FINAL_CHECK_S = 5.0
@@ -616,7 +619,7 @@ STOP_IN_OUTAGE_S = 1.0
 """Timeout of each shutdown step, such as closing the sinks, during a Kafka outage."""
 
 TRIM_INTERVAL_S = 30.0
-"""How often consumed records are deleted from repartition topics."""
+"""How often consumed records are deleted from repartition and outbox topics."""
 
 RECORD_BOUND_S_MAX = 450.0
 """The highest allowed value of the processing timeout (``record_timeout_s``).
@@ -707,8 +710,8 @@ The sink's prepared transactions are not lost if the timeout expires.
 PARTICIPANT_ROWS_BYTES_MAX = 256 * 1024 * 1024
 """Maximum size of the encoded rows that one transaction may write to one sink.
 
-This is four times the default ``commit_bytes``. The rows stay in memory until the transaction is
-prepared, and a database needs a few seconds to write them.
+This is four times the default ``commit_bytes``. The rows stay in memory until the transaction
+commits or aborts, and a database needs a few seconds to write them.
 """
 
 FILES_MOVES_MAX = 100
@@ -875,7 +878,7 @@ The consumer notices new partitions up to this late.
 """
 
 OUTBOX_MEASURE_S = 5.0
-"""How often an outbox topic is checked and its already applied messages are deleted."""
+"""How often an outbox topic is checked and its lag is measured."""
 
 OUTBOX_STOP_S = 3.0
 """How long a stopping worker keeps applying committed outbox messages to the database.

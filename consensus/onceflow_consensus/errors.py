@@ -1,4 +1,4 @@
-"""Every public exception of the package, grouped by how the caller should react.
+"""The package's main exceptions, grouped by how the caller should react.
 
     ConsensusError
     ├── InvalidOptions         the caller corrects the options; nothing was started
@@ -18,8 +18,8 @@
         └── StorageFailed      a write or a sync failed; the replica stops, the disk is checked
     InvariantViolation         a bug, or a log that lost what it had acknowledged: the replica stops
 
-Messages say what happened, what it means for correctness, and what to do. The package logs
-nothing: the code that handles an error reports it.
+Messages say what happened, what it means for correctness, and what to do. The package logs nothing:
+the code that handles an error reports it.
 """
 
 from __future__ import annotations
@@ -133,8 +133,8 @@ class FrameRefused(ConsensusError):  # noqa: N818 - see above
 class RequestRefused(ConsensusError):  # noqa: N818 - see above
     """A node rejected a request, and a retry will not help. Reaction: correct the request.
 
-    ``reason`` is the name of the ``RefusalReason``, or empty if the client itself rejected the
-    request.
+    ``reason`` is the name of the ``RefusalReason``, or empty if no node returned a
+    ``RefusalReason``.
     """
 
     def __init__(self, detail: str, reason: str = "") -> None:

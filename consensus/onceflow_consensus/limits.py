@@ -22,7 +22,7 @@ follower.
 """
 
 MAX_UNCOMMITTED_BYTES = 64 * 1024 * 1024
-"""The maximum bytes of log entries that a leader has proposed but not yet committed.
+"""The maximum bytes of log entries that a leader has proposed but not yet applied.
 
 Further proposals are dropped, so that the log of a leader without a quorum cannot grow
 indefinitely.
@@ -266,7 +266,7 @@ never write more data than the log does.
 """
 
 KEPT_LOG_ENTRIES = 4096
-"""The number of log entries that are kept although a snapshot already covers them.
+"""The maximum number of log entries that are kept although a snapshot covers them.
 
 A peer that lags slightly can catch up from these entries, and needs no snapshot.
 """

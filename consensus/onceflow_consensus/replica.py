@@ -1,9 +1,10 @@
 """The common interface of the Raft and Paxos engines, and a factory for them.
 
-The server and the simulator use only this interface. They pass in ticks and messages, and get back
-the work to do; see ``raft/node.py``. Log entries, hard state, snapshots and configurations have the
-same types in both engines, so storage and state machines work with either engine. Only the messages
-differ. ``PeerMessage`` lists the message fields that a transport may rely on.
+The server and the simulator drive the engines through this interface. They pass in ticks and
+messages, and get back the work to do; see ``raft/node.py``. Log entries, hard state, snapshots and
+configurations have the same types in both engines, so storage and state machines work with either
+engine. Only the messages differ. ``PeerMessage`` lists the message fields that a transport may rely
+on.
 """
 
 from __future__ import annotations

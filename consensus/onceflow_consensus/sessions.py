@@ -21,8 +21,8 @@ Timeouts use *log time*: the highest timestamp that a leader has put into a log 
 continues from the current log time, using its monotonic clock. Log time therefore never jumps, and
 no session expires while there is no leader (as in LogCabin).
 
-Only ``apply`` and ``restore`` change the state. All replicas must use the same session limits, or
-their states diverge.
+Only ``apply``, ``restore`` and ``forget_sessions`` change the state. All replicas must use the same
+session limits, or their states diverge.
 """
 
 from __future__ import annotations
@@ -65,8 +65,8 @@ class CommandStatus(IntEnum):
     SESSION_UNKNOWN = 2
     """The cluster does not know this session id.
 
-    The id comes from another cluster, or this cluster was restored from a backup. Register again.
-    The outcome of pending commands is unknown.
+    The id may come from another cluster. Register again. The outcome of pending commands is
+    unknown.
     """
     SEQUENCE_GAP = 3
     """Not applied, because an earlier command is missing. Resend all pending commands."""

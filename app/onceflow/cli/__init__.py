@@ -3,8 +3,8 @@
 Rules for this package:
 
 - Results go to standard output. Messages for people go to standard error.
-- Commands raise exceptions for errors. Only ``main`` turns an exception into an exit code, using
-  the ``exit_code`` attribute of the exception's class.
+- Commands raise exceptions for errors. ``main`` turns an exception into an exit code, using the
+  ``exit_code`` attribute of the exception's class.
 - Slow imports go inside functions, so that ``onceflow --help`` is fast.
 """
 
@@ -165,7 +165,7 @@ def onceflow(
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the command line and exit. This is the only place that maps errors to exit codes.
+    """Run the command line and exit, mapping uncaught onceflow errors to exit codes.
 
     Raises:
         SystemExit: always, with one of the exit codes of `onceflow.errors`.

@@ -1,6 +1,6 @@
 """Prints command output: results to standard output, and messages to standard error.
 
-All output passes through this module. It escapes control characters, so that untrusted text cannot
+Most output passes through this module. It escapes control characters, so that untrusted text cannot
 control the terminal. The Rich library is imported inside functions, so that ``--help`` is fast.
 """
 

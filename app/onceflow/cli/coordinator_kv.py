@@ -51,7 +51,7 @@ def put(
     value: Annotated[str, typer.Argument(help="The value.")],
     output: OutputOption = "table",
 ) -> None:
-    """Set a key. The command retries until the cluster responds; the write is applied once.
+    """Set a key. The command retries until --timeout; the write is applied at most once.
 
     Example: onceflow meta kv put greeting hello
     """

@@ -321,7 +321,7 @@ def _check_replay_time_plausible(time_ms: int | None) -> None:
 def _check_dead_letter_selection(
     filters: RedriveOptions, selected_ids: Collection[DeadLetterId]
 ) -> None:
-    """Check that the user told ``dlq replay`` which dead-letter records to replay.
+    """Check that the user selected the dead-letter records for ``dlq replay``.
 
     The user must either pass ``--all``, or pick records by ids, filters or both. Raise
     `ConfigError` if the user did neither, or combined ``--all`` with ids or filters.
@@ -390,7 +390,7 @@ def _plan_redrive(
 def _report_unreplayed_dead_letters(
     document: dict[str, Any], selected_ids: Collection[DeadLetterId]
 ) -> None:
-    """Tell the user why ``dlq replay`` left records unreplayed, and what to do next.
+    """Report why ``dlq replay`` left records unreplayed, and what to do next.
 
     Exit with code 1 if a selected dead-letter record does not exist or cannot be replayed.
     """

@@ -79,7 +79,7 @@ _MAPPINGS: Final[Mapping[Any, ValueBuilder]] = {
 
 
 class ModelDataOrigin(StrEnum):
-    """Tells a `ModelReader` whether its data comes from an external producer or from a table."""
+    """Specifies whether a `ModelReader`'s data comes from an external producer or from a table."""
 
     EXTERNAL = "external"
     """The data comes from outside, such as from a topic that any producer may write to.

@@ -37,7 +37,7 @@ _FLOAT32_SAFE_MAX: Final = 2.0**127
 """A number fits in a 32-bit float without overflow if its absolute value is below this limit."""
 
 ROW_GROUP_ROWS: Final = 131_072
-"""The number of rows in a Parquet row group, which amounts to a few megabytes.
+"""The maximum number of rows in a Parquet row group, which amounts to a few megabytes.
 
 Readers load a file one row group at a time.
 """

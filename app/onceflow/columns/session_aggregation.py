@@ -7,9 +7,9 @@ The transaction's new records are first grouped into sessions per key, with colu
 These new sessions are then merged with the stored sessions in Python, one by one. The cost of
 merging therefore depends on the number of keys, not on the number of records.
 
-A record that is older than the watermark is late, unless it can join an open session. Any earlier
-record may have opened that session. So such a record is checked as soon as its batch arrives,
-taking all earlier records into account.
+A record that lags the watermark by more than the gap plus the grace period is late, unless it can
+join an open session. Any earlier record may have opened that session. So such a record is checked
+as soon as its batch arrives, taking all earlier records into account.
 
 The state store has two entries per record key:
 

@@ -13,8 +13,7 @@ machines read the changelog. The first number is ``count * 2 + kind``, where ``k
 the kind ``INTEGER`` and float64 for the kind ``FLOAT``.
 
 The module also encodes numbers as JSON text. Its functions work on whole columns, using
-``array('q')`` strides and Arrow buffers. They loop over rows in Python only to join or slice
-``bytes``.
+``array('q')`` strides and Arrow buffers.
 """
 
 from __future__ import annotations
@@ -108,8 +107,7 @@ def decode_window_start_ms(store_key: bytes) -> int:
 def has_time_prefix(store_key: bytes) -> bool:
     """Return whether a state store key appears to start with an encoded time.
 
-    The keys of a windowed aggregate always pass this check. The keys of an ordinary table rarely
-    do.
+    The window keys of an aggregate always pass this check. The keys of an ordinary table rarely do.
     """
     return _TIME_FIRST_BYTE_RANGE[0] <= store_key[:1] < _TIME_FIRST_BYTE_RANGE[1]
 

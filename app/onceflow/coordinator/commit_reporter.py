@@ -6,8 +6,8 @@ after a failure. Offsets and the worker's lease are reported periodically. A rep
 counted and logged, but never fails a transaction. When the queue is full, the least important
 reports are dropped.
 
-Commits do not depend on the coordinator's transaction log, so they never wait for it. Only
-``flush`` waits, with a timeout, before a process exits.
+Commits do not depend on the coordinator's transaction log, so they never wait for it. ``flush`` and
+``stop`` wait, with a timeout, before a process exits.
 
 All methods must be called on the same event loop. This module must never import the engine.
 """
@@ -114,7 +114,7 @@ class CoordinatorReporter:
         """Create the reporter. It queues reports, but sends none until ``start`` is called.
 
         ``options.timeout_s`` is the timeout of each attempt to send. ``clock_ms`` returns the Unix
-        time, which is used only for display.
+        time, which is sent with each batch.
         """
         self.is_connected = False
         self.rejected = 0

@@ -57,7 +57,7 @@ per sink.
 COORDINATOR_ENDED_KEPT = 1_000
 """The number of ended transactions per application that are kept for inspection.
 
-That is enough for the last few minutes of history.
+At ten commits per second, that is 100 seconds of history.
 """
 
 COORDINATOR_FORGOTTEN_KEPT = 10_000

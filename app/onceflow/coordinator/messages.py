@@ -221,7 +221,8 @@ class TxnLogCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
     Fields:
         scope: a unique id for the application on its Kafka cluster (see ``Scope`` in the sinks).
         app: the application's display name.
-        told_unix_ms: the sender's wall-clock time. It is used only to display times and ages.
+        told_unix_ms: the sender's wall-clock time. It is used to display times and ages, and by
+            ``onceflow txn resolve`` to check a lease's age.
     """
 
     scope: str
@@ -242,8 +243,8 @@ class TxnLogChangeResult(IntEnum):
     CONTRADICTS = 2
     """The report says "committed" but the log says "aborted", or the reverse.
 
-    The log keeps its decision, and adds an alarm (INV-META-1). The sender must stop, so that an
-    operator can investigate.
+    The log keeps its decision, and adds an alarm (INV-META-1). A worker logs an error and
+    continues. An operator must investigate.
     """
     FORGOTTEN = 3
     """The reported transaction ended earlier, and the log has already dropped its entry.
@@ -253,7 +254,7 @@ class TxnLogChangeResult(IntEnum):
     FULL = 4
     """The report was not recorded, because the transaction log has reached a size limit.
 
-    This result is acceptable only for a report that can be sent again later.
+    A worker does not retry the report.
     """
 
 

@@ -267,7 +267,7 @@ class _ClusterMemberInfo(msgspec.Struct, frozen=True):
 class _NodeStatus(msgspec.Struct, frozen=True):
     """The part of a coordinator node's status response that this client reads.
 
-    See ``administration.status`` for the full response.
+    See ``administration.build_status`` for the full response.
     """
 
     id: int

@@ -5,9 +5,9 @@ order or missing. For example, a transaction may be reported as prepared but nev
 ``TRANSITIONS`` lists the reports that advance a transaction. All other reports have no effect. A
 commit or abort decision never changes (INV-META-1).
 
-An ``AppTxnLogState`` changes only in ``apply``. It holds immutable values in insertion-ordered
-dictionaries. So the same changes always give the same state, and copying the dictionaries copies
-the state.
+An ``AppTxnLogState`` changes only when the replicated log applies commands. It holds immutable
+values in insertion-ordered dictionaries. So the same changes always give the same state, and
+copying the dictionaries copies the state.
 
 Each transaction has a ``TxnCategory``: open, cleanly ended, or heuristic (a sink may disagree with
 Kafka). Open and heuristic transactions are never dropped. Cleanly ended transactions are dropped

@@ -10,8 +10,8 @@ snapshots. ``transaction_log_state`` holds the state of each application.
 - A snapshot is a stream of chunks. The header has the state machine's name, the format version and
   the row count. Each later chunk holds rows of one kind for one application.
 - A node rejects snapshots in a newer format, because it would lose the rows that it does not know.
-- Snapshots are copy-on-write per application. Taking a snapshot copies only the list of
-  applications.
+- Snapshots are copy-on-write per application. Taking a snapshot copies only the lists of
+  applications and alarms.
 """
 
 from __future__ import annotations

@@ -51,9 +51,9 @@ if TYPE_CHECKING:
 PERMANENT_AFTER_FAILURES = 16
 """A failure counts as permanent once this many records in a row use up their retries on it.
 
-The agent then stops retrying failures with that cause. With the default settings, reaching this
-count takes over 11 s. That gives a service time to recover, or a table time to get its first
-entries.
+The agent then stops retrying failures with that cause. Records that succeed at the first attempt do
+not reset the count. With the default settings, reaching this count takes over 11 s. That gives a
+service time to recover, or a table time to get its first entries.
 """
 
 PROBE_ONE_IN = 128

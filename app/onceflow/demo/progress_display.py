@@ -251,7 +251,7 @@ class ProgressMonitor:
 
     @property
     def owners(self) -> frozenset[str]:
-        """The ids of the worker instances that own at least one partition."""
+        """The ids of the worker instances that made the latest commit of at least one partition."""
         return frozenset(at.marker.incarnation for at in self.committed.values() if at.marker)
 
     def record_kill(self, at_s: float, incarnation: str) -> None:

@@ -217,7 +217,7 @@ class _SinkTargets:
     place: DemoPostgresSchema | None
 
     def environ(self) -> dict[str, str]:
-        """Return the environment variables that tell workers the sinks' directory and schema."""
+        """Return the environment variables that give workers the sinks' directory and schema."""
         place = {} if self.place is None else self.place.environ()
         return {**place, "ONCEFLOW_DEMO_SINKS": str(self.directory)}
 

@@ -29,10 +29,10 @@ The value is about ten times the consumer session timeout.
 """
 
 _CRASH_AT_PREPARE = 3
-"""The demo's first worker crashes right after it has prepared this many sink transactions.
+"""After the upgrade, worker 0 crashes once it has prepared this many sink transactions.
 
 The last of these transactions is left in doubt, and the earlier ones are committed. So the sink has
-to tell committed and uncommitted transactions apart.
+to distinguish committed from uncommitted transactions.
 """
 
 

@@ -2,7 +2,7 @@
 
 The server has its own thread and event loop. It can therefore still respond, and show the fault,
 when the main event loop or the Kafka consumer is stuck. It only reads the data that it reports.
-This module must not import the engine, and must not wait for Kafka or for another thread.
+This module must not import the engine, and must not block on Kafka or on another thread.
 
 If an explicitly configured address is in use, the process exits with a configuration error. If the
 default address is in use, the server chooses the next free port and logs it. Additional

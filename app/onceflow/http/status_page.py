@@ -97,7 +97,7 @@ _NO_COMMIT_S = 60.0
 _AGENTS_NAMED_MAX = 3
 """The maximum number of failing agents that are listed in the status page's summary.
 
-The page's dead-letter section lists all failing agents.
+The page's dead-letter section lists more failing agents, up to ``PAGE_ROWS_MAX``.
 """
 
 

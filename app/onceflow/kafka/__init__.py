@@ -1,4 +1,4 @@
-"""All communication with Kafka's brokers, through confluent_kafka.
+"""All communication with Kafka's brokers, mostly through confluent_kafka.
 
 Code outside this package never sees a KafkaException. The main modules are:
 

@@ -105,7 +105,7 @@ class InFlightRecordTracker:
         return max(records / self._records_max, size_bytes / self._bytes_max) * partitions > 1 / 2
 
     def find_drained_partitions(self, partitions: Iterable[Partition]) -> frozenset[Partition]:
-        """Return those of ``partitions`` whose fetched records have all been processed."""
+        """Return the given partitions whose fetched records have all been processed."""
         return frozenset(each for each in partitions if not self.get_in_flight(each)[0])
 
     def is_full(self) -> bool:

@@ -1,7 +1,7 @@
 """Lists the optional broker features, and what stops working without each feature.
 
 Workers and ``onceflow check`` take their warnings from this list, and a test compares the list with
-the manual. The list covers every Kafka API that onceflow uses beyond the APIs of an ordinary
+the manual. The list covers the main Kafka APIs that onceflow uses beyond the APIs of an ordinary
 transactional producer and consumer.
 """
 

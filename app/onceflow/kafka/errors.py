@@ -1,7 +1,6 @@
 """Maps librdkafka's error codes to onceflow's exception classes.
 
-``classify_error`` is the only place where a ``KafkaError`` is interpreted. No code outside this
-package sees a ``KafkaError``. The checks run in this order:
+``classify_error`` converts a ``KafkaError`` to an onceflow exception. The checks run in this order:
 
 1. Whether a record or a setting is the cause, so that every retry would fail.
 2. Whether the producer is fenced.

@@ -51,15 +51,16 @@ It is long, because each hanging fetch occupies a thread.
 """
 
 LEASE_S_MIN = 3.0
-"""Kafka clients are told that an OAuth token is valid for at least this many seconds.
+"""The minimum lifetime, in seconds, that is reported to Kafka clients for an OAuth token.
 
 With less time left, the token could expire before librdkafka stores it, and would be rejected.
 """
 
 LEASE_S_MAX = 30.0
-"""Kafka clients are told that an OAuth token is valid for at most this many seconds.
+"""The maximum lifetime, in seconds, that is reported to Kafka clients for an OAuth token.
 
-They therefore ask the token cache again at least this often, and soon pick up a refreshed token.
+The clients therefore ask the token cache again at least this often, and soon pick up a refreshed
+token.
 """
 
 _PRINTABLE = re.compile(r"[\x20-\x7e\t\r\n]*")

@@ -381,7 +381,7 @@ class PollThread:
         await self._commands.submit(self._leave_group, "leave").wait()
 
     async def stop(self, timeout_s: float = limits.CLOSE_S_MAX) -> None:
-        """Leave the group cleanly (``on_revoked`` is called first) and stop the thread."""
+        """Close the consumer (``on_revoked`` is called first) and stop the thread."""
         self._stopping = True
         self._commands.wake.set()
         deadline = env.monotonic() + timeout_s

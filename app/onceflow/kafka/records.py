@@ -1,11 +1,11 @@
 """Converts polled Kafka messages into column-oriented batches (`RecordRun`).
 
-A batch holds consecutive records of one partition. It is built once, is never changed afterwards,
-and is read by the event loop. It holds no client objects, so tests can build batches directly.
+A batch holds consecutive records of one partition. It is built on the poll thread, and is then used
+by the event loop. It holds no client objects, so tests can build batches directly.
 
 ``build_record_runs`` is the hot path of the poll thread, at about 0.4 us per record. It reads each
 field with ``map`` and an unbound method of ``confluent_kafka.Message``, which is the cheapest way
-to loop in C. No Python statement runs per record unless a message is an error.
+to loop in C.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Chooses and stores a local Kafka cluster's ports, and generates its broker settings.
 
 The number of brokers in a cluster directory never changes. Ports are reused while they are free, so
-that clients find the cluster again after a restart. A comment explains each setting in
-``server.properties`` that differs from Kafka's default.
+that clients find the cluster again after a restart. Comments in this module explain the settings in
+``server.properties`` that differ from Kafka's default.
 
 Ports are chosen below the system's ephemeral range. Within that range, any outgoing connection
 could take the port of a broker that is briefly down. A client of that broker could even get the
@@ -62,7 +62,7 @@ def _open_port_reservation_file() -> int:
 
 
 def _reserve_port(port: int) -> bool:
-    """Try to reserve ``port``, so that no other process picks it before a server binds it."""
+    """Try to reserve ``port``, so that no other onceflow process picks it before it is bound."""
     try:
         fcntl.lockf(_open_port_reservation_file(), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
     except BlockingIOError:

@@ -152,7 +152,7 @@ class NodeStatusDocument:
 
     Fields:
         member: the node's details; None until the node's event loop has published a report.
-        leader_changes: the changes of leader since this process started, newest first.
+        leader_changes: the most recent changes of leader, newest first.
     """
 
     kind: Literal["member"]

@@ -115,9 +115,9 @@ The buckets range from the fastest step (1 ms) to the transaction timeout (30 s)
 """
 
 LONG_BUCKETS_S = (0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)
-"""Histogram buckets for long durations: rebalances and poll intervals.
+"""Histogram buckets for long durations, such as rebalances and poll intervals.
 
-The buckets cover durations up to ``max.poll.interval.ms``.
+The buckets cover durations up to the default ``max.poll.interval.ms``.
 """
 
 BUILD_INFO = define_metric(

@@ -2,7 +2,7 @@
 
 Record a measurement with a call such as ``metrics.update(metric_definitions.DEAD_LETTERS, 1,
 topic)``. A call costs less than a microsecond, but is not meant to be made per record. It is
-thread-safe, even during a scrape. A process has one metrics object.
+thread-safe, even during a scrape. A worker has one metrics object.
 
 ``prometheus_client`` takes a lock for each label lookup, so this module caches the lookups. It also
 limits the number of label combinations per metric, because the library keeps them forever. Further

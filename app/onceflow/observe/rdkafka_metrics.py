@@ -5,7 +5,7 @@ parsed only at scrape time. librdkafka's STATISTICS.md describes the fields. A m
 the librdkafka version does not report its field.
 
 The exported fields help to tell whether the broker, the network or onceflow causes a fault. They
-include the whole ``eos`` (exactly-once) section. Two things are not exported:
+include the whole ``eos`` (exactly-once) section. Two things are left out on purpose:
 
 - Partition -1, which is librdkafka's queue for messages that have no partition yet.
 - ``consumer_lag``, which librdkafka cannot compute when offsets are committed in transactions. Use

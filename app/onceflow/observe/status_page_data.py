@@ -2,7 +2,7 @@
 
 The worker's event loop writes the data, and the HTTP thread reads it. No lock is needed, because
 the loop replaces whole values and never modifies them. Each finished transaction adds one small
-entry. All other data is published about once a second.
+entry. The partition rows and the lag are published on request, and about once a minute otherwise.
 
 All data is limited in size. A long list keeps only its most problematic rows, plus its total
 length. The fields of ``WorkerStatusDocument`` are a public interface (``/status.json``).
@@ -259,8 +259,8 @@ class PartitionStatusRow:
             for.
         committed_offset: the offset of the first record that is not yet committed.
         end_offset: the end offset for ``read_committed`` consumers.
-        offset_lag: the number of records that are not yet committed.
-        time_lag_s: the age of the oldest record that is not yet committed.
+        offset_lag: the number of records that are not yet processed.
+        time_lag_s: the age of the oldest record that is not yet processed.
         event_time_unix_s: the watermark, which is normally the highest event time that the task's
             windows have seen. For windows with a grace period, it is the partition's stream time.
             Without windows, it is the timestamp of the last delivered record.

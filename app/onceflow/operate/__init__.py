@@ -2,7 +2,7 @@
 
 Rules for this package:
 
-- Functions return dataclasses and never print. ``onceflow.cli`` formats the output.
+- Functions return data and never print. ``onceflow.cli`` formats the output.
 - All requests to Kafka go through ``onceflow.kafka``.
 - Reading the current state and deciding what to do are separate functions. So the decisions can be
   tested without a broker.

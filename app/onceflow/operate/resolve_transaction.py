@@ -60,7 +60,10 @@ class TxnOutcomeVerdict(StrEnum):
     COMMIT = "commit"
     ABORT = "abort"
     UNDECIDED = "undecided"
-    """Nothing proves a commit, but the worker is not fenced and may still commit."""
+    """Nothing proves a commit or an abort.
+
+    Either the worker is not fenced and may still commit, or Kafka has deleted commit markers.
+    """
     NOTHING_LEFT = "nothing_left"
     """There is nothing to resolve.
 

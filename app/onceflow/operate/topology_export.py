@@ -80,7 +80,7 @@ class AclPatternType(StrEnum):
 
 
 class AclNeededBy(StrEnum):
-    """Who needs a Kafka ACL: the workers, or only CLI commands."""
+    """The component that needs a Kafka ACL: the workers, or only CLI commands."""
 
     WORKERS = "workers"
     COMMANDS = "commands"

@@ -129,7 +129,7 @@ def _check_bool(value: Any) -> Any:
 _SCALARS: Final[Mapping[int, FieldEncoder]] = {1: _check_double, 2: _check_float32, 8: _check_bool}
 """Maps the numbers of Protobuf's double, float and bool types to validation functions.
 
-Each function rejects the values that Protobuf would silently change.
+The functions reject values that Protobuf would silently change, but allow rounding to 32 bits.
 """
 
 

@@ -1,7 +1,7 @@
 """A Schema Registry client that wraps Confluent's client library.
 
-No other module imports that library. All methods block, so call them outside the event loop. A
-failed request is not retried here; the caller must retry it.
+Other modules import only the Protobuf definitions of that library. All methods block, so call them
+outside the event loop. A failed request is not retried here; the caller must retry it.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ from onceflow.simulation.worker import SimulatedWorker
 class FaultKind(StrEnum):
     """The kinds of fault that a simulation can inject, such as crashes and outages.
 
-    Each fault lasts for its `Fault.duration_s`.
+    Most faults last for their `Fault.duration_s`. The others happen once, such as a lost request.
     """
 
     KILL = "kill"

@@ -181,8 +181,8 @@ class SimulatedDatabase:
     def decode_and_check_rows(self, messages: Sequence[bytes], culprit: int | None) -> list[Any]:
         """Decode outbox messages into rows, and check the rows against the table's constraint.
 
-        Raise `RowsRefused` for invalid data. ``culprit`` is an index that tells the caller which
-        messages failed. The error sometimes omits it, as with a deferred constraint.
+        Raise `RowsRefused` for invalid data. ``culprit`` is an index that identifies the failed
+        messages for the caller. The error sometimes omits it, as with a deferred constraint.
         """
         try:
             rows = [

@@ -33,7 +33,7 @@ from onceflow.sinks.participant import EncodedRows
 
 
 class OnRefused(StrEnum):
-    """What an outbox sink does with a row that the target system rejects.
+    """An outbox sink's policy for rows that the target system rejects.
 
     The rejection happens after the row's input record has been committed.
     """
@@ -153,7 +153,7 @@ class OutboxSink(ABC):
     Yielded values are encoded as messages and committed to the topic `<app id>-<name>-outbox`. A
     worker then applies them to the target system. Each local transaction of the target also
     advances a progress row with a compare-and-set, so every message is applied once. A subclass
-    implements every method, and `OutboxContract` tests the implementation.
+    implements the abstract methods, and `OutboxContract` tests the implementation.
 
     All methods are blocking, and all except `encode` are called from one thread. Each must return
     within 8 seconds (`PREPARE_S_MAX` in `onceflow.limits`). After that time, or if the target is

@@ -7,11 +7,12 @@ messages, it waits for the file lock, and then sees that the offset has changed.
 The file is in WAL mode, so readers and the sink never block each other. Commits are synced to disk,
 so committed rows survive a power failure.
 
-SQLite stores 64-bit integers, floats, text and blobs. Other Python values are converted to
-readable, sortable text. The sink rejects a value that SQLite would silently change. To detect such
-values, this module mirrors SQLite's rules for type affinity and rounding.
+SQLite stores 64-bit integers, floats, text and blobs. A bool is stored as an integer, and a
+timedelta as seconds. Other supported values are converted to readable text. The sink rejects a
+value that SQLite would silently change. To detect such values, this module mirrors SQLite's rules
+for type affinity and rounding.
 
-Only this module imports sqlite3. It must never import Faust.
+This module must never import Faust.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ The time at which a table was last caught up is determined as follows:
 
 - Normally it is the time of the last transaction that was written to the store. The task's owner is
   the only writer, so all its tables are current at that time.
-- During a restore, a table keeps its previous time until the first transaction is written.
+- During a restore, a table keeps its previous time until the restore is complete.
 - An empty table gets the time at which its restore began. This is safe even if the restore reads a
   value that was later deleted. Kafka keeps that key's tombstone for at least
   ``delete.retention.ms`` from the start of the restore.
@@ -109,8 +109,9 @@ class StoreMetadata:
     as_of_ms: dict[str, int] = field(default_factory=dict[str, int])
     """Maps table names to the time when each table was last caught up with its changelog.
 
-    Only tables that are being loaded from their changelog have an entry. All other tables were last
-    caught up at ``applied_ms``, when the last transaction was written to the store.
+    A table has an entry from the opening of the store until the first transaction is written. All
+    other tables were last caught up at ``applied_ms``, when the last transaction was written to the
+    store.
     """
 
     def get_last_caught_up_ms(self, table: str) -> int | None:

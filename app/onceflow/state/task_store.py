@@ -20,8 +20,8 @@ much must be restored.
 State that cannot be trusted is wiped and rebuilt. The reason is kept in ``rebuild_reasons``, and
 the caller reports it.
 
-The store is not thread-safe. The event loop's thread opens, uses and closes it. This module imports
-neither a Kafka client nor Faust.
+The store is not thread-safe. The event loop's thread opens and uses it. Another thread may close it
+afterwards. This module imports neither a Kafka client nor Faust.
 """
 
 from __future__ import annotations

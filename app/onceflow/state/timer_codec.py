@@ -84,9 +84,10 @@ def timer_index_key(row_key: bytes, index_time_ms: int) -> bytes:
 
 
 def is_timer_index_key(store_key: bytes) -> bool:
-    """Return whether a store key belongs to a timer index entry.
+    """Return whether a store key has the form of a timer index entry.
 
-    In the key of such an entry, the window start equals the window end.
+    In the key of such an entry, the window start equals the window end. This is also true of the
+    rows that hold timers or sessions.
     """
     return store_key[:8] == store_key[8:BOUNDS_BYTES]
 

@@ -58,7 +58,7 @@ INDEX_END: Final = b"\xff"
 def encode_write_time(time_ms: int) -> bytes:
     """Encode a write time as whitespace, to be appended to a value in a table with a TTL.
 
-    Times beyond the year 8000 are clamped.
+    Times from about the year 8660 on are clamped.
     """
     number = time_ms - _ZERO_MS
     if not 0 < number <= _NUMBER_MAX:

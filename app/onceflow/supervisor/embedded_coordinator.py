@@ -4,7 +4,7 @@ The coordinator runs in a separate process. So it survives worker restarts, and 
 event loop does not delay it. Its data is stored on disk next to the application's state. The
 coordinator exits when its parent process exits for any reason.
 
-A thread in the parent restarts the coordinator if it exits. The port stays the same, so that
+A thread in the parent restarts the coordinator if it fails. The port stays the same, so that
 clients find the coordinator again.
 
 Workers never block on this coordinator. They resend any reports that it missed, and transactions
@@ -45,7 +45,7 @@ ADDRESS_FILE = "address"
 """File in the coordinator's data directory that holds its address while it is running."""
 
 EXIT_NOT_NEEDED = 0
-"""Exit code of the coordinator process if the application needs no coordinator."""
+"""Exit code of the coordinator process if it is not needed, or after a clean shutdown."""
 
 
 def build_coordinator_app_args(app_path: str) -> list[str]:
@@ -68,7 +68,7 @@ def run_embedded_coordinator(
 ) -> Generator[str]:
     """Run a single-node coordinator during the ``with`` block, and yield its address.
 
-    The coordinator is a child process, and is restarted if it exits.
+    The coordinator is a child process, and is restarted if it fails.
     """
     (port,) = find_free_ports(1)
     lifeline, writer = open_supervisor_liveness_pipe()
@@ -103,7 +103,7 @@ def find_running_coordinator(directory: Path) -> str | None:
 
 
 class _CoordinatorRestarter:
-    """Runs the coordinator process, and restarts it when it exits.
+    """Runs the coordinator process, and restarts it when it fails.
 
     ``run_and_restart`` is meant to run on its own thread.
     """

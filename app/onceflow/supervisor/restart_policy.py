@@ -33,8 +33,8 @@ from onceflow.limits import (
 RUN_RESTART_WINDOW_S = 3600.0
 """The time window for counting a worker's restarts in a bounded run (``--until-end``).
 
-The number of restarts per window is limited. The usual `RESTART_WINDOW_S` would be too short,
-because a stalled worker exits only after five minutes.
+The number of restarts per window is limited. This window applies only after exit code 1. The usual
+`RESTART_WINDOW_S` would be too short, because a stalled worker exits only after five minutes.
 """
 
 EXIT_FAILURE = 1

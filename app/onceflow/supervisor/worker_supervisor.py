@@ -73,7 +73,8 @@ class WorkerPoolConfig:
     coordinator: str | None = None
     """The address of the embedded coordinator.
 
-    It is set only if the application needs a coordinator and has not configured one.
+    It is set if no coordinator is configured. A worker uses it only if the application needs a
+    coordinator.
     """
 
     broker: str | None = None

@@ -64,9 +64,9 @@ _CHECK_INTERVAL_S = 0.02
 """How often a waiting call checks whether the worker has failed."""
 
 _COMMIT_INTERVAL_MS = 3_600_000
-"""A very long commit interval, so that the engine never commits on its own.
+"""A very long commit interval, so that elapsed time does not trigger a commit.
 
-Only the test driver triggers commits, which keeps tests repeatable.
+The test driver triggers the regular commits instead, which keeps tests repeatable.
 """
 
 

@@ -2,8 +2,8 @@
 
 ``MemoryLog`` holds topics, committed records and committed offsets. The records have consecutive
 offsets, because there are no transaction markers. The event loop and the engine's threads share the
-log, so each operation takes a lock. The log does not model a broker: there are no failures, no
-fencing and no delays.
+log, so creating a topic or appending records takes a lock. The log does not model a broker: there
+are no failures, no fencing and no delays.
 
 Each client has only the methods that the engine calls on the real client. ``MemoryConsumer`` keeps
 the guarantees that the engine relies on:

@@ -1,14 +1,14 @@
 """Leader election for Paxos: decides when a replica may try to become the leader.
 
-Every replica sends heartbeats to all other replicas. A reply contains the peer's own ballot, the
+Every voter sends heartbeats to all other replicas. A reply contains the peer's own ballot, the
 ballot that the peer considers elected, and whether the peer is *content*. Content means that the
 leader appears to work. The leader is content if a responsive quorum has promised no higher ballot.
 A follower is content if the leader reports being content.
 
-A replica starts a higher ballot only under two conditions. A quorum must respond to its heartbeats.
-Neither the replica itself nor any responsive peer may be content. A leader that loses its quorum is
-therefore replaced. A replica that has only lost its link to a working leader causes no election.
-Logs play no part, because the elected replica fetches the entries that it lacks.
+A follower starts a higher ballot on its own only under two conditions. A quorum must respond to its
+heartbeats. Neither the replica itself nor any responsive peer may be content. A leader that loses
+its quorum is therefore replaced. A replica that has only lost its link to a working leader causes
+no election. Logs play no part, because the elected replica fetches the entries that it lacks.
 
 A reply's age counts from the tick of its request, so delayed or duplicated replies do not look
 recent. The algorithm is Ballot Leader Election (Ng, Haridi and Carbone, EuroSys'23), with

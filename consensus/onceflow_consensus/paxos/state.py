@@ -87,7 +87,7 @@ def next_phase(phase: ProposerPhase, cause: PhaseChangeCause) -> ProposerPhase:
 
 @dataclass(frozen=True, slots=True)
 class AcceptorPromise:
-    """What an acceptor reported about its log when it promised a ballot.
+    """The log positions that an acceptor reported when it promised a ballot.
 
     It holds the term and index of the acceptor's last entry, and its decided (commit) index.
     """
@@ -97,7 +97,7 @@ class AcceptorPromise:
 
 
 class BallotProgress:
-    """What a proposer has collected for its ballot: promises, rejections and log entries.
+    """The promises, rejections and log entries that a proposer has collected for its ballot.
 
     Before it can lead, a proposer copies the most up-to-date log among the acceptors. On a
     follower, this object is empty.

@@ -6,8 +6,8 @@ A ``MembershipConfiguration`` lists the voters and the learners (non-voting memb
 Changes are pure functions that return the next configuration or raise an error (Raft thesis,
 chapter 4; etcd-raft's confchange). A single voter can be added or removed directly, because every
 old majority then overlaps every new majority. Larger changes go through a joint configuration,
-which needs a majority of the old voters and a majority of the new voters. Repeating a change is not
-an error, because a retry may propose it again.
+which needs a majority of the old voters and a majority of the new voters. Adding or removing the
+same peer twice is not an error, because a retry may propose it again.
 """
 
 from __future__ import annotations

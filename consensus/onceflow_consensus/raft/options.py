@@ -1,6 +1,6 @@
 """A replica's fixed configuration: its id, its timing in ticks, its limits and its features.
 
-Each option says what breaks if it is chosen badly. Nothing here changes while a replica runs.
+Nothing here changes while a replica runs.
 """
 
 from __future__ import annotations

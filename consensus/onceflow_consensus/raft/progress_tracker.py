@@ -93,8 +93,7 @@ class FollowerProgress:
 
     Attributes:
         match_index: the highest log index that the follower has acknowledged as durable.
-        next_index: the index of the next entry to send. Invariant: ``match_index < next_index``. It
-            is ``match_index + 1`` when the PROBE state begins.
+        next_index: the index of the next entry to send. Invariant: ``match_index < next_index``.
         sent_commit_index: the highest commit index that the follower may have received. It shows
             whether an empty append would give the follower a newer commit index.
         pending_snapshot_index: the index of the snapshot that is being sent, or zero.

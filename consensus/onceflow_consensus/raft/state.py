@@ -58,8 +58,8 @@ class ConfirmedRead(msgspec.Struct, frozen=True, gc=False):
 class PendingRead(msgspec.Struct, Generic[M], frozen=True, gc=False):
     """A read request that waits for a quorum to confirm the leadership.
 
-    ``index`` is the commit index at the time when the request arrived. The response must reflect at
-    least that index.
+    ``index`` is the commit index at the time when the request arrived, or a later one. The response
+    must reflect at least that index.
     """
 
     request: M

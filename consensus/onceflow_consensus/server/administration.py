@@ -252,7 +252,7 @@ class AdminRequestHandler:
             change.conversation.send_response(AdminResponse(change.request_id))
 
     def _reject_dropped_member_change(self, change: _PendingMemberChange) -> None:
-        """Tell the client that the engine dropped its membership change, and why.
+        """Report to the client that the engine dropped its membership change, and why.
 
         The engine drops a change by appending an empty log entry in its place.
         """

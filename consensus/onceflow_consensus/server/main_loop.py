@@ -1,9 +1,9 @@
 """A node's main loop: feeds events to the consensus engine and does the resulting I/O.
 
-Every event (a request, a message, a completed write, a tick) updates the engine or a queue, and
-calls ``wake``. All pending events are processed together, once per event loop iteration. Commands
-are proposed as one entry. There is one write per peer, one per client and one to the disk. No task
-or future is created per request.
+Every event (a request, a message, a completed write, a tick) updates the engine or a queue. The
+resulting work is done immediately, or ``wake`` schedules it so that several events are processed
+together. Commands are proposed as one entry. There is one write per peer, one per client and one to
+the disk. No task or future is created per request.
 
 Votes and acknowledgements wait in the write queue until the write that they depend on is durable. A
 change of only the commit index is not written, because the node can learn it again. Committed

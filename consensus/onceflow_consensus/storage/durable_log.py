@@ -1,9 +1,9 @@
 """The durable log of a replica: reads are served from memory, and writes go to disk.
 
-A write has two steps. First, ``persist`` writes the request to disk. It runs on the writer thread,
-and touches no memory that the engine reads. Second, the method ``taken`` adds the request to the
-in-memory log. It runs on the engine's thread, before the engine is notified. All entries stay in
-memory until they are compacted.
+A write has two steps. First, ``persist`` writes the request to disk. It may run on the writer
+thread, so it touches no memory that the engine reads. Second, the method ``taken`` adds the request
+to the in-memory log. It runs on the engine's thread, before the engine is notified. All entries
+stay in memory until they are compacted.
 
 Installing a snapshot writes the hard state, then the snapshot file, and then one batch that drops
 the old log. After a crash in between, either the old log or the snapshot is complete.

@@ -68,7 +68,7 @@ BATCH_HEADER_BYTES = _BATCH.size
 
 
 class LogBaseKind(Enum):
-    """What recovery does with earlier log entries when it reads a ``LogBase`` record.
+    """Specifies how recovery treats earlier log entries when it reads a ``LogBase`` record.
 
     A ``LogBase`` record stores a position in the log.
 

@@ -35,10 +35,10 @@ It ensures progress even after a very slow commit.
 """
 
 CLOSED_SHARE_MAX: Final = 0.1
-"""The largest fraction of its time that a fully busy worker may spend paused for commits."""
+"""The fraction of time paused for commits above which a busy worker postpones its commits."""
 
 LOST_SHARE_MAX: Final = 0.1
-"""The maximum duration of a transaction, as a fraction of the time since the last abort.
+"""The limit on a prolonged transaction, as a fraction of the time since the last abort.
 
 Transactions stay short soon after an abort, so that another abort discards little work.
 """
@@ -52,7 +52,8 @@ The commit must write every modified entry, and this many take about 0.1 s.
 _OPEN_PER_CLOSED_MIN: Final = 2
 """A busy worker processes records for at least this many times as long as a commit takes.
 
-This rule holds even if the worker has already modified `ROWS_MAX` table entries.
+This rule holds even if the worker has already modified `ROWS_MAX` table entries. The maximum commit
+interval and `LOST_SHARE_MAX` take precedence.
 """
 
 _HISTORY_SIZE: Final = 7

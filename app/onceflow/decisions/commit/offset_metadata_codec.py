@@ -63,7 +63,7 @@ This time is in the year 2223.
 _WATERMARK_BASE: Final = 10**12
 _EPOCH_MODULUS: Final = 500_000
 _PACKED_EPOCH_MIN: Final = _WATERMARK_BASE * 2 * _EPOCH_MODULUS
-"""The threshold that tells a plain transaction number (epoch) from a packed one.
+"""The threshold that distinguishes a plain transaction number (epoch) from a packed one.
 
 One integer in the offset metadata holds either the transaction number alone, or that number packed
 together with a watermark. Packed values have 19 digits and start at this threshold.

@@ -24,8 +24,8 @@ run in this order:
 
 Previous owners are treated in two ways:
 
-- An owner that released its partition cleanly is still running. The takeover commits those of its
-  branches that appear in a commit marker, and leaves the rest to that owner.
+- An owner that released its partition cleanly may still be running. The takeover commits those of
+  its branches that appear in a commit marker, and leaves the rest to that owner.
 - Any other owner is also fenced in every sink, through its marker row, so that a PREPARE in flight
   fails. The branches are then listed again.
 

@@ -5,9 +5,9 @@ worker reads in rounds. The first round reads up to the end offsets that the par
 start. Each later round reads up to the new end offsets, because the application may have written to
 its own input topics. Reading is finished when no end offset has advanced.
 
-External producers may never stop, so the number of rounds with new records is limited to the number
-of topics. Each round moves the records one topic downstream. After that many rounds, every record
-derived from the initial input has been read.
+External producers may never stop, so the number of rounds is limited to the number of topics plus
+one. Each round moves the records one topic downstream. A round does not count towards the limit if
+only topics that the application writes to have grown.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class WorkerExitCondition(StrEnum):
     """The condition on which a worker exits by itself."""
 
     STOPPED = "stopped"
-    """The worker never exits by itself. It runs until it is told to stop."""
+    """The worker never exits by itself. It runs until it is stopped."""
     READ = "read"
     """The worker exits when all input is read.
 

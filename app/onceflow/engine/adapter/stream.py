@@ -80,7 +80,10 @@ _RECORDS_PER_TIME_CHECK = 8
 """
 
 _UNWRAP = cast("Any", faust.Agent)._maybe_unwrap_reply_request  # noqa: SLF001
-"""The stream processor that Faust adds to every agent, to unwrap requests sent by ``ask``."""
+"""The stream processor that unwraps requests sent by ``ask``.
+
+Faust adds it to every agent that yields values.
+"""
 
 
 @cache

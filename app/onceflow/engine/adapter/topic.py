@@ -434,10 +434,9 @@ class Topic(SubscribedTopic[K, V]):
         return key_bytes, value_bytes, opened
 
     async def resolve_key_quoting(self) -> None:
-        """Find out whether this topic's keys are written with JSON quotes, and cache the answer.
+        """Find out whether this topic's keys are written with JSON quotes, and cache the result.
 
-        The question arises only for keys with a declared type, such as `UUID`, and no explicit
-        serializer.
+        This matters only for keys with a declared type, such as `UUID`, and no explicit serializer.
         """
         if self._is_quoting_unknown:
             await get_key_quoting(self.app).resolve_format(str(self))

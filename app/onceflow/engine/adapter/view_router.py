@@ -38,8 +38,8 @@ _ROUTED_HEADER = "Onceflow-Routed"
 _KEYS_COMPARED = 16
 """How many keys per partition the router samples to check a table's partitioning.
 
-The router finds a key's partition by hashing the key's JSON. It does so only if that hash gives the
-right partition for every sampled key.
+The sample is used if other workers cannot be queried. The router then hashes a key's JSON only if
+that hash gives the right partition for every sampled key.
 """
 
 

@@ -1,8 +1,7 @@
-"""Lets tables, topics and codecs look up the engine components of their app.
+"""Lets objects such as tables, topics and codecs look up the engine components of their app.
 
-Tables, topics and codecs are created with only a reference to the app. So they look up each
-component that they need here, by its class. All other objects receive their components as
-constructor arguments (see `runtime.component_wiring`).
+These objects are created with only a reference to the app. So they look up each component that they
+need here, by its class. The components themselves are connected in `runtime.component_wiring`.
 """
 
 from __future__ import annotations

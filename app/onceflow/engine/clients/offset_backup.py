@@ -5,9 +5,9 @@ transaction that commits the offset, so the two always agree.
 `decisions.commit.offset_metadata_codec` says when a position is written and what it proves. If the
 topic cannot be created or written, the worker logs a warning and runs without the backup.
 
-Positions are read in two cases. First, a committed offset is missing: at the application's first
-start, for a new partition, or after Kafka deleted offsets. Second, a table is materialized from a
-topic.
+Positions are read when a committed offset is missing: at the application's first start, for a new
+partition, or after Kafka deleted offsets. They are also read when a worker takes over a partition
+that has a watermark, feeds a materialized table, or was last committed by another program.
 
 A position also stores how far the partition's event time lags behind the wall clock. That value
 does not fit in the committed offset's metadata. Without it, a worker that starts an hour later
@@ -79,7 +79,7 @@ counts from its last commit. Kafka deletes old offsets when their worker leaves 
 """
 
 _OPEN_TXN_WAIT_S = 1.0
-"""How long a read of the backup topic waits for an open transaction.
+"""How long `OffsetBackup.read_stable_metadata` waits for an open transaction.
 
 A transaction that stays open for longer usually belongs to a dead worker.
 """

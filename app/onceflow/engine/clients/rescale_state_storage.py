@@ -1,8 +1,8 @@
 """Stores the state of the last rescale, which is an increase of the partition count.
 
 The state is kept in the second partition of the application's offset backup topic. That partition
-is added at the first rescale, so a topic with one partition tells a worker that there has been no
-rescale. Earlier onceflow releases read only the first partition, and never see the state.
+is added at the first rescale, so a topic with one partition means that there has been no rescale.
+Earlier onceflow releases read only the first partition, and never see the state.
 """
 
 from __future__ import annotations

@@ -178,7 +178,8 @@ class WorkerContext:
         described: Maps each topic name to the first `Topic` object that the application declared
             for it.
         unpublished: Maps each topic to the private fields that were omitted from values sent to it.
-        has_event_time: Whether any table has event-time windows that close permanently.
+        has_event_time: Whether any table or aggregate depends on the watermark, for example to
+            close windows or fire timers.
         upgrade: This version's role in a blue/green upgrade.
         rescale: The application's most recent rescale, or None if it was never rescaled.
         is_bounded: Whether the worker exits at the end of its input.

@@ -165,7 +165,7 @@ class StandbyEpochListener(EpochListener):
     def request_progress_report(self) -> None:
         """Make the next commit include an upgrade progress report, if the app uses event time.
 
-        The report tells the other version of a blue/green upgrade which windows have closed.
+        The report shows the other version of a blue/green upgrade which windows have closed.
         """
         self._is_reporting = self._is_reporting or self.context.has_event_time
 

@@ -4,10 +4,10 @@ All sinks prepare concurrently, before the Kafka transaction commits. The commit
 sinks runs in the background while later records are processed, and is retried until it succeeds.
 Each result is posted as an event to the commit state machine.
 
-If a sink is down, only the partitions with rows for that sink are paused. A worker that gives up a
-partition does not wait for the sink. The next owner can finish the prepared transaction, using the
-metadata of the committed offset (the commit marker). A worker that shuts down does wait, up to its
-timeout, because there may be no next owner for a while.
+If a sink is down, only the partitions with rows for two-phase sinks are paused. A worker that
+releases a partition does not wait for the sink. The next owner can finish the prepared transaction,
+using the metadata of the committed offset (the commit marker). A worker that shuts down does wait,
+up to its timeout, because there may be no next owner for a while.
 
 A worker with sinks may lose a partition without an orderly release. The worker then continues under
 a new instance id (incarnation), for two reasons:
@@ -409,7 +409,7 @@ class TwoPhaseCommitter:
     ) -> None:
         """Blame input records for the rows that the sink ``name`` rejected.
 
-        The partitions of these records are then paused for longer than the failed transaction took.
+        The partitions of these records may then be paused for a while.
         """
         rejected = error.rejected if isinstance(error, _RejectedRowsError) else []
         if not (rejected and all(each.culprits.records == 1 for each, _ in rejected)):

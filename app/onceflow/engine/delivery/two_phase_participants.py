@@ -97,7 +97,7 @@ class EpochRowBuffer(EpochListener):
 
     Each row is stored with the input records that produced it. A yielded value is encoded
     immediately, so that an encoding error can be attributed to a record. The rows are kept until
-    the transaction is prepared or aborted.
+    the transaction is committed or aborted.
 
     Fields:
         opened: the worker's open two-phase sinks, by name.

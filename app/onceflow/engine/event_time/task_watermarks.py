@@ -1,7 +1,8 @@
 """Computes a worker's watermarks before each commit, and commits them with the offsets.
 
 Watermarks are kept per *task*: one partition number across co-partitioned topics. They are needed
-only if the application has a table with ``grace``. `decisions.event_time.watermarks` has the rules.
+only if the application uses event time, for example for windows with ``grace`` or for timers.
+`decisions.event_time.watermarks` has the rules.
 
 The watermarks of the previous transaction decide which records are late. The new watermarks decide
 which windows close. Each table uses the watermark of the topics that feed it, according to

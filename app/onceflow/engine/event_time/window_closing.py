@@ -62,7 +62,7 @@ async def close_due_entries(
     """Delete the entries that are due at this epoch's watermarks, and run their callbacks.
 
     Raises:
-        ProcessingError: a callback failed; the worker stops and nothing of the epoch is committed.
+        ProcessingError: a callback failed; the epoch must be aborted.
         StaleAttempt: the epoch was aborted while a callback ran.
     """
     await callbacks.expire_overwritten_entries()

@@ -2,9 +2,9 @@
 
 A commit needs all readers of a partition to be at the same offset. If a fast agent were thousands
 of records ahead, the commit would wait for the slow agent to catch up. Polled records are therefore
-cut into slices (``InputPartition.piece``), each about one second of work for the slowest reader.
-The next slice is delivered when every reader has finished the previous slice. `RecordIntake` queues
-the records in the meantime.
+cut into slices (``InputPartition.piece``), each up to about one second of work for the slowest
+reader. The next slice is delivered when every reader has finished the previous slice.
+`RecordIntake` queues the records in the meantime.
 
 After a reader has had a failure, it gets each slice before the other readers. A failing record then
 has no effects in the other readers, so the transaction can commit without that record.

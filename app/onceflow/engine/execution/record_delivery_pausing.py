@@ -422,8 +422,8 @@ class RecordDeliveryGate:
     An epoch is the work of one Kafka transaction. The gate is *closed* while delivery is paused.
 
     Fields:
-        awaited_topics: maps each reply topic to the number of in-flight records that await a reply
-            from it. These topics are read even while the gate is closed.
+        awaited_topics: maps an agent's input topic to the number of in-flight records that await a
+            reply from that agent. These topics are read even while the gate is closed.
         closed: whether delivery is paused. Streams check this before every record.
         abort_flag: is set if the current epoch aborts. Events on in-memory channels check it.
         on_batch_finished: is called with a batch once all its readers have read it.
@@ -526,10 +526,10 @@ class RecordDeliveryGate:
 
     @contextmanager
     def awaiting_reply(self, topic: str) -> Generator[None]:
-        """A context manager that keeps a reply topic readable while a record awaits a reply.
+        """Keep an agent's input topic readable while a record awaits that agent's reply.
 
         A commit normally pauses all reading, and then waits for the records in flight. Without this
-        exception, the reply would never be read, and the commit would deadlock.
+        exception, the request would never be read, and the commit would deadlock.
         """
         self.awaited_topics[topic] = self.awaited_topics.get(topic, 0) + 1
         self._recompute_drain_limits(topic)
@@ -674,7 +674,7 @@ class RecordDeliveryGate:
 def set_drain_limit(gate: RecordDeliveryGate, partition: Partition) -> None:
     """Set the offset that all readers of a partition must reach before the commit.
 
-    There is no limit while a record awaits a reply from the partition's topic.
+    There is no limit while a record awaits a reply from an agent that reads the partition's topic.
     """
     positions = {c: c.get_position(partition) for c in gate.cursors}
     # All readers finish what a `take()` handed out, so that no record below it is left.

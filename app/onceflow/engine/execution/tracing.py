@@ -3,9 +3,9 @@
 The spans come from Faust's OpenTelemetry sensor. Records that are processed together share one
 span, which links to their traces.
 
-A span is exported when its transaction commits or aborts, because only then is the outcome known.
-The span's end time is still the time at which processing finished. Exceptions from OpenTelemetry
-are caught in this module.
+An agent's span is exported when its transaction commits or aborts, because only then is the outcome
+known. The span's end time is still the time at which processing finished. Exceptions from
+OpenTelemetry are caught in this module.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 A broker rejects a whole batch, and the transaction then fails. Only a delivery report can link a
 rejected send to its input record. Delivery reports are too expensive to request for every send, so
 no record is blamed for the first rejection. After that rejection, reports are requested for all
-sends, during reprocessing and for several more transactions. Reports are always requested for dead
-letters.
+sends, during reprocessing and for several more transactions. Reports are always requested for
+dead-letter records.
 
 `txn_error_attribution` decides which records are retried.
 """

@@ -139,11 +139,11 @@ class AppIdConflictDetector:
     async def _find_partitions_of_other_writers(
         self, partitions: set[Partition], tables: frozenset[str]
     ) -> set[Partition]:
-        """Return those ``partitions`` whose last owner was another writer of these ``tables``.
+        """Return the ``partitions`` whose last owner was another writer of these ``tables``.
 
-        The owner must be another worker that writes at least one of the tables. A newly started
-        program has not owned a partition yet, so it is not reported. That program must exit, not
-        this worker.
+        The owner must be another worker that writes at least one of the tables, or whose tables are
+        unknown. A newly started program has not owned a partition yet, so it is not reported. That
+        program must exit, not this worker.
         """
         if not partitions:
             return set()

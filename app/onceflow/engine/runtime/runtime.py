@@ -468,7 +468,8 @@ class EngineRuntime(EngineComponents):
     def _trim_repartition_topics(self) -> None:
         """Delete processed records from the repartition topics, which have unlimited retention.
 
-        The first call also warns about repartition topics that no stream reads.
+        This runs at most once per `TRIM_INTERVAL_S`. The first run also warns about unread records
+        in internal topics that no stream reads.
         """
         now_s = env.monotonic()
         if now_s - self._trimmed_s < TRIM_INTERVAL_S:

@@ -177,7 +177,7 @@ class StandbySkippedRecordTracker:
         self._upgrade = upgrade
         self._active: DeadLetterReader | None = None
         self._loaded: object = None
-        """What the last `refresh` knew about the active version of a blue/green upgrade.
+        """A description of the active version of a blue/green upgrade, as of the last `refresh`.
 
         The tuple holds that version's id, its agents, and the versions that were active before it.
         If any of these change, all dead-letter queues are read again.

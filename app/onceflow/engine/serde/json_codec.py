@@ -274,7 +274,7 @@ def _parse_nested_decimal(value: Any) -> Any:
 
 
 def has_decimals(kind: Any) -> bool:
-    """Return whether values of a type may contain a `Decimal` at any depth."""
+    """Return whether a type is `Decimal`, or a Faust record with a `Decimal` at any depth."""
     if kind is Decimal:
         return True
     seen: set[Any] = set()

@@ -96,7 +96,7 @@ def get_schema_for_sends(app: AppT, schema: SchemaT, topic: str) -> SchemaT:
     """Return the Faust schema to use when sending to a topic.
 
     If the sender gave only the topic's name, use the schema that the app declares for that topic
-    elsewhere.
+    elsewhere, provided that its value type is structured, such as a dataclass.
     """
     if schema.value_type is not None or schema.value_serializer:
         return schema

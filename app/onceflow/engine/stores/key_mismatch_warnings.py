@@ -144,7 +144,7 @@ def warn_if_keys_in_wrong_partition(run: RecordRun, count: int) -> None:
 
 
 _SEARCHES_MAX: Final = 64
-"""The maximum number of store reads for checking whether missing keys are elsewhere.
+"""The approximate limit on store reads for checking whether missing keys are elsewhere.
 
 If a lookup does not find a key, other partitions are searched in order to warn the user. The limit
 applies per table and transaction. Each read takes a few microseconds.
@@ -295,7 +295,7 @@ _TEXT, _BEHIND_TEXT = b'"', b"#"
 _COMPOSITE_PREFIXES: Final = (b"[", b"{", b"null")
 """The prefixes that mark an encoded table key as a JSON array, an object or null.
 
-Composite keys and metadata keys begin this way. They cannot be the key of a Kafka record.
+Composite keys and metadata keys begin this way. The check for a changed key type ignores them.
 """
 
 

@@ -1,9 +1,9 @@
 """Rejects unsafe table reads in async I/O (``ahead=``) and timestamp (``time=``) functions.
 
-These functions run before the agent, so they see only committed state. That is fine for reference
-data that other records write. It is wrong if the function's own input records also write the table.
-The function would then miss the writes of preceding records, and its result would depend on the
-timing of commits.
+A ``time=`` function must not read any table. An ``ahead=`` function runs before the agent, so it
+sees only committed state. That is fine for reference data that other records write. It is wrong if
+the function's own input records also write the table. The function would then miss the writes of
+preceding records, and its result would depend on the timing of commits.
 """
 
 from __future__ import annotations

@@ -223,7 +223,7 @@ class UnwindowedTableCodec:
         return self.decode_key(inner, row) if found is inner else found
 
     def encode_member(self, member: Any) -> bytes:
-        """Encode a set member as Faust does. Equal members have the same encoding."""
+        """Encode a set member as Faust does."""
         check_key_lossless(member)
         if self._value_type is None:
             return write_table_json(str(member) if member.__class__ is bytes else member)

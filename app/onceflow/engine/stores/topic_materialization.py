@@ -2,7 +2,7 @@
 
 An agent of the application reads the topic in batches, so the table matches the topic's committed
 offsets exactly, as with any agent. If a batch changes a key several times, only the last change is
-decoded and written.
+decoded and written, unless the table is versioned.
 """
 
 from __future__ import annotations

@@ -87,9 +87,9 @@ class Output:
 
 
 class AggregateEpochResults(NamedTuple):
-    """What one partition of a windowed aggregate has to commit in a transaction.
+    """The results that one partition of a windowed aggregate commits in a transaction.
 
-    This comprises the state changes, the number of closed windows, and the output records.
+    They comprise the state changes, the number of closed windows, and the output records.
     """
 
     rows: PartitionRowChanges

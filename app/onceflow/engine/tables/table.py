@@ -50,8 +50,8 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
     assigned again. In `Table[K, V]`, `K` is the type of the keys and `V` is the type of the values.
 
     Tasks, web views and `@app.timer` functions can read the committed entries of their own worker,
-    or use `lookup` to query any worker. A write outside an agent, a window callback or an `on_due`
-    callback raises `OutsideRecord`.
+    or use `lookup` to query any worker. A write outside an agent or a window, `on_due` or
+    `on_expire` callback raises `OutsideRecord`.
 
     Internal:
         windowed: the kind of tables whose windows do not close permanently.
@@ -203,7 +203,7 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
             merge: An associative function that combines an earlier and a later value, such as
                 `operator.add` or `max`.
             grace: How far a record may lag behind stream time, in seconds or as a `timedelta`. A
-                later record changes nothing and goes to the table's `late` topic.
+                record that lags more changes nothing and goes to the table's `late` topic.
 
         Returns:
             A windowed table that is used like a `WindowWrapper`, except that keys cannot be

@@ -84,7 +84,7 @@ class Timers(Table[K, Timer[V]]):
     `items`, `lookup` or `key in timers`, as on a `Table`. The values are `Timer` objects.
 
     Internal:
-        ahead_ms: a fixed delay that is added to every timer's time. Outer joins use it.
+        ahead_ms: how far after its record's timestamp a timer may be set. Outer joins use it.
     """
 
     callback = "on_due"
@@ -116,10 +116,10 @@ class Timers(Table[K, Timer[V]]):
 
     @property
     def callback_delay_ms(self) -> int:
-        """The event-time delay between a timer's time and its callback.
+        """The event-time delay after which a timer's callback runs.
 
-        It is ``grace`` plus the constructor's ``ahead_ms``, a fixed extra delay. In an outer join,
-        a timer's time is the timestamp of the record that set it.
+        It is ``grace`` plus the constructor's ``ahead_ms``. In an outer join, it is the maximum
+        delay, counted from the timestamp of the record that set the timer.
         """
         return self._ahead_ms + self._grace_ms
 

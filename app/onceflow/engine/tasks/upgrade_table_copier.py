@@ -75,7 +75,8 @@ amount.
 _RECORD_INTERVAL_S: Final = 10.0
 """How often a blue/green upgrade saves a table copy's progress, except during a cutover.
 
-Each save writes a Kafka record that every worker reads, so the interval is long.
+Each save writes a Kafka record that every worker reads, so the interval is long. A global table's
+progress is saved whenever it changes.
 """
 
 _MEASURE_S: Final = 5.0

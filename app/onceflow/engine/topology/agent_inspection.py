@@ -38,9 +38,9 @@ from faust.types.models import FieldDescriptorT
 from faust.types.tables import WindowWrapperT
 
 _FUNCTIONS_MAX = 500
-"""The maximum number of functions to inspect when searching an agent's code for topics.
+"""The maximum number of functions and objects to inspect when searching an agent for topics.
 
-If an agent seems to use more functions than this, the search has probably entered a library.
+If an agent seems to use more than this, the search has probably entered a library.
 """
 
 _LOADS_OF_NAMES = frozenset(
@@ -391,8 +391,8 @@ def get_static_attributes(value: object) -> dict[str, Any]:
 class AgentTopicsAndTables:
     """The topics and tables that one agent uses, in the order in which its code mentions them.
 
-    The field ``sends`` lists the output topics. An input topic appears there only if the agent also
-    writes to that topic.
+    The field ``sends`` lists the output topics. An input topic appears there only if the code
+    refers to an agent that reads that topic.
     """
 
     reads: tuple[str, ...]

@@ -716,7 +716,8 @@ def _format_missing_acls(facts: AppKafkaState, user: AclNeededBy) -> str:
         for name, topic_facts in facts.topics.items()
     }
     granted[AclResourceType.GROUP, facts.topology.app] = facts.group and facts.group.operations
-    optional = {feature.operation for feature in BrokerFeature}  # `check_features` reports these.
+    # `check_optional_broker_features` reports these.
+    optional = {feature.operation for feature in BrokerFeature}
     lacking: list[str] = []
     for acl in facts.resources.rights:
         known = granted.get((acl.resource, acl.name))

@@ -238,7 +238,7 @@ class RedriveVersionRouter:
         )
 
     def get_recipient_header_id(self, dead_letter: DeadLetter) -> str:
-        """Return the header value that tells which version must process a replayed dead letter."""
+        """Return the header value naming the version that must process a replayed dead letter."""
         if _is_marked_as_shadow_failure(dead_letter):
             return get_shadow_replay_id(self.owner, self.family.notes[self.owner])
         return self.get_recipient_version(dead_letter)
@@ -429,7 +429,7 @@ async def open_dlq_of_version(
 
 
 class LateRecordOutcome(StrEnum):
-    """What happens to a record that arrives too late for a table or for timers."""
+    """The outcome for a record that arrives too late for a table or for timers."""
 
     LATE_TOPIC = "late_topic"
     """The late record is sent to the topic that the table has configured for late records."""

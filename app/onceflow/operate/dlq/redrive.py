@@ -142,7 +142,7 @@ def _find_redrive_obstacle(
     if dlq is not None and (routing := dlq.shared_routing) is not None:
         if routing.is_stale_shadow_failure(dead_letter):
             return RedriveStatus.SHADOW_MODE
-        # ``unread`` is known only for the version whose code is imported.
+        # ``orphaned_topics`` is known only for the version whose code is imported.
         is_imported = routing.get_recipient_version(dead_letter) == dlq.app_id
         if not is_imported or routing.owner != dlq.app_id:
             is_read = routing.is_topic_read_by_recipient(dead_letter, topic) and (

@@ -118,7 +118,10 @@ def _open_input_file(open_file: Callable[[], FileIO], name: str) -> FileIO:
 async def stream_line_batches(
     open_file: Callable[[], FileIO], name: str
 ) -> AsyncGenerator[list[InputLine]]:
-    """Yield lines as `read_line_batches` does, but without blocking the event loop."""
+    """Yield lines as `read_line_batches` does, but wait for input in a thread.
+
+    A regular file is read directly on the event loop.
+    """
     source = _open_input_file(open_file, name)
     if S_ISREG(os.fstat(source.fileno()).st_mode):
         with source:

@@ -89,7 +89,7 @@ def read_committed_topic_records(
     blocking I/O.
 
     Raises:
-        LogSilent: unread records remain, but no record arrived for ``LOG_IDLE_TIMEOUT_S``.
+        LogReadStalled: unread records remain, but no record arrived for ``LOG_IDLE_TIMEOUT_S``.
     """
     with closing(ChangelogReader(target.config, start)) as reader:
         yield from filter(None, poll_until_end(reader, is_followed=is_followed))

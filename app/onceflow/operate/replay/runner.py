@@ -411,9 +411,9 @@ class ReplayRunner:
             )
 
     async def run_epochs(self) -> AsyncIterator[tuple[int, list[ReplayResult]]]:
-        """Replay the input, one commit epoch (Kafka transaction) at a time.
+        """Replay the input in steps, and yield each step's commit time and results.
 
-        For each epoch, yield its original commit time and its results.
+        A step is one original commit, or consecutive commits that have no task in common.
         """
         await self._driver.commit()  # adopts the event time of the start
         for step in plan_replay_steps(self._history.notes, self.start, self._request.until_ms):

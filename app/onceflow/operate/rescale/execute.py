@@ -465,7 +465,10 @@ class _RescaleExecutor:
             await admin.add_partitions(counts)
 
     def add_input_partitions(self) -> None:
-        """Add partitions to all topics that the application reads. Workers ignore them for now."""
+        """Add partitions to the input and internal topics that are being rescaled.
+
+        Workers ignore them for now.
+        """
         asyncio.run(self._add_partitions({self.backup_topic: RESCALE_PARTITION + 1}))
         with self._create_transactional_writer() as writer:
             writer.take_over()

@@ -71,7 +71,7 @@ class RescaleRequest:
             added.
         record_keys: Maps a table's name to a ``module:function`` that converts a table key to the
             key of its Kafka record. The value `SAME_AS_RECORD_KEY` declares that no conversion is
-            needed. A small table requires this declaration, because it has too few keys to check.
+            needed. A table needs an entry if it has too few keys to verify their placement.
     """
 
     topic: str
@@ -151,7 +151,7 @@ class RescalePlan:
         before, count: The old and the new partition count.
         topics: The topics that get more partitions.
         refusals: The reasons that block the rescale, each with advice for the user.
-        rows: The maximum number of table rows to move.
+        rows: The estimated number of table rows to move.
         expected_s: The estimated time to move the rows.
         forms: Maps each table's name to the name of the function that converts its keys to Kafka
             record keys.

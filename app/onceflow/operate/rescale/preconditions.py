@@ -6,7 +6,8 @@ The checks run before any partition is added. There are three cases:
   partition count. Meanwhile, records wait in the new partitions. A table could, for example, expire
   a window without these records.
 - A record cannot be moved. An outer join keeps a timer for each unmatched record, and the timer's
-  name contains an offset of the old partition.
+  name contains an offset of the old partition. The state of a table-table or foreign-key join
+  cannot be moved either.
 - A producer partitions keys differently from `kafka.partitioner`. A rescale would then put a key's
   records and the key's state in different partitions.
 """

@@ -164,7 +164,7 @@ class StoppedAppState:
         committed: The committed offset and metadata of each partition that the consumer group reads
             or has an offset for.
         bounds: The start and end offsets of the partitions that still exist.
-        open_on: The partitions of the application's internal topics that have an open transaction.
+        open_on: The changelog partitions that have an open transaction.
         is_pending: Whether an open transaction includes offsets of the consumer group.
         directories: The directories on this machine that contain state stores.
         kept: The backup of each partition's committed offset, from the offset backup topic.
@@ -174,7 +174,7 @@ class StoppedAppState:
         between: The internal repartition topics that are known when the application is imported.
         of_followers: The internal topics of joins that involve a materialized table.
         made_again: The partitions whose saved offset is obsolete, because their topic was deleted
-            since.
+            and recreated.
         known_topics: The topics about which workers have written a metadata record to the offset
             backup topic.
         has_past: Whether the application has a state history, that is, a topic of replay

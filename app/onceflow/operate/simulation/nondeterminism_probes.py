@@ -3,8 +3,8 @@
 Altering a value shows whether the application's results depend on it.
 
 This module patches functions of the standard library. The patches are never undone, because each
-process performs only one simulated run. Calls that do not come from the application go to the
-original function.
+process performs only one simulated run. Calls that do not come from the application are not
+recorded or varied.
 """
 
 from __future__ import annotations

@@ -158,7 +158,7 @@ class SandboxTaskOutcome(Struct):
             depend on timing.
         dead_letters: The errors of the records that failed.
         unanswered: The HTTP requests that no configured response matched.
-        modules: The modules of onceflow that the task has imported.
+        modules: The modules of onceflow, Faust and mode that the task has imported.
     """
 
     error: str | None = None

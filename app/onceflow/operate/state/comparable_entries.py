@@ -1,7 +1,7 @@
 """Decodes a table's stored rows into entries, so that two copies can be compared.
 
 Two correct copies of a table can have different stored rows, because some rows depend on the timing
-of commits. The decoded entries therefore leave out:
+of commits. A comparison therefore leaves out:
 
 - The index of timers.
 - The way in which sessions are divided into storage pages.

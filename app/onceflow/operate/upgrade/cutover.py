@@ -533,7 +533,7 @@ class CutoverExecutor:
 
 Switch = CutoverExecutor
 Place = VersionPairOffsets
-"""The former name of `VersionPairOffsets`, kept for `onceflow.operate.succession`."""
+"""The former name of `VersionPairOffsets`."""
 
 
 def _has_standby_become_active(standby: VersionSnapshot, active: VersionSnapshot) -> bool:

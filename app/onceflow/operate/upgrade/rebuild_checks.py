@@ -162,8 +162,8 @@ class RebuiltTableChecker:
     """Compares rebuilt tables with the active version's tables, before a blue/green cutover.
 
     The inactive version (the standby) rebuilds the tables from the input. The checker reports the
-    differences that block the cutover. It keeps the keys of both versions' tables in memory, so
-    that each `refresh` reads only new changelog records. Close it after use.
+    differences that block the cutover. It keeps a copy of both versions' tables in memory, so that
+    each `refresh` reads only new changelog records. Close it after use.
     """
 
     def __init__(

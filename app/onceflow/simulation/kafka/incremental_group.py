@@ -53,7 +53,7 @@ class _BrokerSideIncrementalMember(BrokerSideMember):
     """The broker's view of a group member under the KIP-848 protocol.
 
     ``assigned`` has the member's partitions. ``revoking`` has the partitions that the member must
-    give up. Each maps a partition to the group epoch in which it was assigned.
+    revoke. Each maps a partition to the group epoch in which it was assigned.
     """
 
     member_epoch: int = 0

@@ -126,7 +126,7 @@ class _LogEntry:
 
 @dataclass(slots=True)
 class _ProducerState:
-    """What a partition remembers about one producer, in order to detect duplicates.
+    """The state that a partition keeps for one producer, in order to detect duplicates.
 
     ``recent`` holds the (sequence number, offset) pairs of the producer's last batches.
     """

@@ -88,7 +88,8 @@ It returns None if the column cannot hold the value exactly.
 def format_literal(column: MySQLColumn, value: object) -> str:
     """Format a value as an SQL literal for a column.
 
-    Raise `SerializationError` if the column cannot hold the value exactly.
+    Raise `SerializationError` if the column cannot hold the value exactly. A FLOAT column is an
+    exception: it rounds floats to 32 bits.
     """
     if value is None:
         return "NULL"

@@ -335,7 +335,7 @@ def format_array_literal(kind: ColumnTypeCategory, values: Sequence[Any]) -> str
 
 @dataclass(slots=True, eq=False)
 class StatementBatch:
-    """A batch of rows that a single SQL statement can write.
+    """A batch of rows that one SQL statement can write, plus one DELETE for any deletions.
 
     All rows in the batch belong to the same transaction.
     """
@@ -344,7 +344,7 @@ class StatementBatch:
     """The names of the columns that the rows set. Empty if the batch has only deletions."""
     rows: list[ShapedRow]
     tables: list[ArrowTable]
-    """The Arrow tables to write, if the agent yielded its rows as Arrow data.
+    """The Arrow tables to write, if the agent yielded its rows as Arrow data or as a long list.
 
     A batch uses either ``tables`` or ``rows``, never both.
     """
@@ -368,7 +368,7 @@ class StatementBatch:
 
 
 def split_into_statements(yields: Sequence[EncodedRows]) -> list[StatementBatch]:
-    """Group the rows of one transaction into batches, one per SQL statement.
+    """Group the rows of one transaction into batches of rows with the same columns.
 
     Writing the batches in order has the same result as writing the rows one by one.
     """

@@ -3,7 +3,7 @@
 libpq has a timeout only for connecting. A stalled server would block a thread forever, so each wait
 checks a deadline. An unresponsive connection is closed, and reopened for the next call.
 
-Only the modules of this sink import psycopg. This module must never import Faust.
+Only this sink and the demo import psycopg. This module must never import Faust.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Checks the server and the table of a PostgreSQL sink before any record is processed.
 
 The checks find problems that only an operator can fix. Such a problem would later make a prepare
-fail. Each error message gives the command for the fix.
+fail. The error messages explain the fix.
 
 This module also creates the marker table, which records each worker instance's last commit.
 """

@@ -8,8 +8,9 @@ Strings for date and time columns need extra checks, because PostgreSQL silently
 that a column cannot store. A ``timestamp`` column drops the time zone, and a ``date`` column drops
 the time of day.
 
-- Strings in ISO 8601 or RFC 3339 form are parsed here. The part that the column cannot store is
-  removed if no information is lost. Otherwise the string is rejected.
+- Strings in ISO 8601 or RFC 3339 form are parsed here. A timestamp with a time zone is converted to
+  UTC. Any other part that the column cannot store is removed if no information is lost. Otherwise
+  the string is rejected.
 - Other strings are sent to the server with a time zone or a time of day appended. If the string
   already had that part, it now has the part twice, so the server rejects the string.
 

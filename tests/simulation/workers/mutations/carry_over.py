@@ -114,7 +114,7 @@ CARRY_OVER = (
         "        held = [h.offset for h in self.collected",
     ),
     Edit(GATE, "if cursor.in_progress:", "if cursor.in_progress and cursor not in self.carried:"),
-    Edit(DRIVER, "gate import set_attempt_id", "gate import carry_over, set_attempt_id"),
+    Edit(DRIVER, "import set_attempt_id", "import carry_over, set_attempt_id"),
     Edit(DRIVER, "        self.failures.on_commit_wait_started()\n", _WAIT),
     Edit(DRIVER, "any(cursor.in_progress for cursor in gate.cursors)", "False"),
     Edit(
