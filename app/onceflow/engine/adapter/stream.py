@@ -380,8 +380,8 @@ class Stream(faust.Stream[V_co]):
         the event of the batch's first record.
 
         Raises:
-            ConfigError: The stream does not read a topic, or it uses `filter`, `group_by`,
-                `through`, `echo` or `ahead=`, which work on single values.
+            ConfigError: The stream does not read a topic, or it uses `filter`, `echo`,
+                `deduplicate` or `ahead=`, which work on single values.
         """
         channel = self.channel
         if not isinstance(channel, Topic):
@@ -461,10 +461,9 @@ class Stream(faust.Stream[V_co]):
         """Return the next batch, and the index range of its records that may be processed now."""
         if any(not self._is_request_unwrapper(p) for p in self._processors):
             message = (
-                "batches() cannot be combined with filter(), group_by(), through(), echo(), "
-                "deduplicate() or ahead=, which work on single values. No record of this batch was "
-                "processed. Iterate over the stream itself, use take(), or filter the batch's "
-                "columns."
+                "batches() cannot be combined with filter(), echo(), deduplicate() or ahead=, "
+                "which work on single values. No record of this batch was processed. Iterate over "
+                "the stream itself, use take(), or filter the batch's columns."
             )
             raise ConfigError(message)
         batch = await cursor.next_batch()

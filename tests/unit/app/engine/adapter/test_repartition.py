@@ -14,7 +14,7 @@ from faust.models.fields import StringField
 import onceflow
 from onceflow.engine.adapter.repartition import build_key_function
 from onceflow.errors import ConfigError
-from onceflow.testing import TopologyDriver
+from onceflow.testing import TopologyDriver, WorkerFailed
 
 NUMBERS = range(1_500)
 BAD = 700
@@ -35,8 +35,8 @@ async def regrouped(key, directory):
         for number in NUMBERS:
             await driver.feed("in", number, key=b"k%d" % number, timestamp=number + 1.0)
         await driver.settle()
-        letters = [letter.value for letter in driver.outputs("regrouping-dead-letter")]
-        return driver.outputs("out"), letters, driver.table("calls")
+        dead_letters = [letter.value for letter in driver.outputs("regrouping-dead-letter")]
+        return driver.outputs("out"), dead_letters, driver.table("calls")
 
 
 def by_its_event(number, _):
@@ -64,8 +64,8 @@ def by_what_it_awaits(number, _):
 
 @pytest.mark.parametrize("key", [by_its_event, by_what_it_counts, by_what_it_awaits])
 async def test_each_record_of_a_run_gets_its_key_and_only_the_failing_one_is_lost(key, tmp_path):
-    got, letters, calls = await regrouped(key, tmp_path)
-    assert letters == [b"%d" % BAD]
+    got, dead_letters, calls = await regrouped(key, tmp_path)
+    assert dead_letters == [b"%d" % BAD]
     assert [(each.key, each.value, each.timestamp) for each in got] == [
         (b"k%d!" % number, b"%d" % number, number + 1.0) for number in NUMBERS if number != BAD
     ]
@@ -81,8 +81,8 @@ def by_what_it_skips(number, calls):
 
 
 async def test_records_that_the_key_function_skips_are_omitted_and_its_writes_are_kept(tmp_path):
-    got, letters, calls = await regrouped(by_what_it_skips, tmp_path)
-    assert letters == []
+    got, dead_letters, calls = await regrouped(by_what_it_skips, tmp_path)
+    assert dead_letters == []
     assert [(each.key, each.value, each.timestamp) for each in got] == [
         (b"k%d!" % number, b"%d" % number, number + 1.0) for number in NUMBERS if not number % 3
     ]
@@ -184,17 +184,17 @@ async def grouped_visits(key, key_type, seed, directory):
             await driver.feed("in", value, key=b"%d" % number, timestamp=number + 1.0)
         await driver.settle()
         records = driver.outputs(str(grouped))
-        letters = [each.key for each in driver.outputs("regrouping-dead-letter")]
-    return [(each.key, each.value, each.timestamp, each.headers) for each in records], letters
+        dead_letters = [each.key for each in driver.outputs("regrouping-dead-letter")]
+    return [(each.key, each.value, each.timestamp, each.headers) for each in records], dead_letters
 
 
 @pytest.mark.parametrize(("seed", "key_type"), [*enumerate([None, str, bytes, int])])
 async def test_a_field_gives_the_same_records_and_failures_as_a_function(seed, key_type, tmp_path):
-    records, letters = await grouped_visits(Visit.page, key_type, seed, tmp_path / "field")
+    records, dead_letters = await grouped_visits(Visit.page, key_type, seed, tmp_path / "field")
     wanted = await grouped_visits(lambda visit: visit.page, key_type, seed, tmp_path / "function")
-    assert (records, letters) == wanted
-    assert letters
-    assert len(records) + len(letters) == 600
+    assert (records, dead_letters) == wanted
+    assert dead_letters
+    assert len(records) + len(dead_letters) == 600
 
 
 class Tracked(faust.Record, include_metadata=False):
@@ -239,3 +239,41 @@ class Shout(faust.Record):
 def test_nested_fields_and_fields_with_their_own_lookup_are_keys():
     assert build_key_function(Offer.seller.town)(Offer(Seller("here"))) == "here"
     assert build_key_function(Shout.text)(Shout("hey")) == "HEY"
+
+
+async def count_words_in_batches(transform, directory):
+    """Return the word counts of a batch agent that reads ``transform(stream)``."""
+    app = onceflow.App("words", topic_partitions=3)
+    counts = app.Table("counts", default=int)
+
+    @app.agent(app.topic("in", key_type=str, value_type=str))
+    async def count(stream):
+        async for batch in transform(stream).batches():
+            for key in batch.keys:
+                counts[key.decode()] += 1
+
+    async with TopologyDriver(app, directory) as driver:
+        await driver.feed_many("in", [(str(number), "abc"[number % 3]) for number in range(30)])
+        await driver.settle()
+        return driver.table("counts")
+
+
+async def test_batches_after_group_by_hold_the_repartitioned_records(tmp_path):
+    counts = await count_words_in_batches(
+        lambda stream: stream.group_by(lambda word: word, name="word"), tmp_path
+    )
+    assert counts == {"a": 10, "b": 10, "c": 10}
+
+
+@pytest.mark.parametrize(
+    "transform",
+    [
+        lambda stream: stream.filter(bool),
+        lambda stream: stream.echo("copies"),
+        lambda stream: stream.filter(bool).group_by(lambda word: word, name="word"),
+    ],
+    ids=["filter", "echo", "filter before group_by"],
+)
+async def test_batches_reject_operators_on_single_values(transform, tmp_path):
+    with pytest.raises(WorkerFailed, match=r"batches\(\) cannot be combined with filter"):
+        await count_words_in_batches(transform, tmp_path)
