@@ -112,8 +112,8 @@ def _on_broker_assigned(app: Any, conf: Any) -> None:
     )
     if has_parts or not _has_onceflow_broker(conf):
         raise ConfigError(
-            f"The broker of the app {conf.id} was changed to {conf._broker[0]} after parts of the "  # noqa: SLF001
-            "app had been created for a different kind of broker. No records were processed. Set "
+            f"The broker of the app {conf.id} was changed to {conf._broker[0]} after the app "  # noqa: SLF001
+            "had been set up for the previous broker. No records were processed. Set "
             "the broker before you declare the first topic, table or agent, or pass broker= to the "
             "app."
         )

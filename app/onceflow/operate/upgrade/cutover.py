@@ -42,7 +42,6 @@ from onceflow.limits import CUTOVER_S_MAX
 from onceflow.operate.upgrade.cutover_readiness import (
     BacklogRange,
     CutoverBacklogReader,
-    VersionPairOffsets,
     describe_backlog,
     describe_busy_workers,
     describe_missing_workers,
@@ -529,11 +528,6 @@ class CutoverExecutor:
             progress.active.name: [build_deactivation_record(Deactivation(period)), *positions],
             progress.standby.name: [*iter_inherited_corrections(progress.active.notes, plan)],
         }
-
-
-Switch = CutoverExecutor
-Place = VersionPairOffsets
-"""The former name of `VersionPairOffsets`."""
 
 
 def _has_standby_become_active(standby: VersionSnapshot, active: VersionSnapshot) -> bool:
