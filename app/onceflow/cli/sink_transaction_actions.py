@@ -487,6 +487,12 @@ class ManualTxnResolution:
                 f"The transaction was resolved, but the coordinator could not record that: {error}"
             )
             return False
+        if TxnLogChangeResult.FULL in outcomes:
+            print_message(
+                "The transaction was resolved, but the coordinator could not record that: its "
+                "transaction log is full."
+            )
+            return False
         return TxnLogChangeResult.CONTRADICTS not in outcomes
 
 

@@ -151,20 +151,21 @@ def _encode_decimal(value: Any, scale: int | None) -> Any:
     number = Decimal(value) if value.__class__ is int else value
     if not isinstance(number, Decimal) or not number.is_finite():
         raise TypeError(f"{value!r} is not a finite decimal")
+    written_scale = -cast("int", number.as_tuple().exponent) if scale is None else scale
+    if number.adjusted() + written_scale > _DIGITS_MAX:
+        raise ValueError(f"the decimal has more than {_DIGITS_MAX:,} digits")
     if scale is not None:
-        if number.adjusted() + scale > _DIGITS_MAX:
-            raise ValueError(f"{value} has more than {_DIGITS_MAX:,} digits")
         try:
             number = number.quantize(Decimal((0, (1,), -scale)), context=_EXACT)
         except Inexact as error:
             raise ValueError(f"{value} has more than {scale} decimal places") from error
-    sign, digits, exponent = number.as_tuple()
+    sign, digits, _ = number.as_tuple()
     unscaled = int(Decimal((sign, digits, 0)))
     length = (unscaled if unscaled >= 0 else ~unscaled).bit_length() // 8 + 1
     return {
         "value": unscaled.to_bytes(length, "big", signed=True),
         "precision": len(digits),
-        "scale": -cast("int", exponent),
+        "scale": written_scale,
     }
 
 

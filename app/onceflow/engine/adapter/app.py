@@ -6,6 +6,7 @@ The app also accepts onceflow's settings as keyword arguments.
 from __future__ import annotations
 
 import inspect
+import warnings
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, Unpack, cast, overload
@@ -404,7 +405,7 @@ class App(faust.App):
                 event time, in seconds or as a `timedelta`. A versioned table must be materialized
                 from a topic with `follow`.
             sink: A sink, or a list of sinks, for the rows that `on_window_close` or `on_expire`
-                yields.
+                yields. A versioned table has neither callback, and ignores its sink with a warning.
             default: A function, such as `int`, that returns the value of a missing key.
             key_type: The type of the keys.
             value_type: The type of the values.
@@ -442,6 +443,13 @@ class App(faust.App):
             if sink is not None:
                 attach_table_sinks(plain, sink)
             return plain
+        if sink is not None:
+            # Earlier releases accepted this combination, so it cannot become an error.
+            warnings.warn(
+                f"Table {name}: sink= has no effect, because a table with history= has no callback "
+                "that yields rows. Remove sink=, or attach the sink to an agent.",
+                stacklevel=3,
+            )
         versioned = VersionedTable(
             self, name=name, history=history, beacon=self.tables.beacon, **options
         )

@@ -1,4 +1,4 @@
-"""A forced resolution must be in the transaction log before it is executed."""
+"""``txn resolve`` records a forced outcome before it acts, and reports what was not recorded."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import pytest
 from onceflow.cli import sink_transaction_actions
 from onceflow.cli.sink_transaction_actions import ManualTxnResolution
 from onceflow.coordinator.messages import (
+    Committed,
     Heuristic,
     TransactionsPage,
     TxnLogChangeResult,
@@ -58,13 +59,22 @@ class Record:
         return TransactionsPage([], more=False)
 
 
-async def forced(monkeypatch, outcome):
-    """Force an abort of a committed epoch; return the sinks in which it was done."""
-    done = []
+class CommitAnsweringLog(Record):
+    """A transaction log that responds to the report of a commit with the given result."""
+
+    async def submit_changes(self, command):
+        return [
+            self.outcome if isinstance(each, Committed) else TxnLogChangeResult.APPLIED
+            for each in command.changes
+        ]
+
+
+async def resolve(monkeypatch, log, outcome, done):
+    """Resolve a committed epoch with ``--force``, and append the resolved sinks to ``done``."""
 
     @asynccontextmanager
     async def record_of(_options):
-        yield Record(outcome)
+        yield log
 
     @asynccontextmanager
     async def open_two_phase_sinks(_app):
@@ -80,10 +90,16 @@ async def forced(monkeypatch, outcome):
     monkeypatch.setattr(sink_transaction_actions, "CoordinatorClient", record_of)
     for each in (open_two_phase_sinks, gather_commit_evidence, resolve_prepared_transaction):
         monkeypatch.setattr(sink_transaction_actions, each.__name__, each)
-    resolving = ManualTxnResolution(BRANCH, TxnOutcomeVerdict.ABORT, True, "somebody")
+    resolving = ManualTxnResolution(BRANCH, outcome, True, "somebody")
     app = SimpleNamespace(conf=SimpleNamespace(id="shop"))
+    return await resolving.run(ClientOptions("onceflow", [parse_address("a:1")]), app)
+
+
+async def forced(monkeypatch, outcome):
+    """Force an abort of a committed epoch; return the sinks in which it was done."""
+    done = []
     try:
-        document = await resolving.run(ClientOptions("onceflow", [parse_address("a:1")]), app)
+        document = await resolve(monkeypatch, Record(outcome), TxnOutcomeVerdict.ABORT, done)
     except OnceflowError as error:
         assert not done, "nothing is done of what is not recorded"
         return str(error)
@@ -104,3 +120,21 @@ async def test_a_resolution_that_the_transaction_log_rejects_is_not_forced(monke
 @pytest.mark.parametrize("outcome", [TxnLogChangeResult.APPLIED, TxnLogChangeResult.ALREADY])
 async def test_a_resolution_in_the_transaction_log_is_forced(monkeypatch, outcome):
     assert await forced(monkeypatch, outcome) == ["one", "two"]
+
+
+@pytest.mark.parametrize(
+    ("result", "is_recorded"),
+    [
+        (TxnLogChangeResult.APPLIED, True),
+        (TxnLogChangeResult.ALREADY, True),
+        (TxnLogChangeResult.CONTRADICTS, False),
+        (TxnLogChangeResult.FULL, False),
+    ],
+)
+async def test_an_outcome_is_reported_as_recorded_only_if_the_log_has_it(
+    monkeypatch, capsys, result, is_recorded
+):
+    log, done = CommitAnsweringLog(result), []
+    document = await resolve(monkeypatch, log, TxnOutcomeVerdict.COMMIT, done)
+    assert (done, document["is_recorded"]) == (["one", "two"], is_recorded)
+    assert ("log is full" in capsys.readouterr().err) == (result is TxnLogChangeResult.FULL)

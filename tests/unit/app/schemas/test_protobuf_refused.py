@@ -32,6 +32,7 @@ message Tree {
   repeated string notes = 11;
   google.protobuf.Struct document = 12;
   confluent.type.Decimal price = 13 [(confluent.field_meta).params = {key: "scale" value: "2"}];
+  confluent.type.Decimal unscaled = 14;
 }
 """
 
@@ -86,12 +87,20 @@ def test_only_numbers_that_overflow_a_float_are_rejected(wrap):
         ({"document": {"ids": [2**60 + 1]}}, "exactly as a double"),
         ({"price": Decimal("1.005")}, "more than 2 decimal places"),
         ({"price": Decimal("1E+9000000")}, "digits"),
+        ({"unscaled": Decimal("9" * 20_000)}, "more than 9,830 digits"),
+        ({"unscaled": Decimal("0." + "9" * 20_000)}, "more than 9,830 digits"),
         ({"price": 1.5}, "is not a finite decimal"),
     ],
 )
 def test_a_value_that_would_not_round_trip_is_rejected(value, reason):
     with pytest.raises(ValueError, match=reason):
         WRITE(value)
+
+
+@pytest.mark.parametrize("text", ["-1.50", "1E+9000", "1E-9000", "9" * 9_830], ids=len)
+def test_a_decimal_without_a_scale_in_the_schema_keeps_its_own(text):
+    read = SCHEMAS.read(WRITE({"unscaled": Decimal(text)}))
+    assert read["unscaled"].as_tuple() == Decimal(text).as_tuple()
 
 
 def test_oneof_members_set_to_none_do_not_conflict():

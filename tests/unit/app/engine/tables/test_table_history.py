@@ -13,6 +13,7 @@ import pytest
 
 import onceflow
 from onceflow.errors import ConfigError, HistoryGone
+from onceflow.sinks import SQLite
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 
@@ -226,6 +227,14 @@ async def test_a_list_of_records_has_no_time_of_its_own(tmp_path):
             await driver.feed("questions", b"1", timestamp=at)
         with pytest.raises(WorkerFailed, match="processing a list or batch of records"):
             await driver.settle()
+
+
+def test_a_sink_on_a_versioned_table_causes_a_warning_at_the_declaration(tmp_path):
+    app = onceflow.App("shop", topic_partitions=1)
+    sink = SQLite(tmp_path / "prices.db", table="prices")
+    with pytest.warns(UserWarning, match="Table prices: sink= has no effect") as caught:
+        app.Table("prices", history=60, sink=sink)
+    assert [each.filename for each in caught] == [__file__]
 
 
 async def test_options_incompatible_with_history_are_rejected(tmp_path):
