@@ -104,7 +104,7 @@ class WriteQueue:
         acknowledgements) are delivered.
         """
         self.writes_count += 1
-        if not self._in_flight and self._should_write_on_event_loop(request):
+        if then is None and not self._in_flight and self._should_write_on_event_loop(request):
             self._write_on_event_loop(request, promises)
             return
         self._in_flight.append(_InFlightWrite(self._loop.time(), [*promises], then))

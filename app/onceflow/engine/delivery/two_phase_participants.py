@@ -12,7 +12,7 @@ behind.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -414,7 +414,7 @@ class TwoPhaseSinkSet:
             )
         )
 
-    async def fence_in_sinks(self, incarnations: Iterable[Incarnation]) -> None:
+    async def fence_in_sinks(self, incarnations: Collection[Incarnation]) -> None:
         """Fence these worker instances in every sink, so that their later PREPAREs fail.
 
         Failed calls are not retried.
