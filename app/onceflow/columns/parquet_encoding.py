@@ -278,7 +278,19 @@ def _to_parquet_storable_field(field: ArrowField) -> ArrowField:
 
 
 def _cast_loses_data(values: Any, wanted: ArrowType) -> bool:
-    """Return whether casting these values would silently lose data."""
+    """Return whether casting these values would silently lose data, at any depth of nesting."""
+    if values.type == wanted:
+        return False
+    if pa.types.is_dictionary(values.type):
+        return _cast_loses_data(values.cast(values.type.value_type), wanted)
+    if pa.types.is_nested(values.type):
+        chunks = values.chunks if isinstance(values, pa.ChunkedArray) else [values]
+        return any(_nested_cast_loses_data(chunk, wanted) for chunk in chunks)
+    return _scalar_cast_loses_data(values, wanted)
+
+
+def _scalar_cast_loses_data(values: Any, wanted: ArrowType) -> bool:
+    """Return whether a cast would change a number or a time without an error from Arrow."""
     if pa.types.is_floating(wanted) and pa.types.is_floating(values.type):
         return pc.any(pc.and_(pc.is_finite(values), pc.is_inf(values.cast(wanted)))).as_py() is True
     if pa.types.is_time(wanted) and pa.types.is_integer(values.type):
@@ -286,7 +298,7 @@ def _cast_loses_data(values: Any, wanted: ArrowType) -> bool:
         return ends["max"] is not None and not 0 <= ends["min"] <= ends[
             "max"
         ] < _count_units_per_day(wanted)
-    if not _cast_may_lose_data(values.type, wanted):
+    if not (pa.types.is_date(wanted) and pa.types.is_timestamp(values.type)):
         return False
     try:
         # Pandas has no dates, only times at midnight, and these are the same afterwards.
@@ -300,18 +312,27 @@ def _count_units_per_day(time: ArrowType) -> int:
     return pa.scalar(timedelta(days=1)).cast(pa.duration(time.unit)).value
 
 
-def _cast_may_lose_data(found: ArrowType, wanted: ArrowType) -> bool:
+def _nested_cast_loses_data(array: ArrowArray, wanted: ArrowType) -> bool:
+    """Return whether casting a struct, map or list array would silently lose data inside it."""
     types = pa.types
-    if types.is_struct(found) and types.is_struct(wanted):
+    if not types.is_nested(wanted) or types.is_struct(array.type) != types.is_struct(wanted):
+        return False  # Arrow rejects such a cast.
+    if types.is_struct(wanted):
         wanted_types = {field.name: field.type for field in wanted}
         return any(
-            f.name not in wanted_types or _cast_may_lose_data(f.type, wanted_types[f.name])
-            for f in found
+            _cast_loses_data(values, wanted_types[field.name])
+            if field.name in wanted_types
+            else values.null_count < len(values)  # Arrow drops a field that the target lacks.
+            for field, values in zip(array.type, _get_child_arrays(array), strict=True)
         )
-    if types.is_nested(found) and types.is_nested(wanted) and not types.is_struct(found):
-        pairs = zip(_get_child_fields(found), _get_child_fields(wanted), strict=False)
-        return any(_cast_may_lose_data(one.type, other.type) for one, other in pairs)
-    return types.is_date(wanted) and types.is_timestamp(found)
+    element = wanted.field(0).type  # The elements of a map are structs of a key and a value.
+    if not types.is_map(array.type):
+        return _cast_loses_data(array.flatten(), element)
+    entries = array.cast(pa.list_(array.type.field(0))).flatten()
+    return types.is_struct(element) and any(
+        _cast_loses_data(values, field.type)
+        for values, field in zip(entries.flatten(), element, strict=False)
+    )
 
 
 def _get_child_fields(arrow_type: ArrowType) -> list[ArrowField]:

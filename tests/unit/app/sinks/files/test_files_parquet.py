@@ -258,6 +258,65 @@ def test_no_part_of_a_value_is_left_out(tmp_path, arrow_type, value):
             sink.encode(given)
 
 
+NESTINGS = {
+    "list": (pa.list_, lambda value: [value]),
+    "large list": (pa.large_list, lambda value: [value]),
+    "fixed-size list": (lambda kind: pa.list_(kind, 1), lambda value: [value]),
+    "struct": (lambda kind: pa.struct([("s", kind)]), lambda value: {"s": value}),
+    "map key": (lambda kind: pa.map_(kind, pa.int64()), lambda value: [(value, 1)]),
+    "map value": (lambda kind: pa.map_(pa.int64(), kind), lambda value: [(1, value)]),
+}
+NARROWING_CASTS = {
+    "float": (pa.float64(), pa.float32(), 0.5, 1e300),
+    "date": (pa.timestamp("us"), pa.date32(), datetime(2026, 1, 2), datetime(2026, 1, 2, 3)),  # noqa: DTZ001
+    "time": (pa.int64(), pa.time64("us"), 5, 10**15),
+    "field": (
+        pa.struct([("a", pa.int64()), ("b", pa.int64())]),
+        pa.struct([("a", pa.int64())]),
+        {"a": 1, "b": None},
+        {"a": 1, "b": 2},
+    ),
+}
+
+
+@pytest.mark.parametrize("cast", NARROWING_CASTS)
+@pytest.mark.parametrize("inner", NESTINGS)
+@pytest.mark.parametrize("outer", NESTINGS)
+def test_nested_columns_are_rejected_only_if_the_cast_changes_a_value(outer, inner, cast):
+    found, wanted, fitting, lossy = NARROWING_CASTS[cast]
+    for nest_type, nest in (NESTINGS[inner], NESTINGS[outer]):
+        found, wanted = nest_type(found), nest_type(wanted)
+        fitting, lossy = nest(fitting), nest(lossy)
+    encoder = ParquetRowEncoder(pa.schema([("c", wanted)]), None)
+    table = pa.table({"c": pa.array([fitting, None, lossy], found)})
+    with pytest.raises(SerializationError, match="would lose data"):
+        encoder.split_by_partition(table)
+    [(_, batch)] = encoder.split_by_partition(pa.table({"c": pa.array([fitting, None], found)}))
+    assert batch.column("c").equals(pa.array([fitting, None], wanted))
+
+
+def test_values_outside_a_slice_do_not_cause_a_rejection():
+    encoder = ParquetRowEncoder(pa.schema([("c", pa.map_(pa.int64(), pa.float32()))]), None)
+    maps = pa.array([[(1, 1e300)], [(2, 0.5)], [(3, 1e300)]], pa.map_(pa.int64(), pa.float64()))
+    [(_, batch)] = encoder.split_by_partition(pa.table({"c": maps.slice(1, 1)}))
+    assert batch.to_pylist() == [{"c": [(2, 0.5)]}]
+
+
+@pytest.mark.parametrize(
+    ("arrow_type", "given"),
+    [
+        (pa.list_(pa.float32()), {"c": [1e300]}),
+        (pa.struct([("a", pa.float32())]), {"c": {"a": 1e300}}),
+        (pa.float32(), pa.table({"c": pa.array([1e300]).dictionary_encode()})),
+    ],
+    ids=["list in a row", "struct in a row", "dictionary column"],
+)
+def test_a_float_never_overflows_to_infinity(tmp_path, arrow_type, given):
+    sink = Files(tmp_path, format="parquet", schema=pa.schema([("c", arrow_type)]))
+    with pytest.raises(SerializationError, match="would lose data"):
+        sink.encode(given)
+
+
 def test_times_at_midnight_become_dates(tmp_path):
     midnight = datetime(2026, 1, 2)  # noqa: DTZ001 - as pandas has dates
     table = pa.table({"c": pa.array([midnight, None], pa.timestamp("ns"))})
