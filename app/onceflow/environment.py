@@ -50,7 +50,10 @@ class Thread(Protocol):
 
 
 class LocalDatabase(Protocol):
-    """An embedded database that buffers writes in the memory of this process."""
+    """An embedded database, such as a state store, that buffers writes in process memory.
+
+    The simulation uses this interface to drop the buffered writes when it crashes a process.
+    """
 
     @property
     def path(self) -> Path: ...
@@ -158,10 +161,13 @@ class Environment:
 
 
 def _create_oauth_client(kind: Any, settings: dict[str, Any]) -> Any:
-    """Create an OAuth Kafka client of class ``kind``, avoiding a one-second startup delay.
+    """Create a Kafka client of class ``kind`` that uses OAuth, without a one-second delay.
 
-    The ``oauth_cb`` callback in ``settings`` must return a valid token. Otherwise the constructor,
-    which keeps running on a background thread, destroys the client ten seconds later.
+    The client's constructor checks for an OAuth token only once a second. So this function
+    runs the constructor on a background thread, and returns as soon as the client has a token.
+
+    The ``oauth_cb`` callback in ``settings`` must return a valid token. Otherwise the
+    constructor destroys the client ten seconds later.
     """
     client, callback = kind.__new__(kind), settings["oauth_cb"]
     has_token: Future[None] = Future()

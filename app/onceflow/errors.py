@@ -116,9 +116,11 @@ class RowsRefused(RecordError):
     transaction.
 
     Attributes:
-        culprit: The zero-based index of the rejected item among the items that were passed to the
-            sink's ``prepare`` method. It is None if the database did not identify the item.
-        is_lasting: Whether the rows would be rejected regardless of the other data in the sink.
+        culprit: The zero-based index of the rejected item among the items that were passed to
+            the sink's ``prepare`` method. It is None if the database did not identify the item.
+        is_lasting: Whether a retry is certain to fail too. This is true if the row itself is
+            invalid, as with a wrong type. It is false if the rejection depends on other data
+            in the sink, as with a foreign key.
         further: The errors for any other rejected rows. Each error has its own ``culprit``.
     """
 

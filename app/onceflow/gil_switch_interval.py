@@ -14,19 +14,20 @@ from onceflow.limits import GIL_SWITCH_INTERVAL_S
 
 
 class ShortGilSwitchInterval:
-    """Context manager that shortens the GIL switch interval. It is reentrant and thread-safe.
+    """A context manager that shortens the GIL switch interval while it is active.
 
-    A permanently short interval would cost a busy agent a few percent of its throughput.
+    The interval is not shortened permanently, because that would cost a busy agent a few
+    percent of its throughput. The context manager is reentrant and thread-safe.
     """
 
     def __init__(self) -> None:
-        """Leave the interval unchanged until the context is entered."""
+        """Create the context manager. The GIL switch interval changes only when it is entered."""
         self._depth = 0
         self._original_interval_s = 0.0
         self._lock = Lock()
 
     def __enter__(self) -> None:
-        """Shorten the interval, unless another context has already done so."""
+        """Shorten the GIL switch interval, unless an open ``with`` block already has."""
         with self._lock:
             if not self._depth:
                 self._original_interval_s = sys.getswitchinterval()

@@ -32,7 +32,10 @@ def add_name_suffix(name: str) -> str:
 
 
 def get_original_app_id(app_id: str) -> str:
-    """Return the application id without the ``--into`` suffix, or "" if no suffix is set."""
+    """Return the application id as it was before ``--into`` appended its suffix.
+
+    For example, ``shop_v2`` gives ``shop`` with ``--into _v2``. Without ``--into``, return "".
+    """
     return app_id.removesuffix(os.environ[SUFFIX_VARIABLE]) if has_name_suffix() else ""
 
 

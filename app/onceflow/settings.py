@@ -108,7 +108,11 @@ class OnStop(StrEnum):
 
 
 class HttpExposure(StrEnum):
-    """Whether HTTP may listen on a non-loopback address without both TLS and a token."""
+    """Whether the HTTP server may be exposed to the network without full protection.
+
+    With REFUSE, listening on a non-loopback address requires both TLS and a token. ALLOW lifts
+    that requirement.
+    """
 
     REFUSE = "refuse"
     ALLOW = "allow"
@@ -397,11 +401,13 @@ class Settings(BaseModel):
         environ: Mapping[str, str],
         file: Path | None = None,
     ) -> Self:
-        """Merge the sources in order of precedence, and validate the result.
+        """Load and validate the settings from arguments, the environment and a file.
+
+        Arguments override the environment, and the environment overrides the file.
 
         Args:
-            arguments: values by setting name; ``kafka`` is a mapping by librdkafka's names, of
-                which each may also stand by itself, as ``kafka.security.protocol``.
+            arguments: values by setting name. Give librdkafka options as a mapping under
+                ``kafka``, or one by one under names such as ``kafka.security.protocol``.
             environ: the process environment; only ``ONCEFLOW_*`` is read.
             file: the TOML file to read, if any.
         """
@@ -510,8 +516,12 @@ class Settings(BaseModel):
     def max_poll_interval_ms(self) -> int:
         """Maximum time between polls before the consumer leaves the group.
 
-        An explicit Kafka option wins. Otherwise librdkafka's default is raised as needed to cover
-        the session timeout, and the processing timeout plus a minute.
+        If the Kafka option ``max.poll.interval.ms`` is set, its value is used. Otherwise the
+        result is the largest of:
+
+        - librdkafka's default of five minutes,
+        - the session timeout,
+        - the processing timeout plus one minute.
         """
         configured = self.kafka.get("max.poll.interval.ms")
         if configured is not None:
@@ -521,7 +531,10 @@ class Settings(BaseModel):
 
     @property
     def keeps_place(self) -> bool:
-        """Whether a stopped worker stays in the consumer group to keep its partitions."""
+        """Whether the worker stays in the consumer group on shutdown, to keep its partitions.
+
+        The setting ``on_stop`` decides. By default, a worker stays only if ``worker_id`` is set.
+        """
         on_stop = self.on_stop or (OnStop.STAY if self.is_explicit("worker_id") else OnStop.LEAVE)
         return on_stop is OnStop.STAY
 
@@ -586,7 +599,10 @@ SETTING_NAMES = (*Settings.model_fields, *ALIASES)
 def resolve_aliases(
     values: Mapping[str, object], source: Source, aliases: Mapping[str, str] = ALIASES
 ) -> dict[str, object]:
-    """Return the values of one source with each alias replaced by the original name.
+    """Return ``values`` with each setting's alias replaced by its original name.
+
+    For example, ``record_timeout_s`` becomes ``record_bound_s``. ``source`` says where the
+    values came from, such as the environment, and is used only in the error message.
 
     Raises:
         ConfigError: Both names of a setting are given, with different values.
@@ -774,7 +790,10 @@ def _format_value(name: str, value: object) -> str:
 
 
 def _read_field_docstrings() -> dict[str, str]:
-    """Parse the docstring of each setting from the source; pydantic would do so on every start."""
+    """Return the docstring of each setting by name, parsed from the source of `Settings`.
+
+    pydantic could collect the docstrings, but it would parse the source on every start.
+    """
     try:
         [settings] = ast.parse(inspect.getsource(Settings)).body
     except OSError:

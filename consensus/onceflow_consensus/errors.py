@@ -67,7 +67,7 @@ class ReadDropped(ConsensusError):  # noqa: N818 - see above
 
 
 class MessageRefusalReason(Enum):
-    """Why the engine rejected a message."""
+    """Why the Raft or Paxos engine rejected an incoming message."""
 
     LOCAL_KIND = "this message type is internal to a node"
     UNKNOWN_PEER = "the response comes from a peer outside the configuration"
@@ -97,10 +97,12 @@ class ConfChangeRefusalReason(Enum):
 
 
 class ConfChangeRefused(ConsensusError):  # noqa: N818 - see above
-    """A membership change does not fit the cluster's current members. Propose a valid change.
+    """A membership change is not valid for the cluster's current members.
 
-    If proposals are not validated, an invalid change can be committed to the log. This error is
-    then raised when that log entry is applied, and the application must skip the entry on every
+    The change is not applied. Propose a valid change instead.
+
+    If proposals are not validated, an invalid change can be committed to the log. The error
+    is then raised when that log entry is applied. The application must skip the entry on every
     replica.
     """
 
@@ -131,10 +133,10 @@ class FrameRefused(ConsensusError):  # noqa: N818 - see above
 
 
 class RequestRefused(ConsensusError):  # noqa: N818 - see above
-    """A node rejected a request, and a retry will not help. Reaction: correct the request.
+    """A request was rejected, and a retry will not help. Correct the request.
 
-    ``reason`` is the name of the ``RefusalReason``, or empty if no node returned a
-    ``RefusalReason``.
+    If a node sent a ``RefusalReason``, ``reason`` is its name. Otherwise ``reason`` is empty,
+    for example if the client itself rejected a command as too large.
     """
 
     def __init__(self, detail: str, reason: str = "") -> None:

@@ -377,7 +377,11 @@ class _SortedKeys:
             del self._lists[at], self._lasts[at]
 
     def iter_keys_after(self, prefix: bytes, after: bytes) -> Iterator[bytes]:
-        """Yield the keys that are ``>= prefix`` and ``> after``, in sorted order."""
+        """Yield keys in sorted order, starting at ``prefix`` and skipping those up to ``after``.
+
+        The iteration continues past the keys that start with ``prefix``, so the caller must stop
+        it.
+        """
         first = max(prefix, after)
         at = bisect_left(self._lasts, first)
         if at == len(self._lists):

@@ -121,7 +121,11 @@ class _RemovedModuleLoader(_LegacyNamesSourceLoader):
 
 
 class _LegacyModuleFinder:
-    """An import hook that adds the old module paths and old names to one package."""
+    """An import hook that keeps one package's imports from earlier releases working.
+
+    The hook covers the removed modules and the moved or renamed objects that are listed in
+    the package's ``legacy_names.txt``.
+    """
 
     def __init__(self, package: str) -> None:
         self._package = package

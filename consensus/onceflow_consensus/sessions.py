@@ -121,8 +121,9 @@ def decode_session_id(response: bytes) -> int:
 class LogTimestampClock:
     """The clock that a leader uses to timestamp log entries.
 
-    Each new leader creates its own clock. The clock starts at the latest timestamp that the leader
-    has applied.
+    Each new leader creates its own clock. The clock starts at the timestamp of the latest
+    entry that the leader has applied, and advances with the leader's monotonic clock. So the
+    timestamps do not depend on any node's wall clock.
     """
 
     def __init__(self, log_time_ms: int, monotonic_ms: int) -> None:
@@ -179,7 +180,8 @@ class StateMachineWithSessions:
 
     Attributes:
         applied_index: the index of the last applied entry.
-        log_time_ms: the highest timestamp of any applied entry. Sessions expire by this time.
+        log_time_ms: the highest timestamp of any applied entry. Session timeouts are measured
+            against this time, not against the local clock.
     """
 
     def __init__(self, machine: StateMachine) -> None:

@@ -110,7 +110,7 @@ class DeadLetterFilter:
 
 @dataclass(frozen=True, slots=True)
 class RedriveOptions(DeadLetterFilter):
-    """The options of ``dlq replay``: which dead-letter records to replay, and who replays them.
+    """The options of ``dlq replay``, in addition to the filters that select the records.
 
     Attributes:
         time_ms: the new event time of the replayed records. None keeps their original time.

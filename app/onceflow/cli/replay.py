@@ -204,10 +204,10 @@ def replay(
 
 
 def clamp_start_to_state_history(history: StateHistory, from_ms: int, until_ms: int) -> int:
-    """Return the start time of a replay: ``from_ms``, or the start of the state history.
+    """Return the time at which a replay starts, which is normally ``from_ms``.
 
-    The start of the history is used only if it lies between ``from_ms`` and ``until_ms``. In that
-    case, also print a notice for the user.
+    If the state history begins after ``from_ms``, but no later than ``until_ms``, the replay
+    starts where the history begins. A notice then tells the user so.
     """
     beginning = history.earliest_replay_start
     if not from_ms < beginning.from_ms <= until_ms:

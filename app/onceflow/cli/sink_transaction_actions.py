@@ -252,7 +252,9 @@ async def fetch_transaction_list(
 ) -> dict[str, Any]:
     """Fetch the sink transactions from the coordinator, and return the JSON of ``txn list``.
 
-    If ``app`` is not None, also query Kafka and the application's sinks.
+    If ``app`` is given, list that application's transactions. The list then also includes
+    transactions that are prepared in its sinks but unknown to the coordinator. Kafka is
+    queried to find out which of the transactions have committed.
     """
     async with CoordinatorClient(options) as client:
         contradictions, total = await client.fetch_alarms()

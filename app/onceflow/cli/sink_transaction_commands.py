@@ -197,11 +197,16 @@ async def _repair_hanging_transactions(
 ) -> tuple[dict[Partition, bool], list[str], list[OnceflowError]]:
     """Repair the application's hanging Kafka transactions.
 
-    Kafka has already decided to commit or abort such a transaction, but it is still open in a
+    A transaction hangs if Kafka has decided to commit or abort it, but it is still open in a
     partition.
 
-    Return three items: a dict of the repaired partitions, notices for the user, and the errors. The
-    dict's value is True if the partition's transaction was committed, and False if it was aborted.
+    Returns:
+        A tuple of three items:
+
+        - A dict that maps each repaired partition to True if its transaction was committed,
+          or to False if it was aborted.
+        - Notices for the user.
+        - The errors of the repairs that failed.
     """
     from onceflow.kafka.hanging_transactions import (
         TRANSACTION_LOG,

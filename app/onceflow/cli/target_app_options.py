@@ -92,10 +92,12 @@ def load_connected_app(app_path: str, broker: str | None) -> Any:
 def adopt_existing_topic_names(runtime: EngineRuntime) -> EngineRuntime:
     """Make ``runtime`` use the names that its repartition topics already have in Kafka.
 
-    ``runtime`` is modified in place, and also returned.
+    These names have a long or a short form, depending on how the application was first
+    started (see `repartition_topic_names`). Kafka is queried only if the application could be
+    using the wrong form. Otherwise no broker is needed, so commands that normally work offline
+    can call this function too.
 
-    Kafka is queried only if the existing names could differ from the configured names. Otherwise no
-    broker is needed, so commands that normally work offline can call this function too.
+    ``runtime`` is modified in place, and also returned.
     """
     from onceflow.engine.runtime.repartition_topic_names import (
         adopt_repartition_names,

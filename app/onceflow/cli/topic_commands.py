@@ -86,7 +86,8 @@ class TopicReadOptions(KafkaConnectionOptions):
     def resolve_start(self) -> tuple[int, int | None]:
         """Return where ``topic read`` starts, as a pair (offset, time in ms).
 
-        If ``--from`` specifies a time, the offset is ``LOG_START``. Otherwise the time is None.
+        If ``--from`` specifies a time, the pair is ``(LOG_START, time)``. Otherwise it is
+        ``(offset, None)``, where the offset may also be ``LOG_START`` or ``LOG_END``.
         """
         from onceflow.kafka.changelog_reader import LOG_END, LOG_START
 

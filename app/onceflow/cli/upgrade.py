@@ -85,12 +85,13 @@ class CutoverFlags:
 def status(
     app_path: AppPath, *, broker: BrokerOption = None, output: OutputOption = "table"
 ) -> None:
-    """Show the roles, the tables and what blocks the cutover.
+    """Show each version's role, the state of the tables, and what blocks the cutover.
 
-    Run it with the code of the new version. After the first cutover attempt,
-    the code of either version works. Rebuilt tables are read from their
-    changelogs and compared with their predecessors. The command changes
-    nothing. See app/docs/blue-green.md.
+    Run this command with the code of the new version. After the first cutover
+    attempt, the code of either version works. If the new version rebuilds a
+    table, the command reads that table from its changelog and compares it with
+    the old version's table. The command changes nothing. See
+    app/docs/blue-green.md.
 
     Example: onceflow upgrade status shop:app
     """
@@ -127,9 +128,9 @@ def cutover(
     output from those offsets on. Keep the old workers running for as long as
     you may want to roll back. Without --execute, the command is a dry run.
 
-    It changes nothing and exits with code 4 if results could be wrong. If it is
-    interrupted, run it again; it does nothing if the new version is already
-    active. See app/docs/blue-green.md.
+    If the cutover could lead to wrong results, the command changes nothing and
+    exits with code 4. If the command is interrupted, run it again. It does
+    nothing if the new version is already active. See app/docs/blue-green.md.
 
     Example: onceflow upgrade cutover shop:app --execute
     """
@@ -153,14 +154,15 @@ def rollback(
 ) -> None:
     """Make the old version active again.
 
-    The workers of both versions must be running. Carried tables are copied
-    back, and the old version computes its other tables from the input since the
-    cutover. Output that the new version has emitted is not retracted. Without
-    --execute, the command is a dry run.
+    The workers of both versions must be running. Tables that the upgrade copied
+    to the new version (carried tables) are copied back. The old version updates
+    its other tables by processing the input since the cutover. Output that the
+    new version has emitted is not retracted. Without --execute, the command is a
+    dry run.
 
-    It changes nothing and exits with code 4 if results could be wrong. If it is
-    interrupted, run it again; it does nothing if the old version is already
-    active. See app/docs/blue-green.md.
+    If the rollback could lead to wrong results, the command changes nothing and
+    exits with code 4. If the command is interrupted, run it again. It does
+    nothing if the old version is already active. See app/docs/blue-green.md.
 
     Example: onceflow upgrade rollback shop:app --execute
     """

@@ -1,15 +1,16 @@
 """Extracts and validates the keys, values and timestamps that an aggregate needs from a batch.
 
-The whole batch is validated before any of its records is aggregated, and each error identifies the
-invalid record. A record is invalid in these cases:
+The whole batch is validated before any of its records is aggregated, and each error
+identifies the invalid record. A record is invalid in these cases:
 
 - Its value is not valid JSON.
 - A needed field is missing, null or of the wrong type.
 - It has no key to group by.
 - A number or a timestamp is out of range.
 
-Small columns are Python lists, which are cheap to build. Larger columns are Arrow arrays. Lists
-that belong to the batch are copied, because the agent may modify them.
+The keys, the values and the timestamps each become one column. For a few records, a column
+is a Python list, which is cheap to build. For more records, it is an Arrow array. A column
+never shares its list with the batch, because the agent may modify the batch's lists.
 """
 
 from __future__ import annotations
@@ -187,7 +188,10 @@ class AggregateInputExtractor:
         return column, latest_ms
 
     def _build_integer_values(self, batch: RecordBatch, values: list[int]) -> tuple[Column, int]:
-        """Return the integers as a column, together with their largest absolute value."""
+        """Return the integers as a column, together with their largest absolute value.
+
+        The aggregation uses that value to decide whether a sum could overflow.
+        """
         column, lowest, highest = _build_int64_column(batch, f"field {self._value!r}", values)
         return column, max(-lowest, highest)
 
@@ -230,7 +234,11 @@ def _build_float_column(numbers: list[float]) -> Column:
 
 
 def _build_binary_column(texts: list[str]) -> Column:
-    """Encode strings as a column of bytes. Raise TypeError if any item is an integer."""
+    """Encode strings as a column of bytes.
+
+    Raise TypeError if ``texts`` contains an integer, as it can when the keys come from a JSON
+    field. The caller then converts the items to strings and tries again.
+    """
     return list(map(str.encode, texts)) if _has_few_entries(texts) else pa.array(texts, pa.binary())
 
 

@@ -86,8 +86,8 @@ _read_exactly = msgspec.json.Decoder(float_hook=_parse_exact_float).decode
 def read_json_keeping_digits(text: bytes | str) -> Any:
     """Parse JSON like `read_json`, but remember how floats were written.
 
-    For example, a plain float would turn ``1.50`` into ``1.5``. Such a number becomes a
-    `FloatWithSourceDigits`.
+    For example, Python would write the float ``1.50`` back as ``1.5``. Such a number is returned
+    as a `FloatWithSourceDigits`, which keeps the original text.
     """
     try:
         return _read_exactly(text)

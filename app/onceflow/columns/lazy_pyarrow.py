@@ -61,9 +61,9 @@ def is_columnar(value: object) -> bool:
 
 
 def preload_arrow_if_imported() -> None:
-    """If pyarrow is already imported, load the modules that it would import on first use.
+    """Load pyarrow's lazily imported modules now, if pyarrow itself is already imported.
 
-    Loading them later would delay record processing.
+    Otherwise pyarrow would load them on first use, which would stall record processing.
     """
     if "pyarrow" in sys.modules:
         preload_arrow()

@@ -428,9 +428,10 @@ def _build_mapping(
 
 
 def _build_enum_member(cls: type[Enum], members: Any) -> Any:
-    """Return the member of the enum ``cls`` whose JSON value is ``members``.
+    """Return the member of the enum ``cls`` that a decoded JSON value stands for.
 
-    This is used for enums whose values are neither all strings nor all integers.
+    ``members`` is that JSON value. This function is used for enums whose values are neither all
+    strings nor all integers.
     """
     for each in cls:
         if members in (each, each.value) or members == msgspec.to_builtins(to_external(each.value)):
@@ -575,8 +576,14 @@ def _get_input_field_names(kind: Any) -> frozenset[str]:
 def _score_union_alternative(members: Any, value: Any, names: frozenset[str]) -> float:
     """Score how well one type of a union fits a JSON document. A higher score is better.
 
-    ``members`` is the parsed document, and ``value`` is the result of decoding it as that type.
-    ``names`` holds the JSON field names of the type.
+    A document may be valid for several types of a union, and the scores decide between them.
+    For a JSON object, a class scores higher the more of the object's fields it uses. A Faust
+    model that the object names explicitly scores highest.
+
+    Args:
+        members: the parsed JSON document.
+        value: the document, decoded as the type to score.
+        names: the JSON field names of that type.
     """
     if not isinstance(members, dict):
         return value.__class__ is _to_plain_floats(members).__class__

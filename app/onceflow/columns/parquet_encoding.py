@@ -338,7 +338,8 @@ def _nested_cast_loses_data(array: ArrowArray, wanted: ArrowType) -> bool:
 def _get_child_fields(arrow_type: ArrowType) -> list[ArrowField]:
     """Return the fields directly inside a nested Arrow type, such as a struct's fields.
 
-    For a map, only the value field is returned, because map keys are never null.
+    For a map, only the value field is returned. The key field needs no check for nulls,
+    because map keys are never null.
     """
     if not pa.types.is_nested(arrow_type):
         return []

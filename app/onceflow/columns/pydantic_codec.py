@@ -231,7 +231,11 @@ class PydanticReader:
 
 
 def _is_strict_type_error(error: Any) -> bool:
-    """Return whether a pydantic error may be caused by strict mode, which needs exact types."""
+    """Return whether a pydantic validation error reports a value of the wrong type.
+
+    Such an error may be due only to strict mode, which rejects a list for a tuple field, for
+    example.
+    """
     kinds = [each["type"] for each in error.errors()] if hasattr(error, "errors") else []
     return any(kind.endswith("_type") or kind == "is_instance_of" for kind in kinds)
 

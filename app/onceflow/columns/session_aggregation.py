@@ -267,8 +267,8 @@ class ColumnarSessionAggregator:
     def _find_late_records(self, batch: RecordBatch, behind: list[int]) -> list[int]:
         """Return the indexes of the batch's late records.
 
-        ``behind`` holds the indexes of the candidates: the records that are old enough to be late.
-        A candidate is not late if it belongs to an open session.
+        ``behind`` holds the indexes of the records whose timestamps are old enough to be late.
+        Such a record is still accepted if it can join an open session of its key.
         """
         self._aggregate_buffered_records()
         [chunk] = self._key_extractor.extract(batch).chunks.values()
@@ -315,7 +315,11 @@ class ColumnarSessionAggregator:
         return found
 
     def _mark_key_changed(self, key: bytes, known: _SessionsOfKey) -> None:
-        """Mark a key as changed, and split its sessions into open and closed."""
+        """Prepare a key's sessions for their first update in the current transaction.
+
+        The key is marked as changed. Its committed sessions are split into those that can still
+        grow (``known.open``) and those that cannot (``known.closed``).
+        """
         closed_until_ms = self._closed_until_ms
         known.open = [each for each in known.committed if each.last_ms > closed_until_ms]
         if len(known.open) < len(known.committed):
@@ -439,7 +443,11 @@ class ColumnarSessionAggregator:
         self._sealed.append((known, index_due_ms, left))
 
     def on_commit(self) -> None:
-        """Update the cached sessions after a commit to Kafka and to the state store."""
+        """Mark the changes to the cached sessions as committed.
+
+        Call this once Kafka and the state store have both committed the transaction. The cache is
+        cleared if it has grown beyond ``CACHED_KEYS_MAX`` keys.
+        """
         for known, index_due_ms, sessions in self._sealed:
             known.due_ms, known.committed = index_due_ms, sessions
         for key in self._changed:
@@ -486,8 +494,8 @@ def _drop_records(batch: RecordBatch, left_out: list[int]) -> RecordBatch:
 def encode_timer_index_value(numbers: tuple[str, ...]) -> bytes:
     """Return the value to store for a timer that closes session windows.
 
-    The value lists the aggregates in use, as in ``b"session of count,sum"``. It does so because the
-    sessions are stored as numbers without names.
+    A session's aggregates are stored as bare numbers. The timer's value records which
+    aggregates these numbers are, as in ``b"session of count,sum"``.
     """
     return b"%b of %b" % (INDEX_VALUE_PREFIX, ",".join(("count", *numbers)).encode())
 
@@ -561,10 +569,13 @@ def _aggregate_groups(
     numbering: Any,
     numbers: tuple[str, ...],
 ) -> list[list[Any]]:
-    """Return one list per aggregate in ``numbers``, with one result per session.
+    """Compute the aggregates of each session window.
 
-    ``order`` holds the indexes that sort the records by key and time. ``numbering`` holds each
-    sorted record's session number, counting from 0.
+    ``numbers`` names the aggregates, such as ``("sum", "max")``. The result has one list per
+    aggregate, and each list has one value per session.
+
+    ``order`` holds the indexes that sort the records by key and time. ``numbering`` holds
+    each sorted record's session number, counting from 0.
     """
     values = concat_columns([chunk.values or [] for chunk in chunks], arrow_type_for_kind(kind))
     if sum([chunk.magnitude * len(chunk) for chunk in chunks]) >= _EXACT_BELOW:

@@ -151,8 +151,9 @@ def _parse_timestamp_text(text: str, unit: str | None, sent_ms: int | None) -> s
 def _date_to_ms(timestamp: date, zone: tzinfo, sent_ms: int | None) -> int:
     """Convert a date or datetime to milliseconds since 1970. A naive value is read in ``zone``.
 
-    The Kafka timestamp ``sent_ms`` resolves a time that daylight saving makes ambiguous. If it
-    cannot, ValueError is raised.
+    When the clocks change for daylight saving, a local time can occur twice or not at all.
+    The record's Kafka timestamp ``sent_ms`` then decides which moment is meant. Raise
+    ValueError if ``sent_ms`` is None, or too far from those moments to decide.
     """
     if not isinstance(timestamp, datetime):
         return (datetime.combine(timestamp, time(), zone) - _UNIX_EPOCH) // _MS
@@ -259,9 +260,11 @@ def _parse_digits_as_date(text: str, years: range) -> date | None:
 
 
 def _pick_time_near_kafka_timestamp(sent_ms: int | None, *candidates_ms: int) -> int | None:
-    """Return the candidate time that is close to the record's Kafka timestamp, ``sent_ms``.
+    """Resolve an ambiguous timestamp by comparing it with the record's Kafka timestamp.
 
-    Return None unless exactly one candidate is close.
+    A number may be either a Unix time or a date written as digits. ``candidates_ms`` are its
+    possible meanings, and ``sent_ms`` is the Kafka timestamp. Return the only candidate within
+    a day of ``sent_ms``, or else the only one within a year. Otherwise return None.
     """
     for tolerance_ms in _TOLERANCES_MS if sent_ms is not None and sent_ms >= 0 else ():
         close = [each for each in candidates_ms if abs(each - cast("int", sent_ms)) <= tolerance_ms]
@@ -275,9 +278,10 @@ def _format_iso_time(ms: int) -> str:
 
 
 def is_long_numeric_string(text: str) -> bool:
-    """Return whether a string is a number with at least eight digits before any fraction.
+    """Return whether a string is a number with at least eight digits in its integer part.
 
-    `parse_iso_time` would misread or reject such a string.
+    Such a string must not be passed to `parse_iso_time`. That function would reject it, or could
+    misread a Unix time that begins with ``1712`` as a date in the year 1712.
     """
     return _LONG_NUMBER.fullmatch(text) is not None
 
@@ -314,8 +318,8 @@ def _infer_unit(number: float) -> str | None:
 def _seconds_to_ms(seconds: float) -> int:
     """Convert seconds to whole milliseconds, rounding down.
 
-    A float is taken at its printed decimal value, so binary rounding errors do not change the
-    result.
+    The result follows the decimal digits that the float prints as. For example, 1.001 gives
+    1001, although ``1.001 * 1000`` is slightly less than 1001 in floating point.
     """
     if seconds.__class__ is int:
         return cast("int", seconds) * 1_000
@@ -361,10 +365,16 @@ def parse_event_times(
 def _try_parse_numbers_in_bulk(
     numbers: list[Any], unit: str | None, kinds: set[type]
 ) -> list[int] | None:
-    """Convert Unix times to milliseconds, or return None if they must be parsed one by one.
+    """Convert a list of Unix times to milliseconds, checking only the lowest and highest.
 
-    All numbers must be unambiguous, in range and in one unit. If ``unit`` is None, it is inferred.
-    ``kinds`` holds the numbers' Python types.
+    Return None if the numbers must be parsed one by one. That is the case if a number is out of
+    range. Without ``unit``, it is also the case if the numbers have different units, or if a
+    number could be a date written as digits, such as ``2026030714``.
+
+    Args:
+        numbers: The Unix times.
+        unit: Their unit, or None to infer it from their size.
+        kinds: The Python types that occur in ``numbers``.
     """
     first, last = min(numbers), max(numbers)
     known = unit or _infer_unit(first)

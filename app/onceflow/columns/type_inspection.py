@@ -247,10 +247,10 @@ def resolve_annotations(kind: Any) -> dict[str, Any]:
 def _iter_type_arguments(
     kind: Any, outer: Mapping[Any, Any]
 ) -> Iterator[tuple[Any, dict[Any, Any]]]:
-    """Yield (class, type arguments) for a generic class and each of its generic base classes.
+    """Yield (class, type arguments) for a generic class and each of its generic bases.
 
-    For example, ``Box[int]`` yields ``(Box, {T: int})``. ``outer`` maps the type variables of a
-    subclass to their actual types.
+    For example, ``Box[int]`` yields ``(Box, {T: int})``. If ``kind`` itself contains type
+    variables, ``outer`` gives their types: ``Box[U]`` with ``{U: int}`` yields the same pair.
     """
     cls = get_origin_class(kind)
     if not isinstance(cls, type):

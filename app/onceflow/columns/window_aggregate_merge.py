@@ -180,9 +180,11 @@ def merge_arrow_columns(
 ) -> Windows[list[Any]] | None:
     """Add the aggregates of new records to the stored window aggregates, using Arrow.
 
+    ``stored`` has the stored row for each window in ``added``, or None for a new window.
+
     Returns:
-        the merged windows. The result is None if ``stored`` and ``added`` mix integers and floats.
-        The caller must then use ``merge_row_by_row``.
+        the merged windows, or None if ``stored`` and ``added`` mix integers and floats. In
+        that case, the caller must use ``merge_row_by_row``.
 
     Raises:
         ProcessingError: a sum does not fit in 64 bits.
@@ -274,7 +276,11 @@ class _WindowAccumulator:
         self.kind, self.count, self.numbers = codec.unpack_row(row)
 
     def add(self, kind: NumberKind, count: int, numbers: list[int | float]) -> None:
-        """Merge the count and aggregates of further records into this window's totals."""
+        """Merge a partial aggregate of ``count`` records into this window's totals.
+
+        ``numbers`` holds the sum, minimum or maximum of those records, in the order of
+        ``self.names``. ``kind`` says whether these numbers are integers or floats.
+        """
         if self.count == 0:
             self.kind, self.count, self.numbers = kind, count, numbers
             return
@@ -289,9 +295,10 @@ class _WindowAccumulator:
 def _totals_to_windows(
     kind: NumberKind, totals: list[tuple[bytes, _WindowAccumulator]], codec: WindowRowCodec
 ) -> Windows[list[Any]]:
-    """Convert per-window totals to columns.
+    """Convert a list of ``(store key, window total)`` pairs to the columns of `Windows`.
 
-    All totals must have the number type ``kind``, and be sorted by window start.
+    The list must be sorted by window start, and all totals must have the number type
+    ``kind``.
     """
     number_type = int if kind is NumberKind.INTEGER else float
     numbers = {

@@ -141,7 +141,9 @@ def _aggregate_groups(
 ) -> ArrowTable:
     """Group a table by its ``start`` and ``key`` columns, and aggregate each group.
 
-    The result has a ``count`` column, and one column for each name in ``numbers``.
+    ``aggregations`` lists (column, function) pairs, such as ``("value", "sum")``. The first
+    pair produces the result's ``count`` column. The other pairs produce the columns named in
+    ``numbers``, in the same order.
     """
     results = table.group_by(["start", "key"], use_threads=False).aggregate(aggregations)
     named = {

@@ -107,7 +107,8 @@ def decode_window_start_ms(store_key: bytes) -> int:
 def has_time_prefix(store_key: bytes) -> bool:
     """Return whether a state store key appears to start with an encoded time.
 
-    The window keys of an aggregate always pass this check. The keys of an ordinary table rarely do.
+    This is a heuristic to tell the state of a windowed aggregate from that of an ordinary
+    table. An aggregate's window keys always pass, and an ordinary table's keys rarely do.
     """
     return _TIME_FIRST_BYTE_RANGE[0] <= store_key[:1] < _TIME_FIRST_BYTE_RANGE[1]
 
@@ -181,16 +182,17 @@ class WindowRowCodec:
     ) -> tuple[array[int], dict[str, array[int]]]:
         """Decode the stored values (rows) of windows into arrays with one element per window.
 
-        A row that is None counts as an empty window. ``kind`` is that window's number type (integer
-        or float).
+        A row that is None is decoded as an empty window with the number type ``kind`` (integer or
+        float).
 
         Returns:
-            A pair. The first item holds each window's record count and number type, packed as
-            ``count * 2 + kind``. The second maps each stored aggregate, such as ``sum``, to its raw
-            64-bit values.
+            A pair. The first item is an array of each window's record count and number type,
+            packed as ``count * 2 + number_type``. The second maps each stored aggregate, such as
+            ``sum``, to an array of its raw 64-bit values.
 
         Raises:
-            TaskCorrupted: a row has the wrong length, so it was written with different aggregates.
+            TaskCorrupted: a row has the wrong length, so it was written with different
+                aggregates.
         """
         words = array("q")
         words.frombytes(self._concatenate_rows(rows, kind))
@@ -205,17 +207,21 @@ class WindowRowCodec:
     ) -> list[tuple[Any, ...]]:
         """Decode the stored values of a few windows into columns of Python numbers.
 
-        The first column packs each window's record count and number type (integer or float) as
-        ``count * 2 + kind``. One column follows for each stored aggregate, such as ``sum``.
+        Each column is a tuple with one item per window:
+
+        - The first column holds ``count * 2 + kind``. ``count`` is the window's number of records,
+          and ``kind`` says whether its aggregates are integers or floats.
+        - Each further column holds one stored aggregate, such as ``sum``.
         """
         return list(
             zip(*self._structs[kind].iter_unpack(self._concatenate_rows(rows, kind)), strict=True)
         )
 
     def unpack_row(self, row: bytes | None) -> tuple[NumberKind, int, list[int | float]]:
-        """Decode one stored window into its number type, record count and stored numbers.
+        """Decode the row of one window into ``(integer or float, record count, aggregates)``.
 
-        None counts as an empty window.
+        The aggregates are the sum, minimum and maximum, or those of them that ``self.numbers``
+        names. If ``row`` is None, the result describes an empty window.
         """
         packed = self._concatenate_rows([row], NumberKind.INTEGER)
         kind = NumberKind(packed[0] & 1)
@@ -223,9 +229,10 @@ class WindowRowCodec:
         return kind, head >> 1, numbers
 
     def _concatenate_rows(self, rows: Sequence[bytes | None], kind: NumberKind) -> bytes:
-        """Join the stored values of windows into one byte string.
+        """Concatenate the stored values of several windows, which all have the same size.
 
-        Each None is replaced by the encoding of an empty window with numbers of type ``kind``.
+        A None in ``rows`` stands for a window that is not stored yet. It is replaced by an empty
+        window, whose numbers are integers or floats according to ``kind``.
         """
         nothing = self._empty_rows[kind]
         packed = b"".join([nothing if row is None else row for row in rows])

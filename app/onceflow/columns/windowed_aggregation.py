@@ -111,13 +111,16 @@ class ChangedWindowRows:
 class _UncommittedPartitionRecords:
     """The records of one partition that the current transaction has added to an aggregate.
 
+    New records are collected in ``chunks``, and later reduced to partial aggregates in
+    ``groups``. Both keep integer values apart from float values.
+
     Attributes:
         fetch: reads committed rows from the store.
-        is_range_empty: checks whether a window has no rows in the store; may be None.
-        chunks: the records that are not aggregated yet, by number type (integer or float).
-        groups: the partial aggregates of the other records, by number type.
+        is_range_empty: an optional check of whether the store has no rows for a window.
+        chunks: the records that are not aggregated yet, by number type.
+        groups: the partial aggregates computed so far, by number type.
         chunk_records: the number of records in ``chunks``.
-        sum_bound: an upper bound on the absolute value of any integer sum of the records.
+        sum_bound: no sum of the records' integer values exceeds this in absolute value.
         latest_ms: the highest timestamp of the records.
     """
 
@@ -326,8 +329,8 @@ class ColumnarWindowAggregator:
     def evict_windows_before(self, partition: int, horizon_ms: int) -> bytes:
         """Remove the windows that start before ``horizon_ms`` from the cache.
 
-        Return a state store key for use in a range deletion. These windows sort before that key,
-        and no other windows do.
+        Return the store key that separates these windows from all later windows. The caller can
+        remove them from the state store too, by deleting the range below that key.
         """
         self._horizon_ms[partition] = horizon_ms
         self._cache.evict_windows(partition, before_ms=horizon_ms)
@@ -427,7 +430,12 @@ class ColumnarWindowAggregator:
     def _merge_row_by_row(
         self, added: list[Windows[list[Any]]], stored: list[list[bytes | None]]
     ) -> list[Windows[list[Any]]]:
-        """Merge new aggregates with the stored aggregates, one window at a time."""
+        """Merge the aggregates of new records into the stored aggregates, window by window.
+
+        This is the fallback for data that cannot be merged a column at a time, such as a mix of
+        integers and floats. ``stored[i]`` holds the stored value of each window in ``added[i]``,
+        or None for a new window.
+        """
         rows = {
             store_key: row
             for windows, stored_rows in zip(added, stored, strict=True)

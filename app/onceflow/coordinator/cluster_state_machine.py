@@ -27,9 +27,10 @@ STATE_VERSION = 1
 class _ClusterSnapshotHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The header of a snapshot that holds the key-value store and the transaction log.
 
-    Older releases stored only the key-value store. This header keeps all fields of their header,
-    including ``writes`` and ``keys``. An older node can therefore decode it, and name the state
-    machine in its error when it rejects the snapshot.
+    Nodes of older releases have only the key-value store, and must reject such a snapshot.
+    They can name the unknown state machine in their error only if they can decode the
+    header. It therefore has all the fields that they expect, including the otherwise unused
+    ``writes`` and ``keys``.
     """
 
     machine: str

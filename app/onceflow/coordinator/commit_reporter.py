@@ -241,7 +241,8 @@ class CoordinatorReporter:
     ) -> None:
         """Report that the sink ``participant`` and Kafka may disagree about a transaction.
 
-        The coordinator keeps such a report (a heuristic outcome) forever.
+        For example, Kafka has committed the transaction, but the sink has lost it. XA calls
+        this a heuristic outcome. The coordinator keeps the report forever.
         """
         text = encode_utf8(detail, slice(COORDINATOR_TEXT_BYTES_MAX // 2)).decode()
         by = self._identity.incarnation

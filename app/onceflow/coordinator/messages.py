@@ -136,8 +136,9 @@ class Aborted(msgspec.Struct, array_like=True, tag=4, frozen=True, gc=False):
 class Ended(msgspec.Struct, array_like=True, tag=5, frozen=True, gc=False):
     """Reports that all sinks have committed or rolled back a prepared transaction.
 
-    It also ends the worker instance's earlier transactions, which makes up for lost reports. That
-    is safe, because a worker finishes each transaction before it prepares the next.
+    The coordinator also marks the earlier transactions of the same worker instance as
+    ended, in case their reports were lost. That is safe, because a worker finishes each
+    transaction before it prepares the next.
     """
 
     incarnation: str
@@ -274,7 +275,11 @@ class RejectionResponse(msgspec.Struct, array_like=True, tag=2, frozen=True, gc=
 
 
 class HeuristicOutcomeEntry(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A stored report that a sink's outcome for a transaction may differ from Kafka's."""
+    """A transaction log entry that reports a possible heuristic outcome.
+
+    As in XA, an outcome is heuristic if a sink disagrees with Kafka about a transaction. For
+    example, Kafka has committed the transaction, but the sink has no trace of it.
+    """
 
     participant: str
     finding: Finding
@@ -357,7 +362,7 @@ class ConflictingDecisionAlarm(msgspec.Struct, array_like=True, frozen=True, gc=
 
 
 class TxnCategory(IntEnum):
-    """The three categories in which transactions are stored and listed."""
+    """The categories by which the coordinator's transaction log stores and lists transactions."""
 
     OPEN = 1
     """The transaction has not ended. It is in doubt, or the sinks are still finishing it."""
@@ -446,7 +451,10 @@ TxnLogQuery = (
 
 
 class TransactionRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One transaction in a query response, with its application and its category."""
+    """One transaction in a query response, with its application.
+
+    ``standing`` is the transaction's category: open, heuristic or ended.
+    """
 
     scope: str
     app: str

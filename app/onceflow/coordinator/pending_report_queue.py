@@ -1,9 +1,10 @@
 """A bounded queue of the reports that a worker has not yet sent to the coordinator.
 
 The queue overflows if the coordinator is unavailable for a long time. It then drops the oldest
-report of the lowest priority. Reports that a sink may disagree with Kafka (heuristic outcomes) have
-the highest priority. Offsets and lease renewals are not queued, because only their latest values
-matter.
+report of the lowest priority. The highest priority goes to heuristic outcomes: cases in which
+a sink and Kafka may disagree about whether a transaction committed.
+
+Offsets and lease renewals are not queued, because only their latest values matter.
 """
 
 from __future__ import annotations

@@ -124,7 +124,11 @@ class CoordinatorClient:
                 continue
 
     async def advance_log_time(self, scope: str, app: str) -> None:
-        """Send an empty command, so that the coordinator's clock advances and leases can expire."""
+        """Advance the coordinator's clock by sending a command that changes nothing else.
+
+        That clock advances only when an entry is added to the replicated log. Without new
+        entries, the leases of dead workers would never expire.
+        """
         await self.submit_changes(TxnLogCommand(scope, app, 0, [Observed()]))
 
     async def transactions(
@@ -164,7 +168,8 @@ class CoordinatorClient:
     ) -> TransactionsPage:
         """Look up a transaction by its worker instance (incarnation) and number (epoch).
 
-        Search every application whose name or unique id (scope) is ``of``.
+        ``of`` is an application's name or its unique id (scope). If several applications have
+        that name, all of them are searched.
         """
         query = ShowTransactionQuery(of, incarnation, commit_epoch)
         return await self._run_query(query, TransactionsPage, consistency)
@@ -294,7 +299,8 @@ async def fetch_coordinator_cluster_status(
 ) -> CoordinatorClusterStatus:
     """Fetch the status of all coordinator nodes, and an application's open transactions.
 
-    Nodes that are missing from ``options`` are discovered through the other nodes.
+    ``scope`` is the application's id in the transaction log. ``options`` need not list
+    every node, because each node that responds reports the addresses of the other nodes.
     """
     responses: dict[str, _NodeStatus | str] = {}
     pending = {str(address): address for address in options.addresses}

@@ -163,10 +163,13 @@ def apply_txn_transition(
 def add_heuristic_outcome(
     known: TxnEntry | None, heuristic: Heuristic, reported_unix_ms: int, index: int
 ) -> TxnEntry | None:
-    """Return a copy of a transaction's log entry, with a heuristic outcome added.
+    """Return a transaction's log entry with a heuristic outcome added.
 
-    A heuristic outcome is a report that a sink may disagree with Kafka. Return None if the entry
-    already has this outcome. If ``known`` is None, create an entry.
+    A heuristic outcome is a report that a sink and Kafka may disagree about whether the
+    transaction committed.
+
+    ``known`` is the current entry, which is not modified. If it is None, a new entry is
+    created. Return None if ``known`` already contains the same report.
     """
     # A new entry starts as ENDED, because no further reports are expected.
     before = known or TxnEntry(
@@ -196,7 +199,11 @@ _CAPACITY = {
 
 
 def categorize_txn(transaction: TxnEntry) -> TxnCategory:
-    """Return the `TxnCategory` of a transaction: open, heuristic or cleanly ended."""
+    """Return the category under which the log stores and lists a transaction.
+
+    A transaction is *heuristic* if it has ended, but a sink may disagree with Kafka about
+    its outcome.
+    """
     if transaction.state is not TxnState.ENDED:
         return TxnCategory.OPEN
     return TxnCategory.HEURISTIC if transaction.heuristics else TxnCategory.ENDED
@@ -206,8 +213,11 @@ def categorize_txn(transaction: TxnEntry) -> TxnCategory:
 class LogCommandTimestamps:
     """The index and the timestamps of a command in the coordinator's replicated log.
 
-    ``log_time_ms`` comes from the clock that all coordinator nodes share through the log.
-    ``told_unix_ms`` comes from the sender's wall clock.
+    Fields:
+        index: the index of the log entry that contains the command.
+        log_time_ms: the time recorded in the log, which is the same on every coordinator
+            node. Leases expire by this time.
+        told_unix_ms: the wall-clock time that the command's sender reported.
     """
 
     index: int
@@ -223,15 +233,18 @@ def _create_empty_txns_by_category() -> dict[TxnCategory, dict[TxnKey, TxnEntry]
 class AppTxnLogState:
     """The transactions, offsets and worker leases that one application has reported.
 
+    Each transaction is in one of three categories: open, ended, or heuristic (a sink and
+    Kafka may disagree about its outcome).
+
     Fields:
         scope: a unique id for the application on its Kafka cluster.
         name: the application's name, from its last report.
-        moves: the last sequence number that was assigned. A transaction gets a new number whenever
-            it enters a category.
-        transactions: the transactions by category (open, heuristic or ended), ordered by sequence
-            number.
-        forgotten: maps each worker instance to its highest transaction number (epoch) that was
-            dropped from the log.
+        moves: counts how often a transaction has entered a category. The count at that
+            moment becomes the transaction's sequence number.
+        transactions: the transactions of each category, ordered by sequence number.
+        forgotten: maps each worker instance to a transaction number (epoch). The log may
+            have dropped the instance's transactions up to that number, and a late report
+            cannot reopen them.
     """
 
     scope: str
@@ -376,9 +389,10 @@ class AppTxnLogState:
         self._mark_epochs_pruned(incarnation, commit_epoch)
 
     def _mark_epochs_pruned(self, incarnation: str, commit_epoch: int) -> None:
-        """Record that a worker instance's transactions up to ``commit_epoch`` have ended.
+        """Remember that a worker instance's transactions up to ``commit_epoch`` have ended.
 
-        A late report can then no longer reopen these transactions.
+        The log eventually drops its entries for ended transactions. Without this mark, a
+        delayed report about such a transaction would look new, and would reopen it.
         """
         last = self.forgotten.pop(incarnation, -1)
         self.forgotten[incarnation] = max(last, commit_epoch)
@@ -422,7 +436,11 @@ class AppTxnLogState:
         return outcome
 
     def _is_stale_offset(self, known: OffsetEntry, report: OffsetsMoved, offset: int) -> bool:
-        """Return whether the reported ``offset`` is older than the entry ``known``."""
+        """Return whether ``report`` is outdated, so that its ``offset`` must be ignored.
+
+        Reports can arrive out of order. ``known`` is the offset that is currently recorded for the
+        same partition.
+        """
         if known.incarnation == report.incarnation:
             return report.commit_epoch < known.commit_epoch
         # Only a reset lowers offsets, and no worker runs during a reset. So while the known

@@ -474,9 +474,10 @@ class TxnLogStateMachine:
         return CommandResults(outcomes)
 
     def _get_app_state_for_update(self, scope: str, name: str) -> AppTxnLogState | None:
-        """Return an application's state, safe to modify, creating it if needed.
+        """Return an application's state for the caller to modify, creating it if needed.
 
-        Return None if the log cannot hold another application.
+        If a snapshot still uses the state, it is first replaced with a copy. Return None if the
+        application is new and the log already holds the maximum number of applications.
         """
         apps = self._state.apps
         app_state = apps.get(scope)

@@ -48,17 +48,18 @@ class _PartitionCallQueue:
 
     Fields:
         uncommitted: the offsets of all uncommitted records, in order.
-        completed: maps the offset of each record that needs no further call to the size of its
-            result.
+        completed: the size of the result for each record that needs no further call, by
+            offset.
         size_bytes: the total size of the results in ``completed``.
         ready: a heap of the offsets whose calls may start.
-        keys: maps the offset of each unfinished record to its key. It is used only if calls are
+        keys: the key of each unfinished record, by offset. It is used only if calls are
             ordered by key.
-        waiting_by_key: maps each key to the offsets that wait for the key's current call.
-        batch_limits: maps an offset to a reduced batch size for its next call.
+        waiting_by_key: for each key, the offsets that wait for the key's current call.
+        batch_limits: for each record whose call failed, by offset, the most records that the
+            retry may batch together.
         running: the number of calls in flight.
-        urgent_offset: the offset of the record that the agent is waiting for. Its call may exceed
-            the memory budget.
+        urgent_offset: the offset of the record that the agent is waiting for. This record's
+            call may start even if the memory budget is used up.
     """
 
     uncommitted: deque[int] = field(default_factory=deque[int])
@@ -163,7 +164,7 @@ class AsyncCallScheduler:
     def mark_record_completed(self, partition: Partition, offset: int, size_bytes: int = 0) -> None:
         """Mark a record's async call as complete, so that the agent can receive the record.
 
-        The result's size, ``size_bytes``, is deducted from the memory budget.
+        ``size_bytes`` is the size of the call's result, which counts against the memory budget.
         """
         calls = self._partitions[partition]
         calls.completed[offset] = size_bytes
@@ -198,15 +199,19 @@ class AsyncCallScheduler:
         return [*self._ready_partitions] if self.running < self._concurrency else []
 
     def exempt_record_from_memory_budget(self, partition: Partition, offset: int) -> None:
-        """Allow a record's call to exceed the memory budget, because its agent waits for it."""
+        """Let a record's async call start even if the memory budget is used up.
+
+        Use this for the record that the agent is waiting for. The agent cannot continue
+        until that call has finished.
+        """
         calls = self._partitions.get(partition)
         if calls is not None:
             calls.urgent_offset = offset
 
     def schedule_retry(self, partition: Partition, offset: int, together: int) -> None:
-        """Queue a record again after its async call has failed.
+        """Queue the record at ``offset`` for another async call, after its call has failed.
 
-        ``together`` limits the batch size of the next call.
+        ``together`` is the maximum number of records in that call.
         """
         self._partitions[partition].batch_limits[offset] = together
         self._mark_record_ready_for_call(partition, offset)

@@ -81,9 +81,11 @@ class RepeatedFailureTracker:
         """
 
     def count_exhausted_record(self, agent: str, cause: str) -> None:
-        """Count a record that has used up all its retries.
+        """Count a record on which ``agent`` has used up all its retries.
 
-        ``cause`` identifies the failure. It is an empty string if the failure may be transient.
+        The agent's count starts over if ``cause`` differs from the cause of its previous failure.
+        Pass an empty ``cause`` if the failure may be transient, so that it is never taken for
+        permanent.
         """
         known, count = self._counts.get(agent, ("", 0))
         self._counts[agent] = cause, count + 1 if cause == known else 1
@@ -93,11 +95,14 @@ class RepeatedFailureTracker:
         self._counts.pop(agent, None)
 
     def is_permanent(self, agent: str, cause: str, offset: int) -> bool:
-        """Return whether a record's failure seems permanent, so that it should not be retried.
+        """Return whether to skip a record's retries, because its failure seems permanent.
 
-        A failure seems permanent after ``PERMANENT_AFTER_FAILURES`` records in a row have failed
-        with the same ``cause``. For a small sample of offsets, the result is always False, so those
-        records are still retried.
+        A failure seems permanent if ``PERMANENT_AFTER_FAILURES`` records in a row have used up
+        their retries in this agent, all with this ``cause``. An empty ``cause`` never counts as
+        permanent.
+
+        A small sample of records, chosen by ``offset``, is retried anyway. The sample shows
+        whether retries have begun to succeed again.
         """
         known, count = self._counts.get(agent, ("", 0))
         return (
@@ -109,9 +114,10 @@ class RepeatedFailureTracker:
 
 
 def is_sampled_for_retries(offset: int) -> bool:
-    """Return whether a record is retried even if its failure seems permanent.
+    """Return whether the record at ``offset`` is retried even if its failure seems permanent.
 
-    The result depends only on the offset, so an abort does not change the sample.
+    One in `PROBE_ONE_IN` records is chosen, to find out whether retries have begun to succeed
+    again. The choice depends only on the offset, so it is the same after an abort.
     """
     return offset * _HASH_MULTIPLIER % 2**32 * PROBE_ONE_IN < 2**32
 
@@ -176,10 +182,11 @@ class ApplyFailureActionNow(Struct, frozen=True):
 
 
 class AbortAndRetry(Struct, frozen=True):
-    """The decision to abort the transaction after a record failed, and to process it again.
+    """The decision to abort the transaction after a record failed, and to retry the record.
 
-    The record's partition is paused for ``after_s`` seconds before the retry. If ``stop_message``
-    is set, the worker exits with that message after the abort, and does not retry.
+    The record's partition is paused for ``after_s`` seconds before the retry. If
+    ``stop_message`` is set, there is no retry: the worker exits with that message after the
+    abort.
     """
 
     after_s: float = 0.0
@@ -187,14 +194,17 @@ class AbortAndRetry(Struct, frozen=True):
 
 
 class ReadUntilSuspectRecord(Struct, frozen=True):
-    """A plan to process a partition up to a possibly failing record, and to commit before it.
+    """A plan to process a partition up to a suspect record, and to commit just before it.
+
+    A *suspect* is a record that may have caused a failure. The records before the suspect are
+    committed first, so that the suspect can then be retried in a transaction of its own.
 
     Fields:
-        partition: The partition that holds the record.
-        offset: The offset of the record. If no record has this offset, the worker commits before
+        partition: The partition that holds the suspect.
+        offset: The suspect's offset. If no record has this offset, the worker commits before
             the next existing record.
-        held: The other partitions that have possibly failing records. They stay paused, because
-            their records would abort the transaction again. All remaining partitions are read
+        held: The other partitions that have suspects. They stay paused, because their
+            suspects would abort the transaction again. All remaining partitions are read
             normally.
     """
 
@@ -206,8 +216,9 @@ class ReadUntilSuspectRecord(Struct, frozen=True):
 class CommitAttemptCountBeforeRetry(Struct, frozen=True):
     """Commit an increased attempt count before retrying a possible poison pill.
 
-    The count is stored in the offset metadata, so it survives a crash. No record is delivered
-    before this commit.
+    The retry may crash the worker. The count is therefore committed first, in the offset
+    metadata, where the next worker finds it. No record is delivered until that commit is
+    done.
     """
 
     partition: Partition
@@ -219,9 +230,10 @@ class ProcessRecordsInOwnEpoch(Struct, frozen=True):
     Fields:
         partition: The partition to read.
         records: The number of records to process before the commit.
-        is_recorded: Whether the record may crash the process, and this attempt is already counted
-            in the committed offset's metadata. Such an attempt must run immediately. Otherwise an
-            unrelated crash would be blamed on the record.
+        is_recorded: Whether this attempt is already counted in the metadata of the committed
+            offset. That is done in advance for a record that may crash the process. The
+            attempt must then run immediately, or an unrelated crash would be blamed on the
+            record.
     """
 
     partition: Partition
@@ -234,8 +246,8 @@ class PauseSuspectPartitions(Struct, frozen=True):
 
     Fields:
         partitions: the partitions to pause.
-        awaited: the paused partitions for which no record has been fetched yet. A new plan is made
-            when such a partition receives a record.
+        awaited: the paused partitions whose next record the policy is waiting for. When such a
+            record arrives, the transaction ends and a new plan is made.
     """
 
     partitions: frozenset[Partition]
@@ -252,10 +264,11 @@ IsolationPlan = (
 
 
 class _IsAttemptCountCommitted(Enum):
-    """Shows if the next attempt to process a record is already counted in Kafka: YES or NO.
+    """Whether Kafka's count of a record's attempts already includes the next attempt.
 
-    The count is stored in the offset metadata. It is committed in advance if the record may crash
-    the process (a poison pill).
+    A record that may crash the process (a poison pill) cannot have its attempt counted
+    afterwards. So the worker first commits the increased count in the offset metadata, and
+    only then processes the record.
     """
 
     NO = auto()
@@ -263,9 +276,10 @@ class _IsAttemptCountCommitted(Enum):
 
 
 class _FailingOffsetRange(Struct):
-    """A range of offsets that contains a failing record.
+    """A range of offsets that is known to contain a failing record.
 
-    The range is processed apart from other records. It may consist of a single record.
+    The range is processed in separate transactions, with fewer records after each failure,
+    until the failing record is alone. A range may consist of a single record.
     """
 
     offset: Offset
@@ -302,7 +316,7 @@ class _FailingOffsetRange(Struct):
     """
 
     def is_isolated_record(self, offset: Offset) -> bool:
-        """Return whether the record at ``offset`` is the next one to be tried alone."""
+        """Return whether this range is retried record by record, and ``offset`` is next."""
         return self.records == 1 and offset in {self.offset, self.first}
 
 
@@ -331,8 +345,10 @@ A crash does not show which agent caused it.
 class FailurePolicy:
     """Tracks the failed records of one worker, and decides how they are retried or isolated.
 
-    To isolate a record means to process it in a transaction of its own. The worker updates both
-    arguments when it starts, because settings may change until then.
+    To isolate a record means to process it in a transaction of its own.
+
+    The application's settings can still change after this object is created. So the worker
+    updates the attributes ``options`` and ``default`` when it starts.
 
     Args:
         options: maps each agent's name to its error policy.
@@ -365,16 +381,20 @@ class FailurePolicy:
     def has_no_pending_failures(self) -> bool:
         """Whether error handling has nothing left to do.
 
-        The value is True if all failed records are committed, and no partition is read in small
-        transactions after crashes.
+        This requires two things:
+
+        - The offsets of all failed records are committed.
+        - No partition is still being read in small transactions, as happens after repeated
+          worker crashes.
         """
         return not (self._suspects or self._slow_starts or self._exhausted)
 
     @property
     def partitions_with_failing_records(self) -> frozenset[Partition]:
-        """The partitions that error handling is currently tracking.
+        """The partitions whose records need special handling because of failures.
 
-        Such a partition has a failing record, or is read in small transactions after crashes.
+        Such a partition either has a failing record, or is being read in small transactions
+        because the worker has crashed.
         """
         return frozenset(self._suspects.keys() | self._slow_starts.keys())
 
@@ -404,7 +424,15 @@ class FailurePolicy:
     def on_commit(
         self, offsets: Mapping[Partition, Offset], attempts: Mapping[Partition, int]
     ) -> None:
-        """Forget the failed records that are now committed, and update the attempt counts."""
+        """Update the failure tracking after a commit.
+
+        Failed records below the committed offsets are forgotten. A partition in slow start gets a
+        higher record limit if its offset has advanced.
+
+        Args:
+            offsets: The committed offset of each partition that this worker owns.
+            attempts: The poison-pill attempt count in each partition's committed offset metadata.
+        """
         self._forget_unowned_partitions(offsets)
         for partition, exhausted in list(self._exhausted.items()):
             for offset in [each for each in exhausted if each < offsets[partition]]:
@@ -432,9 +460,11 @@ class FailurePolicy:
                 del self._slow_starts[partition]
 
     def _forget_unowned_partitions(self, committed: Mapping[Partition, Offset]) -> None:
-        """Discard the failure state of all partitions that are missing from ``committed``.
+        """Discard the failure state of the partitions that this worker does not own.
 
-        Their takeover failed. A later takeover reads their attempt counts from Kafka again.
+        ``committed`` lists the owned partitions. Failure state can exist for another partition if
+        the worker began to take it over, and the takeover failed. Nothing is lost: the next
+        takeover reads the partition's attempt counts from Kafka again.
         """
         known = self._suspects.keys() | self._slow_starts.keys() | self._exhausted.keys()
         self.forget_partitions(known - committed.keys())
@@ -488,22 +518,24 @@ class FailurePolicy:
         return self._handle_single_failure(failure, options)
 
     def isolate_possibly_failing_record(self, failure: RecordFailure) -> None:
-        """Arrange for a record to be processed alone, without counting a failed attempt.
+        """Arrange for a suspected record to be retried alone, without using up a retry.
 
-        The attempt is not counted, because another record may have caused the failure.
+        Use this when another record may be the real cause of the failure, for example when a
+        sink rejects a row.
         """
         self._isolate_record(failure)
 
     def handle_failure_without_side_effects(
         self, failure: RecordFailure, tried: int
     ) -> ApplyFailureActionNow | AbortAndRetry:
-        """Decide how to react to a failed record that has not sent or written anything.
+        """Decide what to do with a record that failed before its agent sent or wrote anything.
 
         ``tried`` is the number of times that the record has failed.
 
         Returns:
             `ApplyFailureActionNow` to dead-letter or skip the record when the agent reaches it.
-            `AbortAndRetry` to retry or stop; this retry needs no abort, despite the name.
+            `AbortAndRetry` to retry the record or stop the worker. Despite the name, the retry
+            needs no abort, because there is nothing to undo.
         """
         options = self.get_options(failure.agent)
         if self.get_action_if_not_retried(failure) is None and tried <= options.retries_max:
@@ -523,10 +555,12 @@ class FailurePolicy:
         exhausted.setdefault(failure.offset, set()).add(failure.agent)
 
     def get_action_if_not_retried(self, failure: RecordFailure) -> OnRetriesExhausted | None:
-        """Return the action (dead-letter or skip) for a failed record that gets no retry.
+        """Return the action (dead-letter or skip) to apply to a failed record without a retry.
 
-        Return None if the record will be retried, or will stop the worker. A caller that applies
-        the action immediately must call `on_action_applied`.
+        A record gets no retry if retries are disabled, or if the failure is considered permanent.
+        Return None if the record should be retried, or if the policy is to stop the worker.
+
+        A caller that applies the action immediately must also call `on_action_applied`.
         """
         options = self.get_options(failure.agent)
         is_permanent = (
@@ -580,10 +614,12 @@ class FailurePolicy:
     def get_failure_action(
         self, partition: Partition, offset: Offset, agent: str
     ) -> OnRetriesExhausted | None:
-        """Return the ``on_error`` action to apply if ``agent`` has used up its retries on a record.
+        """Return the ``on_error`` action for a record on which ``agent`` has no retries left.
 
-        Otherwise return None, and the agent may receive the record. STOP is returned only for
-        records that crashed the process.
+        Return None if the agent may still receive the record.
+
+        The result is STOP only for a record that crashed the process. If the agent raised an
+        exception instead, STOP was already applied when its last attempt failed.
         """
         options = self.get_options(agent)
         if agent in self.get_exhausted_records(partition).get(offset, ()):
@@ -595,10 +631,13 @@ class FailurePolicy:
         return None
 
     def get_isolation_end_offset(self, partition: Partition) -> Offset | None:
-        """Return the end of the partition's first offset range that contains a failing record.
+        """Return the offset at which the retry of a failed batch must stop, or None.
 
-        Return None if there is no such range. A retry of the range must not read past this offset.
-        Otherwise a failure of a later record would be blamed on the range.
+        After a batch fails, its range of offsets is retried to find the failing record. The
+        retry must not read past the range, or the failure of a later record would be blamed on
+        the range.
+
+        The result is the end of the partition's first such range. It is None if there is none.
         """
         suspects = self._suspects.get(partition)
         return suspects[0].end_offset if suspects else None
@@ -606,8 +645,8 @@ class FailurePolicy:
     def count_failed_attempts(self, partition: Partition, offset: Offset) -> int | None:
         """Return how often a record has failed when it was processed alone.
 
-        The result is the highest count of any agent. Return None if the record is not being
-        isolated.
+        Failures are counted per agent, and the result is the highest of these counts. Return
+        None if ``offset`` is not in a range that is suspected of containing a failing record.
         """
         for suspect in self._suspects.get(partition, ()):
             if suspect.offset <= offset < suspect.end_offset:
@@ -620,14 +659,18 @@ class FailurePolicy:
         next_offsets: Mapping[Partition, Offset],
         waiting: frozenset[Partition] = frozenset(),
     ) -> IsolationPlan | None:
-        """Decide what the next transaction may read, so that failing records are tried alone.
+        """Decide what the next transaction may read, so that a failing record is retried alone.
 
-        Call this when record delivery resumes. None means that all partitions may be read normally.
+        If a record is alone in its transaction, another failure or a crash shows that this record
+        is the cause. Call this method when record delivery resumes.
 
         Args:
             committed: the committed offset of each partition.
             next_offsets: the offset of each partition's first unread record, if it has one.
             waiting: the partitions that are still in their retry delay.
+
+        Returns:
+            The plan, or None if all partitions may be read normally.
         """
         self._forget_unowned_partitions(committed)
         held = self.partitions_with_failing_records
@@ -665,8 +708,9 @@ class FailurePolicy:
     def _sort_failing_ranges_for_retry(self) -> list[tuple[Partition, _FailingOffsetRange]]:
         """Return the first failing offset range of each partition, in the order to retry them.
 
-        A range goes first if its next attempt is already counted in Kafka's offset metadata.
-        Otherwise, ranges with fewer failed attempts go first.
+        If a record may crash the process, its next attempt is counted in advance, in Kafka's
+        offset metadata. Such ranges come first, because a crash caused by any other record would
+        count against them. Apart from that, ranges with fewer failed attempts come first.
         """
         firsts = [(partition, suspects[0]) for partition, suspects in self._suspects.items()]
         return sorted(

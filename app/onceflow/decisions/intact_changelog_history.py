@@ -1,23 +1,24 @@
-"""Finds how far back a table's past state can still be rebuilt from a compacted changelog.
+"""Finds how far back a table's past state can be rebuilt from a compacted changelog.
 
-The module inspects the records themselves. The topic's settings are no proof, because
-``min.compaction.lag.ms`` may have been lower in the past.
+Suppose that a key was written at offsets 10 and 50. Once compaction removes the record at
+offset 10, the table's state at offset 30 is lost.
 
-The state at offset N is lost only if compaction removed a record before N because of a newer record
-after N. Two facts limit where that can have happened:
+The topic's settings cannot prove that this has not happened, because
+``min.compaction.lag.ms`` may have been lower in the past. So this module inspects the
+records themselves, and relies on two facts:
 
-- Kafka compacts a prefix of the log, and leaves at most one record per key there. So compaction has
-  not reached the first record whose key occurs for the second time.
-- A removed record leaves a gap in the offsets. A log without gaps has lost nothing.
+- A removed record leaves a gap in the offsets. Nothing is missing before the first gap.
+- Kafka compacts a prefix of the log, and leaves at most one record per key there. So the
+  first record that repeats a key has not been compacted, and neither has any later record.
 
-The range between the first gap and the first repeated key is uncertain. Any record in it may have
-replaced an earlier value, because a new key looks the same as a key whose earlier value was
-removed. Any gap in it may be a removed tombstone. So the history is known to be intact only after
-the last record or gap in that range.
+The range between the first gap and the first repeated key is uncertain. Any record in it
+may have replaced an older value that is now gone, and any gap may be a removed tombstone.
+The history is known to be intact only after the last record or gap in that range.
 
-Kafka's transaction markers also take offsets, and clients do not see them. A gap of one offset is
-therefore assumed to be a marker. The exception is a gap between two records with almost the same
-timestamp. Such records belong to one transaction, so no marker can lie between them.
+Not every gap is a removed record: Kafka's transaction markers also take an offset each,
+and clients do not see them. A gap of one offset is therefore assumed to be a marker,
+unless the records around it have almost the same timestamp. Such records belong to one
+transaction, so no marker can lie between them.
 """
 
 from __future__ import annotations
@@ -64,11 +65,14 @@ def find_intact_history_start(
 ) -> IntactHistoryStart:
     """Return the earliest point to which a table can be restored from a compacted changelog.
 
+    Compaction removes old values, so the table's state before that point may be lost. The
+    module docstring explains how the point is found.
+
     Args:
-        entries: all records from the start of the partition, including aborted records. They are
-            read only up to the first repeated key.
+        entries: the records of one changelog partition from its start, including aborted
+            records. Iteration stops at the first key that occurs for the second time.
         end: the partition's high watermark.
-        is_wanted: returns whether the caller needs the history of a key.
+        is_wanted: takes a key, and returns whether the caller needs the history of that key.
     """
     horizon, has_holes = IntactHistoryStart(0, 0), False
     keys: set[int] = set()
@@ -89,9 +93,11 @@ def find_intact_history_start(
 
 
 def _has_missing_records_before(last: ChangelogEntry | None, entry: ChangelogEntry) -> bool:
-    """Return whether the offset gap before ``entry`` shows that records were removed.
+    """Return whether the offset gap from ``last`` to ``entry`` shows that records were removed.
 
-    A gap that a Kafka transaction marker can explain does not count.
+    A transaction marker takes one offset, so a gap of one offset between two transactions is
+    normal. Any other gap counts. If ``last`` is None, the gap is measured from offset 0, and
+    any gap counts.
     """
     if last is None:
         return entry.offset > 0

@@ -71,11 +71,14 @@ def find_progress_mismatch(progress: Progress | None, log: OutboxPartitionBounds
 
 
 def split_around_rejected_message(count: int, culprit: int | None) -> list[range]:
-    """Split a rejected batch into index ranges to retry in order, isolating the bad message.
+    """Split a batch that a sink rejected into smaller batches, to isolate the bad message.
+
+    Return the index ranges of the smaller batches, in the order in which to retry them. If
+    the bad message is known, it gets a range of its own. Otherwise the batch is halved.
 
     Args:
         count: the number of messages in the batch, at least two.
-        culprit: the index of the rejected message; None if unknown.
+        culprit: the index of the bad message; None if unknown.
     """
     cuts = [0, count // 2, count] if culprit is None else sorted({0, culprit, culprit + 1, count})
     return [range(start, stop) for start, stop in pairwise(cuts)]

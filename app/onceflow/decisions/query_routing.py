@@ -129,8 +129,9 @@ def evaluate_partition_ownership(
         marker: The metadata of the partition's committed offset, which names the owner. It must
             have been read after the query arrived, while no transaction was open for the partition.
         own: The id of this worker instance.
-        current_epoch: The number of the worker's latest transaction. Only this transaction can be
-            committed without being in the state store yet.
+        current_epoch: The number of the worker's latest transaction. This transaction may be
+            committed in Kafka but not yet applied to the state store. All earlier commits have
+            been applied.
     """
     if marker is None or marker.released is not PartitionReleaseState.HELD:
         return PartitionOwnershipStatus.UNOWNED

@@ -53,9 +53,11 @@ class ReplayCheckpoint(NamedTuple):
         program: A fingerprint of the application's code.
         topics: Maps each topic that the application uses to its id and partition count.
         offsets: The committed offset of each of the worker's input partitions.
-        tables: The changelog offsets that mark the tables' state at this moment.
+        tables: Maps each changelog partition to the offset that it had reached. Restoring up to
+            these offsets gives the tables as they were at this moment.
         reached: The watermarks of the worker's tables.
-        steps: One step for each transaction since the worker's previous checkpoint.
+        steps: How the offsets and watermarks advanced since the worker's previous checkpoint, with
+            one step per transaction.
     """
 
     at_ms: int
@@ -152,10 +154,14 @@ def _decode_offsets(rows: Iterable[Any]) -> dict[Partition, int]:
 class ReplayStartPosition(NamedTuple):
     """The offsets and watermarks from which a point-in-time replay starts.
 
-    Each partition's values come from its last checkpoint before the requested start time.
+    For each partition, they come from the last checkpoint at or before the requested start
+    time. Different partitions may therefore use different checkpoints.
 
     Fields:
-        at_ms: The time of the oldest checkpoint that was used.
+        at_ms: The time of the oldest of these checkpoints.
+        offsets: The offset of each input partition.
+        tables: The changelog offsets that mark the state of the tables.
+        reached: The watermarks of the tables, by task.
     """
 
     at_ms: int
@@ -169,8 +175,8 @@ def find_replay_start(
 ) -> ReplayStartPosition:
     """Return the offsets and watermarks at which to start a replay from ``timestamp_ms``.
 
-    Each partition uses its last checkpoint at or before that time. The checkpoint may be about 30 s
-    older.
+    Each partition starts at its last checkpoint at or before that time. The replay may
+    therefore begin about 30 s earlier than requested.
     """
     offsets, tables = dict[Partition, int](), dict[Partition, int]()
     reached: dict[TaskId, Mapping[frozenset[str], int]] = {}
@@ -195,8 +201,8 @@ def plan_replay_steps(
 ) -> Iterator[ReplayStep]:
     """Yield the steps of a point-in-time replay from ``start`` to ``until_ms``, in time order.
 
-    A step holds the offsets and watermarks to advance to. If it advances any watermark of a task,
-    it includes all watermarks of that task.
+    Each step holds the offsets and watermarks that the replay advances to next. A task can
+    have several watermarks. If one of them advances, the step lists all of them.
     """
     steps = [
         step
@@ -248,7 +254,8 @@ def latest_compatible_checkpoints(
 ) -> Sequence[ReplayCheckpoint]:
     """Return the newest checkpoints that a replay can use together, oldest first.
 
-    These are the checkpoints since the application was last reset, or its code or topics changed.
+    A replay cannot cross a reset of the application, or a change of its code or topics. So only the
+    checkpoints after the most recent such event are returned.
     """
     found = sorted(checkpoints, key=_time_sort_key, reverse=True)
     topics, later = dict[str, tuple[str, int]](), dict[Partition, int]()
@@ -271,9 +278,12 @@ def find_time_of_offset(
     partition: Partition,
     offset: int,
 ) -> int | None:
-    """Return the time of the first checkpoint that reached ``offset``, or None.
+    """Return the time in ms of the first checkpoint at or past ``offset`` in ``partition``.
 
-    ``positions_of`` selects a checkpoint's offsets, such as its input or changelog offsets.
+    Return None if no checkpoint has got that far.
+
+    A checkpoint records both input offsets and changelog offsets. ``positions_of`` takes a
+    checkpoint and returns the offsets to compare.
     """
     times_ms = (
         checkpoint.at_ms
@@ -286,10 +296,14 @@ def find_time_of_offset(
 def find_checkpoint_gap_range(
     checkpoints: Iterable[ReplayCheckpoint], from_ms: int, until_ms: int
 ) -> tuple[int, int] | None:
-    """Return one time range that covers all gaps in the replay checkpoints, or None.
+    """Return the time range in which the replay checkpoints lack commits, or None.
 
-    In a *gap*, offsets advanced but the checkpoints contain no transactions. Only gaps that overlap
-    the period from ``from_ms`` to ``until_ms`` are considered.
+    A checkpoint normally lists each transaction since the previous checkpoint. There is a
+    *gap* if a partition's offset advanced between two checkpoints, but no listed transaction
+    accounts for it. This can happen when a worker crashes.
+
+    Only gaps that overlap the period from ``from_ms`` to ``until_ms`` count. The result runs
+    from the start of the first gap to the end of the last gap, in milliseconds.
     """
     last: dict[Partition, ReplayCheckpoint] = {}
     gaps: list[tuple[int, int]] = []

@@ -65,11 +65,19 @@ class RescaledTopic:
     first: int
 
     def matches_topic(self, topic_id: str, partition_count: int) -> bool:
-        """Return whether the arguments equal this topic's id and its new partition count."""
+        """Return whether a topic in Kafka is still as the rescale left it.
+
+        That is the case if ``topic_id`` is the same, and ``partition_count`` is the count after
+        the rescale.
+        """
         return is_same_topic(self.topic_id, topic_id) and self.count == partition_count
 
     def resolve_correct_partition(self, number: int, chosen: int) -> int:
         """Return the partition in which a record belongs after the rescale.
+
+        A producer that still uses an old partition count can put a record in the wrong
+        partition. Such a record belongs in ``chosen``. If no old count explains where the
+        record is, its producer picked the partition on purpose, and the record stays there.
 
         Args:
             number: The partition that the record is in.
@@ -126,10 +134,10 @@ class RescaleState:
 
     @property
     def old_partition_counts_in_use(self) -> dict[str, int]:
-        """The old partition count of each rescaled topic, while workers still use that count.
+        """Maps each rescaled topic to its old partition count, if workers still use that count.
 
-        Workers do so in the ``SETTLING`` stage: partitions were added, but are not read yet. In
-        other stages, the dict is empty.
+        That is the case only in the ``SETTLING`` stage, when the new partitions exist but workers
+        do not read them yet. In all other stages, the dict is empty.
         """
         is_settling = self.stage is RescaleStage.SETTLING
         return {name: each.before for name, each in self.topics.items() if is_settling}
@@ -156,18 +164,20 @@ class RescaleState:
         return replace(self, copied={**self.copied, partition: copied})
 
     def with_entries_moved_back(self, partition: Partition) -> RescaleState:
-        """Return a copy that notes that the table entries of ``partition`` were moved back.
+        """Return a copy of this state that marks ``partition`` as having its entries back.
 
-        This is a step in undoing a rescale. Duplicates of the entries may still remain in the new
-        partitions.
+        Undoing a rescale copies the table entries from the new partitions back to the old
+        ``partition``. It deletes them from the new partitions afterwards, so duplicates may
+        still exist there.
         """
         at = self.copied[partition]._replace(position=_NOTHING_COPIED, is_cleaned=False)
         return replace(self, copied={**self.copied, partition: at})
 
     def without_copy_progress(self, partition: Partition) -> RescaleState:
-        """Return a new state from which the copy progress of ``partition`` is removed.
+        """Return a new state that has no copy progress for ``partition``.
 
-        Call this method only when no other partition holds copies of this partition's entries.
+        This is the last step in undoing the move of one partition's table entries. First delete
+        the copies of those entries from the new partitions.
         """
         copied = {each: at for each, at in self.copied.items() if each != partition}
         return replace(self, copied=copied)
@@ -202,7 +212,8 @@ def used_partition_counts(
 ) -> dict[str, int]:
     """Return how many partitions of each topic the application uses.
 
-    Partitions that were added with Kafka's tools, instead of a rescale, do not count.
+    This may be fewer than the topic has. If someone adds partitions with Kafka's own tools,
+    the application does not use them until it is rescaled.
 
     Args:
         counts: The partition count of each topic in Kafka.
@@ -228,7 +239,9 @@ def used_partition_counts(
 def check_rescale_factor(topic: str, before: int, count: int, present: int) -> None:
     """Raise `ConfigError` if ``topic`` cannot be rescaled to ``count`` partitions.
 
-    ``before`` is the partition count that the application uses. ``present`` is the count in Kafka.
+    ``count`` must be a larger multiple of ``before``, the partition count that the
+    application uses now. It must also be at least ``present``, the topic's partition count in
+    Kafka, because Kafka cannot remove partitions.
     """
     if count > before and count % before == 0 and count >= present:
         return
@@ -261,12 +274,14 @@ checked keys pass by coincidence must be at most one in a million.
 class KeyPartitioningChecker:
     """Checks that each table entry is stored in the partition that its key hashes to.
 
-    The hash depends on the key's encoding, such as with or without JSON quotes. So the checker
-    tries every encoding in ``forms``, and rules out those that fail.
+    The hash depends on how the key is encoded in a record, for example with or without JSON
+    quotes. The checker therefore starts with all candidate encodings (``forms``). It rules
+    out an encoding as soon as that encoding hashes a key to the wrong partition.
 
     Fields:
         rows: The number of changelog records checked. A key may have several records.
-        counterexamples: Maps each ruled-out encoding to a (partition, key) on which it failed.
+        counterexamples: Maps each ruled-out encoding to the (partition, key) that ruled it
+            out.
     """
 
     def __init__(self, forms: Sequence[str], before: int) -> None:
@@ -278,7 +293,11 @@ class KeyPartitioningChecker:
 
     @property
     def forms(self) -> list[str]:
-        """The record key encodings that fit all table entries checked so far."""
+        """The key encodings that have not been ruled out.
+
+        With each of these encodings, every key checked so far hashes to the partition in which it
+        is stored.
+        """
         return [each for each in self._forms if each not in self.counterexamples]
 
     def check_key_partitions(
@@ -286,8 +305,11 @@ class KeyPartitioningChecker:
     ) -> None:
         """Rule out the key encoding ``form`` if it hashes any of ``keys`` to the wrong partition.
 
-        The keys are stored in partition ``number``. ``chosen`` holds the partition that each key
-        hashes to with this encoding.
+        Args:
+            form: The key encoding to test.
+            number: The partition in which all of ``keys`` are stored.
+            keys: The keys to test.
+            chosen: For each key, the partition that it hashes to when encoded with ``form``.
         """
         if len(self._seen) < _KEYS_COUNTED:
             self._seen.update(keys[:_KEYS_COUNTED])
@@ -298,10 +320,10 @@ class KeyPartitioningChecker:
 
     @property
     def has_checked_enough_keys(self) -> bool:
-        """Whether enough keys were checked to rule out that they all passed by coincidence.
+        """Whether so many keys were checked that a wrong key encoding would have been noticed.
 
-        A key passes if it is in the partition that it hashes to. As a special case, the value is
-        true if there were no keys to check.
+        With a wrong encoding, a few keys may still hash to the right partition by chance. The
+        value is also true if there were no keys to check.
         """
         return not self._seen or len(self._seen) * log(self._before) >= _CERTAINTY_LOG_ODDS
 

@@ -61,7 +61,9 @@ class WaitCause(Enum):
 
 
 class WaitingItemStatus(NamedTuple):
-    """The position of one item of pending work, and the reason why the item is waiting.
+    """The progress of one item of pending work, and the reason why the item is waiting.
+
+    An item is, for example, a partition with unprocessed records, or the worker's pending sends.
 
     Fields:
         position: Any value that changes when the item makes progress.
@@ -82,9 +84,10 @@ class StalledItem(NamedTuple, Generic[ItemT]):
 
 @dataclass(slots=True)
 class _StallTimer:
-    """Measures how long a waiting item has made no progress.
+    """Measures how long one item of pending work has been stuck at ``position``.
 
-    ``stalled_s`` is the total time. ``unexplained_s`` is the part that has no known cause.
+    ``stalled_s`` is the time without progress, not counting intended waits, such as an agent
+    collecting a batch. ``unexplained_s`` is the part of that time with no known cause.
     """
 
     position: object
@@ -93,9 +96,10 @@ class _StallTimer:
 
 
 def compute_stall_timeout_s(record_bound_s: float, retries_max: int) -> float:
-    """Return how long pending work may wait before it counts as stalled.
+    """Return how many seconds work may make no progress before it counts as stalled.
 
-    ``record_bound_s`` is the processing timeout of one record.
+    One record may use its whole processing timeout, ``record_bound_s``, on every attempt. The
+    result allows for that, with at most `TRIES_MAX` retries, and adds `SLACK_S`.
     """
     # A record may use its whole timeout in each retry and in two more transactions: the first
     # attempt, and the one in which the error policy handles it.
@@ -112,9 +116,11 @@ class StallDetector(Generic[ItemT]):
     def check_for_stall(
         self, now_s: float, waiting: Mapping[ItemT, WaitingItemStatus], timeout_s: float
     ) -> StalledItem[ItemT] | None:
-        """Update how long each item has made no progress, and return the worst stalled item.
+        """Update the stall timers of the ``waiting`` items, and return a stalled item, if any.
 
-        Return None if no item has reached ``timeout_s``.
+        An item of pending work is stalled once it has made no progress for ``timeout_s``. If
+        several items are stalled, prefer one that requires the worker to exit. Otherwise return
+        the item that has been stalled the longest.
         """
         passed_s = 0.0 if self._checked_s is None else min(now_s - self._checked_s, CHECK_GAP_S_MAX)
         self._checked_s = now_s

@@ -1,14 +1,15 @@
 """Decides how long a record waits for a table to catch up before its agent receives it.
 
-An agent requests this wait with ``@app.agent(orders, after=[prices], wait=5)``. Here the table
-``prices`` is filled from a topic.
+Take ``@app.agent(orders, after=[prices], wait=5)``, where the table ``prices`` is filled
+from a topic. An order is delivered to the agent as soon as one of these is true:
 
-A record is delivered once the table has read its topic up to the record's time. The record is also
-delivered once the table has read every change that existed when the record arrived, or once the
-wait times out.
+- The table has read its topic up to the order's event time.
+- The table has read every change that existed when the order arrived.
+- The order has waited for 5 seconds.
 
-The timeout does not apply until the table has read everything that its topic held when the worker
-started. Until then, a lookup in the incomplete table would be wrong.
+After a worker starts, the table must first read everything that its topic held at that
+start. Until then, even the timeout delivers no order, because a lookup in the incomplete
+table would be wrong.
 """
 
 from __future__ import annotations
@@ -42,14 +43,17 @@ class TableReadProgress(NamedTuple):
 def count_deliverable_records(
     times_ms: Sequence[int], tables: Iterable[TableReadProgress], *, has_waited: bool
 ) -> int:
-    """Return how many queued records an agent may receive now, counted from the first.
+    """Return how many records from the front of its queue an agent may receive now.
 
-    The agent's ``after=`` option makes its records wait until the listed tables have caught up.
+    An agent's ``after=`` option lists tables that must catch up before the agent receives a
+    record. A table has caught up if it has read up to the record's event time, or has read all
+    changes that existed when the record arrived.
 
     Args:
         times_ms: The event times of the queued records.
-        tables: How far each of these tables has read its own topic.
-        has_waited: Whether the wait has timed out.
+        tables: How far each listed table has read its own topic.
+        has_waited: Whether the wait has timed out. The tables then only need to have read the
+            changes that existed when the worker started.
     """
     reached_ms = float("inf")
     for each in tables:

@@ -21,7 +21,10 @@ _PRELOADED_MODULES = ("onceflow.engine.adapter.app", "onceflow.engine.adapter.wo
 
 
 def encode_start_request(environ: Mapping[str, str]) -> bytes:
-    """Return the line that starts a waiting command, with additional environment variables."""
+    """Return the line of standard input that tells a preloaded command to start running.
+
+    The line carries ``environ``, the additional environment variables for the command.
+    """
     return orjson.dumps(dict(environ)) + b"\n"
 
 

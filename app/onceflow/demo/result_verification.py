@@ -117,8 +117,7 @@ class VerificationResult:
     The demo must emit exactly one report for each flight, and one result for each window.
 
     Fields:
-        lost: The number of flights without a report, plus the expected hourly results that no
-            window covers.
+        lost: The number of missing flight reports and missing hourly results.
         doubled: The number of duplicate reports and windows.
         wrong: The number of incorrect reports and windows, plus the missing, extra or incorrect
             totals.
@@ -230,8 +229,9 @@ def compare_windows(
 ) -> None:
     """Compare the emitted windows with the expected results, and add errors to ``findings``.
 
-    ``expected`` has one result per (key, hour), and a window may span several hours. Each (key,
-    hour) must be in exactly one window.
+    ``expected`` has one result per (key, hour). A window in ``found`` may span several hours, and
+    must then equal the combined results of those hours. Each (key, hour) must be covered by
+    exactly one window.
     """
     findings.rows += len(expected)
     left = dict(expected)

@@ -222,7 +222,10 @@ class _SinkTargets:
         return {**place, "ONCEFLOW_DEMO_SINKS": str(self.directory)}
 
     def create(self, cleanup: ExitStack, display: ProgressDisplay) -> None:
-        """Create the directory and the schema; register the schema's removal with ``cleanup``."""
+        """Create the sinks' output directory and, if the demo uses PostgreSQL, their schema.
+
+        The schema is removed when ``cleanup`` is closed.
+        """
         self.directory.mkdir()
         if self.place is not None:
             self.place.create()
@@ -293,7 +296,8 @@ class _DemoRun:
     async def _load_weather(self, weather: list[WeatherRow]) -> None:
         """Create the topics, start the first worker, and load the weather into its GlobalTable.
 
-        The weather records are then deleted from their topic.
+        The weather records are then deleted from their input topic, as retention would do
+        eventually. The table keeps the weather.
 
         Raises:
             ConfigError: The topics already exist on a broker that the user supplied.
@@ -372,10 +376,11 @@ class _DemoRun:
 
 
 def compute_flight_highlights(expected: ExpectedResults, directory: Path) -> dict[str, str]:
-    """Return three facts for the demo's final summary, as printable strings.
+    """Return three facts for the demo's final summary, as a dict from label to text.
 
-    They are the weather and the airline with the longest mean delay, and the aircraft that flew the
-    most miles.
+    - The weather condition with the longest mean delay.
+    - The airline with the longest mean delay.
+    - The aircraft that flew the most miles.
     """
     minutes: dict[str, list[int]] = {}
     for weather, delay in expected.reports.values():

@@ -137,8 +137,9 @@ class UpgradeAndRescaleDriver:
     async def _read_table_plan(self) -> dict[str, list[str]]:
         """Return the new version's table names, grouped by how the upgrade fills each table.
 
-        For example, the key "carried" has the copied tables, and "rebuilt" has the recomputed
-        tables. The method waits until the new version has decided this.
+        For example, ``"carried"`` maps to the tables that are copied from the old version, and
+        ``"rebuilt"`` to those that are recomputed. The method polls ``onceflow upgrade status``
+        until the new version has made this plan.
         """
         command = self._controller.processes.upgrade["status"]
         tables: dict[str, list[str]] = {}
@@ -247,7 +248,8 @@ class UpgradeAndRescaleDriver:
     async def _run_rescale_command(self, kills: int) -> bool:
         """Run ``onceflow rescale``, killing and restarting the command up to ``kills`` times.
 
-        Return True if the command completed, and False if it needs the workers to run first.
+        Return True if the rescale completed. Return False if the command refused to proceed until
+        the workers have run again, for example because the old partitions have unread records.
 
         Raises:
             DemoProcessExited: The command failed without being killed.

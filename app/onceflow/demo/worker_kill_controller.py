@@ -94,14 +94,15 @@ class WorkerKillController:
             await self.poll_progress()
 
     async def start_workers(self, kills: int, flights: int) -> None:
-        """Start the workers. If kills are planned, crash worker 0 and kill a coordinator node.
+        """Start the workers, and stage the first failures unless ``kills`` is 0.
 
-        Both are running again when the method returns.
+        Worker 0 is set up to crash between a sink's prepare and the Kafka commit. A coordinator
+        node is killed too. The worker and the node are both restarted before the method returns.
 
         Args:
             kills: The total number of worker kills that the demo plans.
-            flights: Worker 0 is set up to crash by itself. If it has not crashed when this many
-                flights are processed, it is killed with SIGKILL.
+            flights: How many flights may be processed while waiting for the crash. In a short
+                run, worker 0 may never reach its crash point. It is then killed with SIGKILL.
         """
         workers, member = self.processes.workers, self.processes.members[0]
         if not kills:
@@ -145,9 +146,10 @@ class WorkerKillController:
         )
 
     async def kill_worker(self, number: int) -> int:
-        """Kill a worker, wait until all partitions make progress again, and return its number.
+        """Kill a worker with SIGKILL, and wait until all partitions make progress again.
 
-        If worker ``number`` owns no partitions, another worker is killed instead.
+        Worker ``number`` is killed if it owns partitions. Otherwise a worker that does own
+        partitions is killed. Return the number of the killed worker.
         """
         workers = self.processes.workers
 

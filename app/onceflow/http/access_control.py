@@ -224,7 +224,9 @@ def is_loopback(host: str) -> bool:
 def is_local_host_header(host: str) -> bool:
     """Return whether a ``Host`` header is safe from DNS rebinding attacks.
 
-    A header is safe if it cannot be a website's name, such as ``localhost`` or an IP address.
+    In such an attack, the header holds the domain name of the attacker's website. So a
+    header is safe if it holds something else: for example ``localhost``, an IP address or
+    this machine's host name.
     """
     name = _PORT.sub("", host).rstrip(".").lower()
     top = name.rpartition(".")[2]

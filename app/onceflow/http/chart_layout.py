@@ -312,10 +312,11 @@ def _build_curve(start: tuple[float, float], end: tuple[float, float]) -> list[t
 
 
 def _find_edge_path_around_boxes(passed: list[_BoxExtent], start: int, end: int) -> int:
-    """Return the coordinate at which a diagram edge passes the boxes with the least detour.
+    """Choose the lane in which a diagram edge avoids the ``passed`` boxes.
 
-    ``start`` and ``end`` are the coordinates of the edge's two ends. In a left-to-right diagram,
-    all three are y coordinates.
+    In a left-to-right diagram, the result is the y coordinate of the lane. ``start`` and
+    ``end`` are the y coordinates of the edge's two ends. Of all lanes that stay clear of the
+    boxes, the one with the shortest detour is chosen.
     """
     beside = [at for box in passed for at in (box.low - _CLEARANCE, box.high + _CLEARANCE)]
     free = [

@@ -1,11 +1,11 @@
 """A fast path for HTTP lookups of a single table key, which avoids the cost of aiohttp.
 
-Every connection starts on the web server's thread. At its first single-key lookup, the connection
-moves to the worker's event loop. Otherwise the HTTP thread would wait milliseconds for the GIL at
-every socket read while the worker is busy. TLS connections cannot move.
+Every connection starts on the web server's thread. While the worker is busy, that thread
+waits milliseconds for the GIL at every socket read. So at its first single-key lookup, a
+connection moves to the worker's event loop. TLS connections cannot move.
 
-The fast path does not handle a request that has another URL path, a body or a wrong token. At the
-first such request, the aiohttp web server takes over the connection permanently.
+The fast path handles only lookups. If a request has another URL path, a body or a wrong
+token, the aiohttp web server takes over the connection permanently.
 """
 
 from __future__ import annotations
@@ -134,9 +134,9 @@ class FastLookupConnectionManager:
     _responses: list[tuple[asyncio.Transport, bytes]] = field(default_factory=list)
 
     def schedule_connection(self, connection: LookupConnection) -> None:
-        """Schedule a connection that has received new data.
+        """Serve a connection that has received new data, either now or with the next batch.
 
-        If a batch of requests is being collected, the connection is served with that batch.
+        If the manager is collecting requests for a batch, the connection waits for that batch.
         Otherwise it is served immediately.
         """
         # Batching keeps the CPU caches warm: a query takes a third of the CPU time that it would
@@ -187,10 +187,13 @@ class FastLookupConnectionManager:
 
 
 class LookupConnection(StreamCallbacks):
-    """An HTTP connection that bypasses aiohttp as long as it only looks up single keys."""
+    """An HTTP connection that serves single-key table lookups without aiohttp.
+
+    At the first request of any other kind, the aiohttp server takes over the connection.
+    """
 
     def __init__(self, service: FastLookupConnectionManager, data: bytes = b"") -> None:
-        """Serve a connection; ``data`` has already been read from it."""
+        """Set up a connection. ``data`` holds any bytes already read from its socket."""
         self._service = service
         self._transport: asyncio.Transport
         self._loop = asyncio.get_running_loop()
@@ -208,7 +211,7 @@ class LookupConnection(StreamCallbacks):
         self._is_full = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Register the connection and process the data already received."""
+        """Register the connection, and process any bytes read before it was handed over."""
         self._transport = cast("asyncio.Transport", transport)
         self._service.open[self._transport] = None
         self.process_buffer()
@@ -241,7 +244,8 @@ class LookupConnection(StreamCallbacks):
     def _handle_request(self, data: bytes) -> None:
         """Execute a single-key lookup, or hand any other request to the aiohttp server.
 
-        Before a lookup runs, the connection is moved to the worker's event loop if possible.
+        A connection starts on the web server's thread. If the connection is still there and can
+        be moved, it first moves to the worker's event loop, and the lookup runs on that loop.
         """
         query = self._parse_lookup(data)
         if query is None:
@@ -292,7 +296,11 @@ class LookupConnection(StreamCallbacks):
         )
 
     def _hand_to_web_server(self, data: bytes) -> None:
-        """Hand the connection and its received data to the web server."""
+        """Pass the connection to the full web server, for a request that is not served here.
+
+        ``data`` holds the bytes that were received but not handled. The web server reads them
+        first.
+        """
         self._service.flush()  # Send queued responses first, to keep their order.
         make, other = self._service.web_server, self._service.other
         if make is None:
@@ -339,7 +347,11 @@ class LookupConnection(StreamCallbacks):
             self._handle_request(early)
 
     def _check_timeouts(self) -> None:
-        """Close an idle connection, or respond with 503 if the worker has not responded in time."""
+        """Check the connection's deadline, and schedule the next check.
+
+        If the deadline has passed and a query is still waiting for the worker, respond with 503.
+        If it has passed and no query is waiting, close the connection.
+        """
         self._timeout_timer = self._loop.call_later(STATE_RESPONSE_MARGIN_S, self._check_timeouts)
         if self._loop.time() < self._due_s:
             return

@@ -31,7 +31,10 @@ class EventLoopHandoffQueue(Generic[T]):
         self._is_awake = False
 
     def put(self, item: T) -> None:
-        """Queue an object for the callback; it is never delivered if the loop is closed."""
+        """Queue an object, to be passed to the callback on the event loop.
+
+        If the loop is closed, the object is never delivered.
+        """
         self._waiting.append(item)
         if not self._is_awake and not self._loop.is_closed():
             self._is_awake = True

@@ -386,7 +386,8 @@ class KafkaAdmin:
 async def prefetch_metadata(admin: KafkaAdmin, names: Iterable[str]) -> None:
     """Cache the cluster id, and the descriptions and configs of these topics, in ``admin``.
 
-    This takes one round trip. A missing ACL is raised only later, when the metadata is requested.
+    This takes one round trip. If an ACL for a topic is missing, this function does not raise. The
+    later call that needs the topic's metadata raises the error instead.
     """
     cache, wanted = MetadataCache(), sorted(set(names))
 

@@ -217,7 +217,10 @@ class SharedAdminClient:
                     pass
 
     def replace_client(self, client: InterruptibleAdminClient) -> None:
-        """Replace a client with a new one, unless another thread has already done so."""
+        """Create a new shared client in place of ``client``, which may hang or hide errors.
+
+        Do nothing if another thread has already replaced ``client``.
+        """
         with self._lock:
             if client is self._current:
                 self._current = create_admin_client(self._config, self._connection)

@@ -77,7 +77,10 @@ class BlockingCallThread:
 
     @property
     def is_alive(self) -> bool:
-        """Whether the thread is still running; a stuck one exits when its call returns."""
+        """Whether the thread is still running.
+
+        After a call has timed out (see `is_stuck`), the thread stays alive until that call returns.
+        """
         return self._thread.is_alive()
 
     async def run(self, call: Callable[..., T], *args: object, timeout_s: float) -> T:

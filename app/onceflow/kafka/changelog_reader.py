@@ -58,10 +58,10 @@ _REUSED_SILENCE_S = 2.0
 
 
 class SkipToLogStart(NamedTuple):
-    """Reports that a reader's start offset was already deleted, so it began at the log start.
+    """Reports that a reader began at the log start, because its start offset was deleted.
 
-    This is harmless in a topic whose only cleanup policy is compaction. In any other topic, records
-    are missing.
+    If the topic's only cleanup policy is compaction, this is harmless. With any other policy,
+    the reader has missed records.
     """
 
     partition: Partition
@@ -91,7 +91,10 @@ class ReaderPool:
         self._is_connected = self._is_closed = False
 
     def connect(self) -> None:
-        """Create an idle consumer for the next reader. The consumer connects in the background."""
+        """Create a consumer in advance, so that the next reader need not wait for a connection.
+
+        The consumer connects in the background, and stays in the pool until it is needed.
+        """
         self._is_connected = True
         self.release(_create_consumer(self.config))
 
@@ -139,7 +142,10 @@ class ReaderPool:
         consumer.close()
 
     def close(self) -> None:
-        """Close the idle consumer. Readers that are still open close their own consumers."""
+        """Close the pool, and the idle consumer that it keeps for the next reader.
+
+        A consumer that a reader still uses is closed when that reader releases it.
+        """
         self._is_closed = True
         idle = self.acquire()
         if idle is not None:
@@ -327,7 +333,11 @@ class ChangelogReader:
     def _is_spurious_offset_reset(
         self, error: KafkaError, partition: Partition, offset: int | None
     ) -> bool:
-        """Return whether an offset reset error is a librdkafka glitch that a retry can fix."""
+        """Return whether an offset reset error is a false alarm, so the read should be retried.
+
+        librdkafka may report this error after a broken connection, although the reader's position
+        is valid. Return False once ``SEEK_RETRIES_MAX`` retries are used up.
+        """
         # After a broken connection, librdkafka 2.16 may forget the start offset and report a
         # missing committed offset. That error's offset differs from the reader's position.
         return (
@@ -501,10 +511,10 @@ def fetch_next_timestamps(
 def _store_first_message_timestamp(
     message: Message, consumer: Consumer, found: dict[Partition, int | None]
 ) -> None:
-    """Add a partition's first timestamp to ``found``, and pause the partition.
+    """Store the timestamp of a partition's first polled record in ``found``.
 
-    ``message`` is a result of polling the consumer. If it reports that there is no record to read,
-    None is stored.
+    If ``message`` is an error that says that the partition has no record to read, store None.
+    In both cases, pause the partition. Later messages of the partition are ignored.
     """
     partition = Partition(message.topic() or "", message.partition() or 0)
     if partition in found:

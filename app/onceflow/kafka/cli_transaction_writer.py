@@ -78,9 +78,10 @@ class OutgoingPartitionBatch(NamedTuple):
 
 
 class CliTransactionWriter:
-    """A context manager that writes Kafka transactions for a CLI command.
+    """A context manager with which a CLI command writes to Kafka in transactions.
 
-    Call `take_over` before `write`, to acquire the command's transactional id.
+    Call `take_over` first. It fences any other producer with the same transactional id, such
+    as an earlier run of the command. Each `write` then commits one transaction.
     """
 
     def __init__(
@@ -108,10 +109,10 @@ class CliTransactionWriter:
 
     @property
     def holds_transactional_id(self) -> bool:
-        """Whether this writer has taken over its transactional id and is ready to write.
+        """Whether this writer has acquired its transactional id and is ready to write.
 
-        If it is False, call `take_over`. Then reread what earlier invocations of the command have
-        committed.
+        If False, call `take_over`. Another invocation of the CLI command may have written in the
+        meantime, so then read the committed data again before you write.
         """
         return self._producer is not None
 
@@ -128,12 +129,16 @@ class CliTransactionWriter:
     ) -> None:
         """Write and commit records in one transaction.
 
-        ``holds_transactional_id`` must be true. The optional callback ``first`` receives the
-        producer after the transaction begins and before the records are written. Nothing is written
-        if the callback raises.
+        If ``holds_transactional_id`` is False, call `take_over` before this method.
+
+        Args:
+            records: The records to write.
+            first: A callback that runs inside the transaction, before the records are written.
+                It receives the producer. If it raises, nothing is written.
 
         Raises:
             Unreachable, SerializationError, ConfigError, TransactionAborted: Nothing was committed.
+            OutcomeUnknown: The records may or may not have been committed.
         """
         try:
             ended = self._run_transaction(records, first)
@@ -176,8 +181,11 @@ class CliTransactionWriter:
     def produce_and_get_offsets(self, records: Iterable[OutgoingRecord]) -> list[int]:
         """Add records to the open transaction, wait for delivery, and return their offsets.
 
-        Call this method while `write` is running, from a generator passed as its ``records``
-        argument. If a delivery fails, `write` raises the error.
+        Use this method if later records of the same transaction must contain these offsets. Pass
+        a generator to `write`. Inside the generator, call this method and then yield the later
+        records.
+
+        A failed delivery does not raise here. `write` raises the error.
         """
         offsets: list[int] = []
 

@@ -264,7 +264,8 @@ class _ApiVersionLogHandler(logging.Handler):
 def fetch_api_versions(config: ClientConfig, timeout_s: float) -> dict[int, int]:
     """Return the highest version that a broker supports for each API key. This call blocks.
 
-    The result is empty if a future librdkafka changes the wording of its debug log.
+    The versions are parsed from librdkafka's debug log. If a future librdkafka changes the
+    wording of that log, the result is empty.
     """
     # librdkafka exposes the ApiVersions response only in its debug log; see
     # `rd_kafka_broker_set_api_versions` (rdkafka_broker.c, 2.16).

@@ -201,10 +201,11 @@ class CommittedOffsetReader:
         Args:
             group: The consumer group.
             partitions: The partitions to look up.
-            stable: The consistency level of the read.
+            stable: The consistency level: whether to wait for open transactions, and whether to
+                rule out a stale group coordinator.
             timeout_s: The timeout of the read.
-            silence_s: Replaces ``timeout_s`` while the group coordinator does not respond, if it is
-                longer.
+            silence_s: How long to wait for a group coordinator that does not respond at all. A
+                value below ``timeout_s`` has no effect.
 
         Raises:
             OffsetsPending: An open transaction blocked a STABLE or PROVEN read for ``timeout_s``.
@@ -237,10 +238,13 @@ class CommittedOffsetReader:
     async def replace_invalid_probe(
         self, group: str, witness: CoordinatorProbePartition, timeout_s: float
     ) -> None:
-        """Overwrite the group's test offset if older onceflow versions cannot read its metadata.
+        """Overwrite the group's test offset if its metadata would make older workers exit.
 
-        Their workers would exit on such metadata. The test offset (``witness``) is committed only
-        to detect a stale group coordinator. One call may not be enough, so call this regularly.
+        A test offset (a *probe*) is committed for the partition ``witness``, only to detect a
+        stale group coordinator. Workers of older onceflow versions read this offset too, and exit
+        if its metadata is not a valid commit marker.
+
+        The overwrite can fail or be undone, so call this method regularly.
         """
         # Kafka rejects the commit during a rebalance. A worker built from git commit c43723ae may
         # also write invalid metadata again.
@@ -275,10 +279,10 @@ class CommittedOffsetReader:
         timeout_s: float,
         silence_s: float = 0.0,
     ) -> dict[Partition, OffsetAndMetadata]:
-        """Read committed offsets at the consistency level ``stable``: LATEST or STABLE.
+        """Read committed offsets. The consistency level ``stable`` must be LATEST or STABLE.
 
-        The result can include the test offsets that are committed to detect a stale group
-        coordinator. See `fetch_committed` for the timeouts.
+        The result is not filtered, so it can include probes. A probe is a test offset that is
+        committed to detect a stale group coordinator. See `fetch_committed` for the timeouts.
         """
         request = _OffsetRequest(group, partitions, env.monotonic())
         end_s = request.started_s + timeout_s
@@ -303,10 +307,12 @@ class CommittedOffsetReader:
     def _read_with_coordinator_probe(
         self, group: str, partitions: frozenset[Partition], timeout_s: float, silence_s: float
     ) -> dict[Partition, OffsetAndMetadata]:
-        """Read offsets, and verify that the responding coordinator is not stale.
+        """Read committed offsets, and prove that the response is not stale.
 
-        The read is repeated until the response contains a test offset (a *probe*) that was
-        committed after this call began.
+        During a network partition, a replaced group coordinator may keep serving old offsets,
+        but it cannot accept commits. So this method commits a test offset (a *probe*). It then
+        repeats the read until the response contains a probe that was committed after this call
+        began.
         """
         key, begun_s = (group, OffsetReadConsistency.STABLE), env.monotonic()
         end_s, proof = begun_s + max(timeout_s, silence_s), _GroupCoordinatorProbe(self.witness)
@@ -408,9 +414,9 @@ class _OffsetRequest(NamedTuple):
 class _GroupCoordinatorProbe:
     """Checks that committed offsets were read from the current group coordinator.
 
-    This class creates a test offset (a *probe*) for the caller to commit. It then looks for the
-    probe in the broker's responses. A broker that is no longer the coordinator cannot accept the
-    commit.
+    A broker that was replaced as coordinator may still serve stale offsets, but it cannot
+    accept commits. So this class creates a test offset (a *probe*) for the caller to commit.
+    A response that contains the probe must come from the current coordinator.
     """
 
     def __init__(self, witness: CoordinatorProbePartition) -> None:
@@ -420,7 +426,11 @@ class _GroupCoordinatorProbe:
         self._first: tuple[str, _OffsetConsumer, int] | None = None
 
     def is_new_probe_due(self) -> bool:
-        """Return whether a new test offset should be committed to check the coordinator."""
+        """Return whether the caller should create and commit a new test offset (a probe).
+
+        The first probe is due immediately. If a read does not return that probe, another probe is
+        due ``READ_PROOF_RETRY_S`` after the first such read.
+        """
         return env.monotonic() >= self._again_s
 
     def create_probe(self) -> TopicPartition:
@@ -434,10 +444,14 @@ class _GroupCoordinatorProbe:
         return TopicPartition(*self.witness.partition, self.witness.offset, self.probe)
 
     def is_confirmed_by_response(self, metadata: str, reader: _OffsetConsumer) -> bool:
-        """Return whether a fetched test offset proves that the broker is still the coordinator.
+        """Return whether an offset response proves that it came from the group coordinator.
 
-        Only the coordinator accepts commits, so an offset committed after this read began is proof.
-        ``metadata`` is the offset's metadata, and ``reader`` is the client that fetched it.
+        Only the current coordinator accepts commits. The response is therefore proof if it
+        shows a commit that was made after the check began. That commit may be this process's
+        probe, or the probe of another process.
+
+        ``metadata`` is the metadata of the fetched offset, and ``reader`` is the client that
+        fetched it.
         """
         if metadata == self.probe:
             return True
@@ -490,7 +504,11 @@ class _OffsetConsumer:
         return found
 
     def commit_probe(self, probe: TopicPartition) -> None:
-        """Start an asynchronous commit of a test offset, to check the group coordinator."""
+        """Start committing ``probe``, a test offset, without waiting for the result.
+
+        A broker that has been replaced as group coordinator cannot accept the commit. So reading
+        the probe back proves that the responding broker is not a stale coordinator.
+        """
         self._consumer.commit(offsets=[probe], asynchronous=True)
 
     def close(self) -> None:
@@ -534,7 +552,11 @@ Kafka accepts a commit from outside the group only while the group is empty.
 def commit_as_non_member(
     config: ClientConfig, group: str, offsets: Mapping[Partition, tuple[int, str]]
 ) -> None:
-    """Commit offsets and metadata for an empty group, in one request."""
+    """Commit offsets for a consumer group without joining it, in one request.
+
+    Kafka accepts such a commit only while the group has no members. ``offsets`` maps each
+    partition to ``(offset, metadata)``.
+    """
     if not offsets:
         return
     rows = [

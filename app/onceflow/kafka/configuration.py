@@ -346,7 +346,7 @@ def _build_common_config(
 ) -> Settings:
     """Return the librdkafka settings that every kind of Kafka client starts from.
 
-    ``without`` lists the user's options to omit.
+    The user's own options are included, except those named in ``without``.
     """
     settings: Settings = {k: v for k, v in config.options.items() if k not in without}
     settings["bootstrap.servers"] = config.bootstrap_servers

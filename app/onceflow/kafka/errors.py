@@ -337,10 +337,12 @@ def translate_kafka_errors(operation: str) -> Generator[None]:
 
 @contextmanager
 def unwrap_kafka_error_from_system_error() -> Generator[None]:
-    """If a SystemError was caused by a KafkaException, raise the KafkaException instead.
+    """Raise the KafkaException that caused a SystemError, in place of the SystemError.
 
-    Also use it in callbacks that call the Kafka client. Before Python 3.12, errors from such calls
-    surface as ``SystemError: ... is not a BaseException subclass``.
+    confluent-kafka sometimes hides a Kafka error behind a SystemError, so wrap calls to the
+    Kafka client in this context manager. That includes calls made from the client's own
+    callbacks. Before Python 3.12, their errors surface as
+    ``SystemError: ... is not a BaseException subclass``.
     """
     try:
         yield
@@ -454,12 +456,17 @@ class DisconnectTrackingLogger:
 class UntrustedDeliveryAckDetector(DisconnectTrackingLogger):
     """Watches a producer's log for signs that rejected records were reported as delivered.
 
-    A broker may reject the first produce request for a partition that it does not know yet, and
-    accept the second request. librdkafka then reports the records of both requests as delivered.
+    This can happen as follows:
+
+    1. A broker rejects a produce request, because it does not know the partition yet.
+    2. The broker accepts the next request for that partition.
+    3. librdkafka reports the records of both requests as delivered.
+
+    The open transaction then lacks records, and must not commit.
 
     Attributes:
-        doubt: The error that must prevent the commit, because the open transaction may lack
-            records. It is None if no such sign was seen.
+        doubt: The error with which to fail the transaction, or None if the log has shown no
+            such sign.
     """
 
     def __init__(self, settings: dict[str, Any]) -> None:
@@ -469,7 +476,11 @@ class UntrustedDeliveryAckDetector(DisconnectTrackingLogger):
         settings["debug"] = f"{contexts},eos" if contexts else "eos"
 
     def log(self, level: int, text: str, facility: str, *names: str) -> None:
-        """Handle a log line; librdkafka calls this on the thread that polls."""
+        """Handle a librdkafka log line, and set ``doubt`` if it is an ``IMPLICITACK`` line.
+
+        Such a line means that records were reported as delivered only because the broker accepted
+        later records. librdkafka calls this method on the thread that polls.
+        """
         if facility == "IMPLICITACK":
             self.doubt = TransactionAborted(
                 "A broker accepted records but may have rejected earlier records for the same "

@@ -79,11 +79,14 @@ class EmptyAssignmentDetector:
         self._since_s: float | None = None
 
     def is_idle(self, group_metadata: object, now_s: float) -> bool:
-        """Return whether the member has joined, but has had no partitions for `IDLE_S`.
+        """Return whether the member joined the group at least `IDLE_S` ago.
+
+        Call this only while the member has no partitions. True then means that its assignment
+        counts as empty.
 
         Args:
-            group_metadata: The bytes from ``consumer_group_metadata()``. They contain the member
-                epoch at index 7, which is positive once the member has joined. The format comes
+            group_metadata: The bytes from ``consumer_group_metadata()``. The member epoch
+                starts at byte 7, and is positive once the member has joined. The format comes
                 from ``rd_kafka_consumer_group_metadata_write`` in librdkafka 2.16.
             now_s: The current time, in seconds.
         """
@@ -102,11 +105,13 @@ class EmptyAssignmentDetector:
 
 
 def supports_consumer_protocol(versions: Mapping[int, int]) -> bool:
-    """Return whether ``group_protocol=consumer`` works with these brokers.
+    """Return whether the brokers run Kafka 4.3 or later, for ``group_protocol=consumer``.
+
+    Brokers do not report their release, so it is inferred from the version of their
+    DescribeLogDirs API. Some managed services do not offer that API. The result is then True.
 
     Args:
-        versions: the highest version of each API key. If DescribeLogDirs is missing, as on some
-            managed services, support is assumed.
+        versions: the highest version that the brokers support for each API key.
     """
     return versions.get(_DESCRIBE_LOG_DIRS, _SINCE_4_3) >= _SINCE_4_3
 
@@ -127,8 +132,8 @@ TOO_OLD_ACTION = "Set group_protocol=classic, or upgrade the brokers to 4.3 or l
 def close_group_member(consumer: Consumer) -> None:
     """Run the consumer's pending rebalance callback, if there is one, and close the consumer.
 
-    A callback that runs during ``close()`` can deadlock the whole process. That can still happen if
-    a rebalance begins between the two steps.
+    Otherwise ``close()`` would run the callback, which can deadlock the whole process. A small
+    risk remains, because a new rebalance may begin just before ``close()`` is called.
     """
     # `close` would run the callback while librdkafka shuts its group thread down. The callback's
     # `assign` may then hang with the GIL held (librdkafka issue 4884).

@@ -74,7 +74,11 @@ They are read from the end of a ``__transaction_state`` partition.
 
 
 class BlockedPartition(NamedTuple):
-    """Details of a partition that may have a hanging transaction after a leader change."""
+    """The leader and replication details of a partition that may have a hanging transaction.
+
+    Such a partition has had a leader change, and its last stable offset is stuck before the end of
+    the log.
+    """
 
     broker: ListenerAddress
     leader_epoch: int
@@ -100,16 +104,17 @@ async def find_blocked_partitions(
 ) -> BlockedPartitionsReport:
     """Return the partitions that may have a hanging transaction.
 
-    In such a partition, the leader has changed and the last stable offset stays behind the end.
+    A partition is suspect if its leader epoch has changed, and its last stable offset does
+    not catch up with its end offset within a short wait.
 
     Args:
         admin: Sends the requests.
-        group: The consumer group. In ``__consumer_offsets``, only the partition of this group is
-            examined.
+        group: The consumer group. In ``__consumer_offsets``, only the partition of this group
+            is examined.
         topics: The topics to examine.
-        cleared: Maps each partition to the last leader epoch in which it was found healthy; the
-            default is 0. A partition is skipped while its leader epoch is unchanged. This function
-            updates the dict.
+        cleared: Maps each partition to the last leader epoch in which it was found healthy. A
+            missing entry counts as 0. A partition that is still in that epoch is skipped.
+            This function updates the dict.
     """
     described, denied = await admin.run_request(
         "describe topics", partial(_describe_topics, sorted(topics))
@@ -144,9 +149,10 @@ async def find_blocked_partitions(
 
 
 async def has_transaction_log(admin: KafkaAdmin) -> bool:
-    """Return whether the cluster has the topic ``__transaction_state``, which Redpanda lacks.
+    """Return whether the cluster has the topic ``__transaction_state``.
 
-    Also return True if the ACLs hide the topic.
+    Apache Kafka has this topic, but Redpanda does not. If the ACLs hide the topic, it is assumed to
+    exist.
     """
     return any(
         await admin.run_request("describe topics", partial(_describe_topics, [TRANSACTION_LOG]))
@@ -354,10 +360,19 @@ class HangingTxnRepair:
         producers: Collection[ProducerWithOpenTxn],
         left_bytes: int,
     ) -> tuple[dict[ProducerWithOpenTxn, int], int]:
-        """Find each producer's last transaction state in a ``__transaction_state`` partition.
+        """Find the last logged state of each producer's open transaction.
 
-        Only the records of the transactional id ``name`` count. Return the states, and the unused
-        part of the read limit ``left_bytes``. If the limit is exceeded, no states are returned.
+        Args:
+            log: The partition of ``__transaction_state`` to read.
+            start: The offset from which to read to the end.
+            name: The transactional id. Records of other ids are ignored.
+            producers: The producers to look for.
+            left_bytes: How many bytes may still be read.
+
+        Returns:
+            The state code for each producer that was found, and what remains of ``left_bytes``.
+            If the byte limit is exceeded, the dict is empty, because an unread record might
+            supersede the states found so far.
         """
         states: dict[ProducerWithOpenTxn, int] = {}
         wanted = name.encode()

@@ -117,9 +117,10 @@ class OAuthTokenCache:
         self._begun_unix_s = self._due_unix_s = -math.inf
 
     def get_token(self) -> OAuthToken:
-        """Return the current token.
+        """Return the current token, which may have expired if no new one can be fetched.
 
-        If the token has expired, wait for a new token first. Do not wait if the last fetch failed.
+        If the token has expired, this method first waits a limited time for a new token. It
+        does not wait if the last fetch failed.
         """
         self._refresh_if_due()
         if self._token.expiry_unix_s <= env.time() and self.failure is None:
@@ -132,8 +133,9 @@ class OAuthTokenCache:
     ) -> tuple[str, float, str, dict[str, str]]:
         """Return the cached token. Kafka clients call this as their ``oauth_cb``.
 
-        The expiry time in the result is not the token's real expiry. It only determines when the
-        client asks again.
+        The result is (token, expiry time, principal, extensions). The expiry time is not the
+        token's real one. It is at most ``LEASE_S_MAX`` seconds away, so that the client asks again
+        soon and picks up any refreshed token.
         """
         self._refresh_if_due()
         token, now_s = self._token, env.time()

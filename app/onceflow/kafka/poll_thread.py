@@ -1,43 +1,52 @@
 """The poll thread, which is the only thread that uses the Kafka consumer.
 
-The thread decides when records are fetched and when partitions are paused. It also determines the
-order in which assignments, positions and records reach the event loop.
+The thread decides when records are fetched and when partitions are paused. It also determines
+the order in which assignments, positions and records reach the event loop.
 
 The event loop sends commands to the thread through a ``PollCommandQueue``. They run in order,
-between two polls. The thread calls the event loop only through ``call_soon_threadsafe``. The loop
-therefore sees assignments, revocations and record batches in the order in which they occurred.
+between two polls. The thread calls the event loop only through ``call_soon_threadsafe``. The
+loop therefore sees assignments, revocations and record batches in the order in which they
+occurred.
 
-Starting a partition: A newly assigned partition is paused at a harmless position. It delivers
-nothing until ``start_at`` sets its offset. ``start_at`` immediately gives the partition a new
-*fetch generation*, a number that tags record batches. The thread then seeks, and tags all later
-batches with that number. ``is_current`` recognizes batches with an older number, and the engine
-drops them.
+Starting a partition: A newly assigned partition is paused, and delivers nothing until
+``start_at`` sets its offset. Batches from before a ``start_at`` call may still be on their way
+to the event loop. To recognize them, each batch is tagged with a number, the *fetch
+generation*. ``start_at`` increases the partition's generation immediately, but the thread uses
+the new number only after it has done the seek. ``is_current`` returns False for a batch with
+an older number, and the engine drops that batch.
 
-Backpressure: A record is *in flight* from its delivery to the event loop until ``mark_finished`` is
-called. When too many records or bytes are in flight, the thread first only waits
-(``BackpressureState.HELD``), because pausing discards prefetched data. If the wait lasts too long,
-the thread pauses the congested partitions and keeps polling (``BackpressureState.PAUSED``). A
-paused partition resumes when its own records are finished, or when the total in flight drops to
-half of the limit.
+Backpressure: A record is *in flight* from its delivery to the event loop until
+``mark_finished`` is called. When too many records or bytes are in flight, the thread reacts in
+two steps:
+
+1. It waits without pausing any partition (``BackpressureState.HELD``), because pausing
+   discards prefetched data.
+2. If the wait lasts too long, it pauses the congested partitions and keeps polling
+   (``BackpressureState.PAUSED``). A paused partition resumes when its own records are
+   finished, or when the total in flight drops to half of the limit.
 
 Positions: The thread tracks the position of each started partition. The position is the last
 delivered offset + 1, or initially the start offset. Every resume seeks to this position.
-Correctness therefore does not depend on the positions that librdkafka remembers across pauses and
-rebalances.
+Correctness therefore does not depend on the positions that librdkafka remembers across pauses
+and rebalances.
 
-Unexpected offsets: After an assignment, librdkafka may jump back to the start of the log, or skip
-records that the log has lost. The thread drops records below its position, and seeks again. It also
-seeks again if the first record lies beyond the position, because Kafka reports lost records only to
-a fetch at exactly that position. Assigning the partition at an explicit offset would not solve
-this. If that offset is below the log start, all later seeks fail (librdkafka #2961).
+Unexpected offsets: After an assignment, librdkafka may not continue at the thread's position:
 
-Self-fencing: A static member's own delayed request can get the member fenced, because Kafka
-attributes one of its requests to another process. This happens if a join request arrives after its
-own retry, or if a commit arrives after the member got a new id. A fenced member therefore rejoins
-if it has just lost a connection or its session.
+- It may jump back to the start of the log. The thread drops the records below its position,
+  and seeks again.
+- It may skip records that the log has lost. So if the first record lies beyond the position,
+  the thread seeks again. Kafka reports the loss only to a fetch at exactly that position.
 
-This module must not decide anything about transactions. It must not import from the layers above
-the ``kafka`` package.
+Assigning the partition at an explicit offset would not solve this. If that offset is below
+the log start, all later seeks fail (librdkafka #2961).
+
+Self-fencing: Kafka fences a static member if another process seems to use its instance id. The
+member's own delayed request can look like such a process. This happens if a join request
+arrives after its own retry, or if a commit arrives after the member got a new member id. So a
+member rejoins the group if it is fenced shortly after losing a connection or its session.
+
+This module must not decide anything about transactions. It must not import from the layers
+above the ``kafka`` package.
 """
 
 from __future__ import annotations
@@ -334,7 +343,10 @@ class PollThread:
         self._commands.submit(pause_on_poll_thread, "pause")
 
     def is_current(self, run: RecordRun) -> bool:
-        """Whether these records were polled after the last ``start_at`` of their partition."""
+        """Return False if ``run`` is stale, because ``start_at`` was called after it was polled.
+
+        Only ``start_at`` calls for the same partition count.
+        """
         return self._generation.get(run.partition) == run.fetch
 
     def mark_finished(self, partition: Partition, records: int, size_bytes: int) -> None:
@@ -553,7 +565,12 @@ class PollThread:
             self._deliver_messages(consumer, consumer.consume(1, 0.0))
 
     def _should_pause_for_backpressure(self) -> bool:
-        """Return whether backpressure has lasted long enough to pause partitions."""
+        """Return whether backpressure has lasted long enough to pause partitions.
+
+        Pausing is expensive, because librdkafka discards its prefetched records. The poll thread
+        therefore first waits up to ``hold_s`` for the agents to catch up. If some partitions are
+        not congested, it waits only ``hold_others_s``, so that those partitions do not starve.
+        """
         held_s = env.monotonic() - self._held_since
         if held_s > self._limits.hold_s:
             return True
@@ -626,7 +643,10 @@ class PollThread:
                 self._pause_congested_partitions(consumer, batch.groups)
 
     def _seek_back_to_position(self, consumer: Consumer, partition: Partition, offset: int) -> None:
-        """Seek to the next expected offset, after librdkafka delivered ``offset`` instead."""
+        """Seek to a partition's expected position, because librdkafka delivered another offset.
+
+        ``offset`` is the offset that librdkafka delivered.
+        """
         position, _ = self._position[partition]
         self._unread.discard(partition)
         self._moved[partition] += 1
@@ -688,7 +708,11 @@ class PollThread:
         self._post_to_loop(self._on_failure, failure)
 
     def _restart_fetchers(self, consumer: Consumer) -> None:
-        """Reassign the partitions that librdkafka has stopped fetching, to restart them."""
+        """Make librdkafka fetch halted partitions again, by reassigning them.
+
+        librdkafka halts a partition when the requested offset is no longer in the log. It then
+        refuses to seek in that partition, so only a new assignment helps.
+        """
         again = sorted(self._halted if self._incremental else self._owned)
         self._halted.clear()
         starts = [

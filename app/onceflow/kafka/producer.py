@@ -333,8 +333,11 @@ class TransactionalProducer:
     def poll(self, timeout_s: float = 0.0) -> int:
         """Run the pending callbacks for delivery reports, errors and statistics.
 
-        It is cheap, but a nonzero ``timeout_s`` blocks the event loop: use that only to wait for a
-        full queue. A fatal error is raised by a later call that needs the producer.
+        With the default timeout, the call is cheap. A nonzero ``timeout_s`` blocks the event
+        loop, so use it only to wait for space in the producer's full queue.
+
+        This method does not raise a fatal producer error. It stores the error, and a later call
+        that needs the producer raises it.
         """
         try:
             with self._polling, unwrap_kafka_error_from_system_error():
@@ -456,7 +459,12 @@ class TransactionalProducer:
     def _send_offsets_while_flushing(
         self, rows: list[TopicPartition], group_metadata: object
     ) -> KafkaError | None:
-        """Send offsets on another thread while this thread flushes. Return any error."""
+        """Add the offsets in ``rows`` to the transaction, and flush records at the same time.
+
+        A second thread sends the offsets while this thread flushes. Return the error from sending
+        the offsets, or None. A flush error is not returned, but stored as the producer's fatal
+        error.
+        """
         outcomes: list[KafkaError | None] = []
 
         def send_offsets_on_thread() -> None:

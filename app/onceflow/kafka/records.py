@@ -44,8 +44,8 @@ class RecordRun:
             generation, and a batch of an older generation must be dropped.
         event_times: each record's event time in Unix milliseconds, for windows and joins. This is
             the list ``kafka_timestamps``, unless event times are extracted from values or headers.
-        untimed: maps the offset of each record without an event time to its error. It may also
-            contain offsets of other batches.
+        untimed: the records whose event time could not be extracted, as a map from offset to
+            error. Slices of a batch share the map, so it may list offsets outside this batch.
     """
 
     partition: Partition

@@ -438,14 +438,16 @@ def start_detached(
 ) -> ClusterStatus:
     """Start a cluster that outlives this process, and wait until it is ready.
 
-    A cluster that is already running is left unchanged.
+    A cluster that is already running is left unchanged if all its brokers respond. If a
+    broker does not respond, the cluster is restarted with its existing data.
 
     Args:
-        directory: the cluster's directory; None for a directory in the cache, one per explicit
-            port.
-        brokers: 1 or 3; a directory keeps the broker count that it was created with.
-        port: the first broker's port; 0 reuses the ports of the previous start, or else picks 9092
-            or a free port.
+        directory: the cluster's directory. None selects a directory in the cache, based on
+            ``port``.
+        brokers: the number of brokers, 1 or 3. An existing cluster keeps the number that it
+            was created with.
+        port: the first broker's port. With 0, an existing cluster reuses its earlier ports,
+            and a new cluster takes 9092, or a free port if 9092 is in use.
         heap_mb: the maximum Java heap of each broker.
         progress: called with a description before each slow step.
     """
@@ -534,7 +536,10 @@ def choose_default_port(cluster_dir: Path, brokers: int) -> int:
 
 
 def record_cluster_ports(cluster_dir: Path) -> None:
-    """Record the cluster's ports, so that ``--port`` alone can find its directory."""
+    """Record which cluster directory each broker port belongs to.
+
+    A later command that is given only ``--port`` can then find the cluster's directory.
+    """
     for broker in _list_brokers(cluster_dir, load_cluster_layout(cluster_dir)):
         pointer = _get_port_pointer_path(broker.node.port)
         pointer.parent.mkdir(parents=True, exist_ok=True)

@@ -102,10 +102,12 @@ def main(arguments: list[str]) -> int:
 def build_guard_command(
     command: list[str], pid_file: Path, lifetime: ProcessLifetime, purge_dir: Path | None = None
 ) -> list[str]:
-    """Return a command line that runs ``command`` under a watchdog of the current process.
+    """Return a command line that runs ``command`` through this watchdog script.
 
-    Run it in a new session. Ctrl-C then reaches only the current process, which can shut the
-    command down gracefully.
+    ``lifetime`` says whether the watchdog kills the command when the current process exits.
+
+    Start the command line in a new session (``start_new_session=True``). Ctrl-C then reaches
+    only the current process, which can shut the command down gracefully.
     """
     program = [sys.executable, "-I", "-S", __file__]
     return [

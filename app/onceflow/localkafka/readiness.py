@@ -76,7 +76,10 @@ def fetch_metadata(address: ListenerAddress, timeout_s: float) -> ClusterMetadat
 def find_coordinator(
     address: ListenerAddress, kind: CoordinatorKind, key: str, timeout_s: float
 ) -> ListenerAddress:
-    """Find a group or transaction coordinator. The first request creates its internal topic.
+    """Return the address of a group coordinator or transaction coordinator.
+
+    On a new cluster, the first such request makes Kafka create the coordinator's internal topic
+    (``__consumer_offsets`` or ``__transaction_state``).
 
     Raises:
         KafkaProbeError: there is no coordinator yet.

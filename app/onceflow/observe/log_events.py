@@ -14,7 +14,7 @@ from enum import StrEnum
 
 
 class LogEvent(StrEnum):
-    """The name of every event."""
+    """The names of all events that onceflow logs."""
 
     LIBRARY_LOG = "library_log"
     """any: A log line of Faust, librdkafka, another library or your own program. Its text is in

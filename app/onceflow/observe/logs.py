@@ -297,8 +297,9 @@ def get_librdkafka_logger() -> logging.Logger:
 def bind_process_log_keys(*, app: str, worker_id: str, incarnation: str) -> None:
     """Add the application, worker id and worker instance id to the log lines of all threads.
 
-    If the process runs several applications, the values apply only to the current ``contextvars``
-    context. Call this again whenever another application starts to run in that context.
+    A process that runs several applications has no single set of values. There, only code in
+    the current ``contextvars`` context logs the given values, and a context without values
+    logs "-". Call this function again whenever a context switches to another application.
     """
     keys = {"app": app, "worker_id": worker_id, "incarnation": incarnation}
     _context_keys.set({**_context_keys.get({}), **keys})

@@ -131,8 +131,10 @@ class _CommitPauseTracker:
             self._drop_expired_pauses(at_s)
 
     def ratio(self) -> float:
-        """Return the fraction of the last ``GATE_WINDOW_S`` seconds in which processing was paused.
-        Shortly after startup, use the time since the start.
+        """Return the fraction of recent time in which processing was paused for commits.
+
+        The period is the last ``GATE_WINDOW_S`` seconds, or the time since startup if that is
+        shorter.
         """
         at_s = self._clock()
         with self._lock:
@@ -217,7 +219,7 @@ class WorkerMetrics:
                 series.remove_series(values)
 
     def mark_transaction_empty(self) -> None:
-        """Reset the metric for the open transaction's age, because it has no records yet."""
+        """Note that the open transaction still has no records, so its age restarts at zero."""
         # Brokers learn of a transaction only with its first record, so its age starts there.
         self._opened_s = self._clock()
 

@@ -255,17 +255,18 @@ class PartitionStatusRow:
     A field is None while its value is unknown.
 
     Fields:
-        why: the reason why the partition is not running, or what a running partition is waiting
-            for.
+        why: the reason why the partition is not running, or what a running partition is
+            waiting for.
         committed_offset: the offset of the first record that is not yet committed.
         end_offset: the end offset for ``read_committed`` consumers.
         offset_lag: the number of records that are not yet processed.
         time_lag_s: the age of the oldest record that is not yet processed.
-        event_time_unix_s: the watermark, which is normally the highest event time that the task's
-            windows have seen. For windows with a grace period, it is the partition's stream time.
-            Without windows, it is the timestamp of the last delivered record.
-        event_time_waits_for: the slow partition that keeps the task's windows from closing. It is
-            "" if there is no such partition, or if no window has a grace period.
+        event_time_unix_s: how far event time has advanced. If windows have a grace period,
+            this is the partition's stream time. With other windows, it is the highest event
+            time that the task's windows have seen. Without windows, it is the timestamp of
+            the last delivered record.
+        event_time_waits_for: the slow partition that keeps the task's windows from closing. It
+            is "" if there is no such partition, or if no window has a grace period.
     """
 
     topic: str
@@ -631,8 +632,10 @@ class WorkerStatusTracker:
 
 
 def build_health_findings(reasons: object) -> tuple[Finding, ...]:
-    """Convert the reasons of a health check into status page entries. Secrets are hidden, and the
-    number of entries is limited.
+    """Convert the problems that a health check reports into status page entries.
+
+    Only the first ``PAGE_ROWS_MAX`` problems are kept. Each explanation is truncated, and
+    any secrets in it are hidden.
     """
     found = cast("list[dict[str, str]]", reasons)
     return tuple(

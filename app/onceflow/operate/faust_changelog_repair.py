@@ -43,7 +43,8 @@ _UNUSED_KEY = b'"onceflow: nobody has this key"'
 class ChangelogRepairResult(NamedTuple):
     """The result of repairing one changelog partition for a rollback to Faust.
 
-    It says how many records were appended so that Faust can restore the partition.
+    ``records`` is the number of records that the repair appended, so that Faust can restore
+    the table from the partition.
     """
 
     partition: Partition
@@ -51,9 +52,10 @@ class ChangelogRepairResult(NamedTuple):
 
 
 async def prepare_changelogs_for_faust(app: Any) -> list[ChangelogRepairResult]:
-    """Append records to an application's changelogs, so that stock Faust can restore them.
+    """Repair an application's changelogs, so that stock Faust can restore its tables.
 
-    The application's workers must be stopped.
+    Stock Faust misreads changelogs that were written in transactions; see the module
+    docstring. The repair only appends records. The application's workers must be stopped.
     """
     runtime = get_runtime(app)
     config = runtime.clients.config
@@ -95,7 +97,12 @@ def _compute_repair_records(
 ) -> list[tuple[bytes, bytes | None]]:
     """Return the records to append to a changelog so that Faust restores it correctly.
 
-    Faust also reads aborted records. The appended records overwrite them with the committed values.
+    Faust has two problems with a changelog that was written in transactions:
+
+    - It applies aborted records. So the result has the committed value of each row that an
+      aborted transaction wrote.
+    - It waits forever if the log ends with a transaction marker. If the result would
+      otherwise be empty, it then has one record that changes no state.
     """
     touched: set[bytes] = set()
     last: RawChangelogRecord | None = None
@@ -150,7 +157,11 @@ def _get_changed_rows(
 def _rewrite_committed_state(
     config: ClientConfig, partition: Partition, touched: set[bytes], layout: StoreKeyLayout
 ) -> Iterator[tuple[bytes, bytes | None]]:
-    """Yield changelog records that restore the committed value of each key in ``touched``."""
+    """Yield changelog records that set each key in ``touched`` to its committed value.
+
+    ``touched`` holds the keys that aborted transactions wrote. A key that has no committed
+    value is deleted.
+    """
     state: dict[bytes, bytes | None] = dict.fromkeys(touched)
     for record in _read_log_records(config, partition, "read_committed"):
         rows = _get_changed_rows(record, layout)

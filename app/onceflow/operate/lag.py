@@ -185,7 +185,12 @@ _ERROR_BY_STATE = {
 
 
 def check_workers_can_resume(report: LagReport) -> None:
-    """Raise if workers would reject a committed offset, or if the application has never run."""
+    """Check that the application has run before, and that its workers can resume.
+
+    Raises:
+        OnceflowError: The application has never run on this cluster.
+        DataAtRisk: Workers would refuse to start from the committed offset of a partition.
+    """
     states = {each.state for each in report.partitions}
     if report.group_state == ABSENT and states <= {CommittedOffsetState.NOT_STARTED}:
         raise OnceflowError(
@@ -216,10 +221,10 @@ async def open_admin_clients(
 
 
 async def read_lag(target: CommandTarget, group: str | None, timeout_s: float) -> LagReport:
-    """Return the consumer lag of the application that a command operates on.
+    """Return the consumer lag of the application that a CLI command has loaded.
 
-    If no application is loaded, return the lag of the consumer group ``group``. Partitions without
-    a committed offset are then omitted.
+    If the command has loaded no application, return the lag of the consumer group ``group``
+    instead. That report covers only the partitions for which the group has committed offsets.
     """
     topology = None if target.runtime is None else describe_topology(target.runtime)
     app = (group or "") if topology is None else topology.app
@@ -299,10 +304,15 @@ async def fetch_committed_offsets(
 def may_offsets_have_expired(
     committed: Mapping[Partition, OffsetAndMetadata], read: Collection[Partition]
 ) -> bool:
-    """Return whether Kafka may have deleted an application's committed offsets.
+    """Return whether committed offsets are missing, which may mean that they expired.
 
-    ``committed`` must cover every partition in the cluster. ``read`` lists the application's input
-    partitions; pass an empty collection if they are unknown.
+    If so, the caller should look for them in the offset backup.
+
+    Args:
+        committed: The group's offset for every partition in the cluster.
+        read: The application's input partitions. The result is True if any of them has no
+            offset. If they are unknown, pass an empty collection. The result is then True
+            only if the group has no offset at all.
     """
     if read:
         return any(committed[each].offset is None for each in read)
@@ -326,9 +336,11 @@ def compute_partition_lag(
 ) -> PartitionLag:
     """Return the lag of a partition whose consumer will resume at the offset ``position``.
 
-    ``next_ms`` is the timestamp of the next record. It is None if there is no next record, and
-    `UNKNOWN_TIMESTAMP` if the timestamp could not be fetched in time. ``is_known`` is False if
-    Kafka has deleted the committed offset and its backup may be out of date.
+    ``next_ms`` is the timestamp of the next record that the consumer will read. It is None if
+    there is no such record, and `UNKNOWN_TIMESTAMP` if fetching the timestamp timed out.
+
+    ``is_known`` says whether ``committed`` can be trusted. It is False if Kafka has deleted
+    the committed offset, and the copy in the offset backup may be out of date.
     """
     marker, is_ours = try_parse_commit_marker(committed.metadata)
     if committed.offset is None:
@@ -365,8 +377,11 @@ def _describe_last_commit(marker: CommitMarker) -> LastCommitInfo:
 def try_parse_commit_marker(metadata: str) -> tuple[CommitMarker | None, bool]:
     """Parse the metadata that a worker stores with a committed offset (the commit marker).
 
-    Return the marker, or None if there is no valid one. Also return whether workers would accept
-    this metadata.
+    Return ``(marker, whether a worker could resume from this offset)``:
+
+    - ``(marker, True)`` for a valid marker.
+    - ``(None, True)`` for empty metadata, as plain Faust commits it.
+    - ``(None, False)`` for damaged metadata, or an unknown format.
     """
     try:
         return parse_marker(metadata), True

@@ -45,7 +45,11 @@ Once the dead worker is fenced, the remaining transactions end within millisecon
 
 
 class EvidenceFencingMode(Enum):
-    """Two ways to check if a worker's Kafka transaction committed: only read, or fence first."""
+    """Whether to fence a worker before checking if its Kafka transaction committed.
+
+    Without fencing, the worker could still commit after the check. So ``READ_ONLY`` can prove
+    a commit, but only ``FENCE`` can prove an abort.
+    """
 
     READ_ONLY = "look_only"
     FENCE = "fence"
@@ -132,10 +136,14 @@ class TxnCommitEvidence:
 async def gather_commit_evidence(
     runtime: EngineRuntime, branch: BranchId, fencing: EvidenceFencingMode
 ) -> TxnCommitEvidence:
-    """Collect the evidence that decides whether to commit the prepared sink transaction ``branch``.
+    """Collect the evidence for whether to commit the prepared sink transaction ``branch``.
 
-    The two-phase-commit sinks must already be started. With ``FENCE``, this call also fences the
-    worker that began the transaction.
+    The sink transaction must commit if the matching Kafka transaction has committed. The
+    evidence for that comes from the metadata of committed offsets, and from the sinks. The
+    two-phase-commit sinks must already be started.
+
+    If ``fencing`` is ``FENCE``, this call also fences the worker that began the transaction,
+    so that the worker cannot commit after the evidence was read.
     """
     incarnation = branch.incarnation
     listed = await runtime.participants.list_prepared_transactions(frozenset({incarnation}))
@@ -163,11 +171,11 @@ async def gather_commit_evidence(
 async def fetch_committed_epochs(
     runtime: EngineRuntime,
 ) -> dict[Incarnation, frozenset[CommitEpoch]]:
-    """Return which of each worker instance's transactions are known to be committed.
+    """Return the transactions that Kafka is known to have committed, by worker instance.
 
-    Transactions are identified by their number (epoch). Only those that wrote rows to sinks are
-    included. The source is the metadata of the committed offsets, so a transaction is missing once
-    that metadata no longer mentions it.
+    Each transaction is given by its number (epoch). The numbers come from the metadata of the
+    committed offsets, which names only transactions that wrote rows to sinks. Later commits
+    overwrite that metadata, so older transactions are missing from the result.
     """
     return collect_committed_epochs(await _read_all_commit_markers(runtime))
 
@@ -178,8 +186,9 @@ async def resolve_prepared_transaction(
     """Commit or roll back a prepared sink transaction in every sink that has it.
 
     Returns:
-        The result for each sink: ``committed``, ``rolled_back`` or ``missing``. Missing means that
-            the transaction was prepared, but had disappeared before the commit.
+        The result for each sink, by name: ``committed``, ``rolled_back`` or ``missing``.
+        ``missing`` means that the prepared transaction disappeared from the sink before it
+        could be committed.
     """
     branches = [(name, evidence.branch) for name in sorted(evidence.prepared_in)]
     if wanted is TxnOutcomeVerdict.COMMIT:

@@ -1,16 +1,17 @@
-"""Sets or deletes a table entry of a stopped application, for ``state set`` and ``state delete``.
+"""Sets or deletes a table entry of a stopped application (``state set``, ``state delete``).
 
-The command writes the entry to the changelog in a transaction. The next worker restores the entry
-from there.
+The command writes the entry to the changelog in a transaction, and the next worker
+restores it from there. If the command is killed, Kafka aborts the transaction.
 
-No worker may miss the edit, so the same transaction also commits the current offsets again,
-unchanged. A worker that starts later cannot read its offsets until the transaction ends, and so
-sees the entry. If a worker has already started, the command aborts the transaction. The command
-detects such a worker by its group membership, or by changed offset metadata. If the command is
-killed, Kafka aborts the transaction.
+A worker that starts during the command must not miss the edit:
 
-The transaction also writes a metadata record about the edit. This record lets a later blue/green
-upgrade detect that the new version's table would lack the edit.
+- The transaction also commits the current offsets again, unchanged. A worker that starts
+  after that cannot read its offsets until the transaction ends, and so sees the entry.
+- If a worker has started earlier, the command aborts the transaction. It detects such a
+  worker by its group membership, or by changed offset metadata.
+
+The transaction also writes a metadata record about the edit. A later blue/green upgrade
+uses that record to detect that the new version's table would lack the edit.
 """
 
 from __future__ import annotations
@@ -136,7 +137,11 @@ def plan_state_edit(
 
 
 def _check_no_pending_on_expire(table: StoredTable, key: str) -> None:
-    """Reject an edit of an expired entry if the edit would cancel its ``on_expire`` call."""
+    """Raise `ConfigError` if the expired entry ``key`` still awaits its ``on_expire`` call.
+
+    The caller has found that the entry is expired, but not yet deleted. If the table has an
+    ``on_expire`` callback, editing the entry now would cancel the call.
+    """
     if table.closes_windows():
         raise ConfigError(
             f"The entry {key!r} of {table.name} has expired, but on_expire has not been called for "
@@ -218,13 +223,14 @@ def _encode_row(table: StoredTable, store_key: bytes, before: bytes | None, valu
 
 
 async def describe_upgrade_caveat(app: Any, table: str) -> str:
-    """Return a warning about editing this table during a blue/green upgrade.
+    """Return a warning that a manual edit of ``table`` may not reach the other version.
 
-    Return "" if no upgrade is in progress.
+    During a blue/green upgrade, each application version has its own tables. An edit changes
+    only the table of ``app``. Return "" if no upgrade is in progress.
 
     Raises:
-        ConfigError: This application version is not active, and its table is a copy of the active
-            version's table.
+        ConfigError: ``app`` is not the active version, and its table is or may be a copy of
+            the active version's table. The edit must be made in the active version.
     """
     runtime, app_id = get_runtime(app), str(app.conf.id)
     metadata = await fetch_version_metadata(runtime, app_id)

@@ -73,9 +73,10 @@ def estimate_history_cost(
 async def _fetch_last_hour_offsets(
     config: ClientConfig, changelogs: Iterable[str]
 ) -> tuple[dict[Partition, int], dict[Partition, int]]:
-    """Return the start and end offsets of the last hour's records, by changelog partition.
+    """Return the offset range that each changelog partition received in the last hour.
 
-    A partition without such records has no start offset.
+    The result is (start offsets, end offsets). A partition that received no records in that
+    hour is missing from the start offsets.
     """
     with closing(KafkaAdmin(config)) as admin:
         found = await admin.describe_topics(changelogs)

@@ -1,6 +1,7 @@
-"""Reads from Kafka all versions of an application that blue/green upgrades have created.
+"""Finds all versions of an application, by reading their upgrade metadata from Kafka.
 
-This includes versions that take no part in the current upgrade.
+Each blue/green upgrade creates a new version with its own application id. An upgrade
+involves only two versions, but this module also finds the others, such as earlier ones.
 """
 
 from __future__ import annotations
@@ -68,10 +69,13 @@ class AppVersionFamily:
 
     @property
     def inherited_metadata(self) -> dict[Partition, OffsetBackupRecord]:
-        """The metadata records that are kept even when an application version is removed.
+        """The metadata records that must outlive the application version that wrote them.
 
-        They are collected from all versions. They identify the removed versions and the obsolete
-        dead-letter records.
+        The records are collected from all versions. They list:
+
+        - the versions that have been removed;
+        - the input records that those versions dead-lettered;
+        - the dead-letter records that a reset has made obsolete.
         """
         return {
             key: at
@@ -106,9 +110,9 @@ async def read_version_family(
     Args:
         runtime: The engine components of the application.
         others: The ids of additional versions to include.
-        read: The function that reads one version's metadata. The default function does not wait for
-            a transaction that a killed process has left open. It omits the records that such a
-            transaction blocks.
+        read: The function that reads one version's metadata. A killed process may have left
+            a transaction open, which blocks the records after it. The default function
+            omits those records instead of waiting for them.
     """
     own = str(runtime.app.conf.id)
     read_metadata = read or partial(read_version_metadata, runtime.clients, runtime.topic_creator)
@@ -143,10 +147,13 @@ async def read_version_family(
 
 
 def _find_successor(version: str, metadata: Mapping[str, MetadataRecords]) -> str:
-    """Return the id of the version that took over from ``version``, or that it shadows.
+    """Return the id of the next version on the way from ``version`` to the active version.
 
-    Return "" if there is none. Repeating this step leads to the active version of a blue/green
-    upgrade.
+    - If ``version`` was retired, this is a version that has recorded the retirement.
+    - If ``version`` is a standby, this is the version that it shadows.
+    - Otherwise there is no next version, and the result is "".
+
+    ``metadata`` maps the id of each known version to its metadata records.
     """
     for name, theirs in metadata.items():
         if name != version and version in find_retired_versions(theirs):
@@ -158,13 +165,15 @@ def _find_successor(version: str, metadata: Mapping[str, MetadataRecords]) -> st
 async def find_standby_copy_blockers(
     runtime: EngineComponents, *, has_same_layout: bool = True
 ) -> list[str]:
-    """Return the reasons why a blue/green upgrade blocks a command that rewrites tables.
+    """Return error messages if a blue/green upgrade forbids rewriting the app's tables.
 
-    An inactive version (a standby) may keep copies of the active version's tables. After a command
-    such as a reset, the copies would no longer match. There is one error message per such standby.
+    A standby (inactive) version may keep copies of the active version's tables. If a command
+    such as a reset rewrote the originals, the copies would no longer match. So when the app
+    is the active version, the result has one message for each standby that keeps copies.
 
-    Pass ``has_same_layout=False`` if the command changes partition counts. It is then also blocked
-    when run on the standby, because both versions need equal counts.
+    Pass ``has_same_layout=False`` if the command changes partition counts. Both versions need
+    equal counts, so such a command is also blocked when the app is itself one of these
+    standbys.
     """
     own, family = str(runtime.app.conf.id), await read_version_family(runtime)
     concerned = [

@@ -52,9 +52,10 @@ def parse_avro_schema(schema: SchemaDefinition) -> tuple[Any, Mapping[str, Any]]
 
 
 def parse_avro_schema_as_record(schema: SchemaDefinition) -> tuple[Any, Mapping[str, Any]]:
-    """Parse an Avro schema, and wrap it in a one-field record if it is not a record.
+    """Parse an Avro schema, and return it as a record schema, together with its named types.
 
-    The wrapper does not change the encoding.
+    A schema of any other type, such as a union, is wrapped in a record with one field. Avro
+    encodes such a record exactly like the field alone.
     """
     document: Any = json.loads(schema.text, object_hook=_drop_ignored_schema_keys)
     if isinstance(document, dict) and cast("dict[str, Any]", document).get("type") in RECORD_TYPES:
@@ -68,7 +69,11 @@ def parse_avro_schema_as_record(schema: SchemaDefinition) -> tuple[Any, Mapping[
 
 
 def get_avro_type(schema: Any) -> Any:
-    """Return the type name or nested schema of a parsed Avro schema, or None for a union."""
+    """Return the type of a parsed Avro schema, or None if the schema is a union.
+
+    For example, both ``"int"`` and ``{"type": "int"}`` give ``"int"``. If the ``type`` member
+    holds a nested schema instead of a name, that schema is returned.
+    """
     if isinstance(schema, dict):
         return cast("dict[str, Any]", schema)["type"]
     return schema if isinstance(schema, str) else None
@@ -106,7 +111,13 @@ def _parse_with_references(
 
 
 def _drop_ignored_schema_keys(members: dict[str, Any]) -> dict[str, Any]:
-    """Copy a schema's JSON object, without fastavro's internal keys and invalid decimal types."""
+    """Copy one JSON object of an Avro schema, without the keys that must be ignored.
+
+    These keys are dropped:
+
+    - the keys that fastavro adds to a schema that it has parsed;
+    - ``logicalType``, if it declares an invalid decimal. The underlying type then applies.
+    """
     ignored = {"__fastavro_parsed", "__named_schemas"}
     if members.get("logicalType") == "decimal" and not _is_valid_decimal(members):
         ignored.add("logicalType")
@@ -253,10 +264,13 @@ _LOGICAL_CONVERTERS: Final[Mapping[str, Any]] = {
 class _AvroReaderFactory:
     """Creates a decoder function for each type in one Avro schema.
 
+    Some Avro values, such as null, take zero bytes. A few bytes could therefore claim to hold
+    an array of billions of nulls, so the decoders limit the number of such values.
+
     Fields:
-        has_empty: Whether the data can contain values that take zero bytes, such as an array of
-            nulls.
-        empty_left: How many more zero-byte values are allowed in the data that is being decoded.
+        has_empty: Whether the data can contain zero-byte values that count toward the limit.
+        empty_left: How many more zero-byte values are allowed in the data that is being
+            decoded.
     """
 
     def __init__(self, named: Mapping[str, Any]) -> None:
@@ -337,7 +351,11 @@ class _AvroReaderFactory:
     def _limit_zero_length_values(self, read: AvroDecoder, parts: list[Any]) -> AvroDecoder:
         """Wrap a decoder so that a few bytes cannot expand to a huge number of empty values.
 
-        ``parts`` has the Avro types of the values that each call of ``read`` decodes.
+        Some Avro values, such as nulls and empty records, take no bytes. A tiny message could
+        therefore hold an array of billions of them. The wrapper counts such values, and raises
+        ``ValueError`` when there are too many.
+
+        ``parts`` lists the Avro types of the values that one call of ``read`` decodes.
         """
         empty = sum(map(self._is_zero_length, parts))
         if not empty:

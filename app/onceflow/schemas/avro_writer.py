@@ -89,9 +89,10 @@ def _check_null(value: Any) -> None:
 
 
 def _create_float_check(code: str) -> ValueCheck:
-    """Return a function that raises if a value does not fit the `struct` float format ``code``.
+    """Return a function that raises if a number cannot be written as an Avro float or double.
 
-    An integer must be represented exactly.
+    ``code`` is the `struct` format of that type. The function rejects a number that is too large,
+    and an integer that would be rounded.
     """
     number = Struct(code)
 
@@ -139,9 +140,10 @@ class _DefaultValueCounter:
         """
 
     def count(self, schema: Any, value: Any) -> float:
-        """Return the number of values in a field's default, including nested values.
+        """Return how many values the default ``value`` of the Avro type ``schema`` contains.
 
-        For a union, the counts of all its types are added.
+        Nested values count too: the array ``[1, 2]`` counts as three values. For a union, the
+        default is counted once for each type in the union, and the counts are added.
         """
         if isinstance(schema, list):
             return sum(self.count(branch, value) for branch in cast("list[Any]", schema))
@@ -240,9 +242,13 @@ def _create_array_check(check: ValueCheck | None) -> ValueCheck:
 
 
 def create_union_resolver(schema: Any, named: Mapping[str, Any]) -> UnionResolver | None:
-    """Return a function that chooses the matching type for each Avro union within a value.
+    """Return a function that marks which branch of each Avro union a value belongs to.
 
-    Return None if the choice can be left to fastavro.
+    fastavro can usually choose the branches itself, and the result is then None. The function
+    is needed only if an ambiguous union is nested in another union. A union is ambiguous if
+    several of its branches accept a dict.
+
+    ``named`` holds the schema's named types.
     """
     search = _AmbiguousUnionScanner(named)
     search.has_ambiguous_union(schema)
@@ -257,8 +263,9 @@ def create_union_resolver(schema: Any, named: Mapping[str, Any]) -> UnionResolve
 def find_records_sharing_a_union(schema: Any, named: Mapping[str, Any]) -> dict[str, str]:
     """Find the Avro record types that appear in a union with other record types.
 
-    The result maps each full name (``shop.Order``) to itself. It also maps each unambiguous short
-    name (``Order``) to the full name.
+    The result is a lookup table from a type's name to its full name, for example
+    ``{"shop.Order": "shop.Order", "Order": "shop.Order"}``. A short name is left out if several
+    of these types share it.
     """
     search = _AmbiguousUnionScanner(named)
     search.has_ambiguous_union(schema)
@@ -279,9 +286,11 @@ def _resolve_named_type(schema: Any, named: Mapping[str, Any]) -> tuple[Any, str
 
 
 class _AmbiguousUnionScanner:
-    """Finds the ambiguous unions of an Avro schema, and whether they are nested.
+    """Finds the ambiguous unions of an Avro schema.
 
-    A union is ambiguous if several of its types accept a dict.
+    A union is ambiguous if several of its types accept a dict, such as two record types, or a
+    record and a map. The scanner sets ``is_nested`` if an ambiguous union lies inside another
+    union. The choice of the type cannot be left to fastavro then.
     """
 
     def __init__(self, named: Mapping[str, Any]) -> None:
@@ -294,8 +303,11 @@ class _AmbiguousUnionScanner:
     def has_ambiguous_union(self, schema: Any) -> bool:
         """Return whether an Avro type contains a union in which several types accept a dict.
 
-        Also return True if it contains a recursive record type. This call updates ``names`` and
-        ``is_nested``.
+        An example is a union of two record types, or of a record type and a map. A recursive
+        record type also counts as ambiguous.
+
+        As a side effect, the scan collects in ``names`` the record types that share a union. It
+        also sets ``is_nested`` if an ambiguous type lies inside another union.
         """
         if isinstance(schema, list):
             branches = cast("list[Any]", schema)
@@ -320,9 +332,11 @@ class _AmbiguousUnionScanner:
 
 
 class _UnionBranchSelector:
-    """Selects the matching branch of each Avro union in one value.
+    """Chooses the branch of each Avro union that occurs in one value.
 
-    Each ``_match`` method returns (whether the value fits, the value with its branches marked).
+    A choice is marked for fastavro by replacing the union's value with ``(type name,
+    value)``. Each ``_match`` method returns ``(fits, marked)``: whether the value fits the
+    schema, and the value with these marks.
     """
 
     def __init__(self, named: Mapping[str, Any]) -> None:
@@ -337,9 +351,10 @@ class _UnionBranchSelector:
         """
 
     def resolve(self, schema: Any, value: Any) -> Any:
-        """Return the value with the matching type of each Avro union marked for fastavro.
+        """Return ``value`` in a form that tells fastavro which branch of each union to write.
 
-        A choice is marked as ``(type name, value)``.
+        Where ``schema`` has a union, the part of the value at that place is replaced with
+        fastavro's notation for a chosen branch: the tuple ``(type name, part)``.
         """
         return self._match(schema, value)[1]
 
@@ -402,7 +417,9 @@ class _UnionBranchSelector:
     def _select_branch(self, branches: list[Any], value: Any) -> tuple[bool, Any]:
         """Choose the branch of an Avro union that fits a value, by the same rules as fastavro.
 
-        Return whether any branch fits, and the value with the choice marked.
+        Return (whether any branch fits, the value to write). If a mapping or sequence fits, it is
+        wrapped as ``(branch name, value)``, which tells fastavro which branch to use. A tuple is
+        taken to be in that form already.
         """
         if isinstance(value, tuple):
             name, part = cast("tuple[str, Any]", value)
@@ -440,8 +457,9 @@ def create_avro_writer(
 ) -> tuple[Callable[[Any], bytes], SerializerInputTypes]:
     """Return a function that serializes values as Avro, and the input types that it accepts.
 
-    Each serialized value begins with ``prefix``. ``model`` describes the class of the values. If
-    the schema is an Avro record, it must have all fields of that class.
+    Each serialized value begins with ``prefix``. ``model`` describes the Python class of the
+    values, if there is one. Raise `ValueError` if ``schema`` is an Avro record that lacks a
+    field of that class.
     """
     write_data = cast("Callable[..., None]", fastavro.schemaless_writer)
     parsed, named = parse_avro_schema_as_record(schema)

@@ -1,13 +1,14 @@
 """Validates values against a JSON Schema, and limits the time that validation takes.
 
-The number of validation steps is limited in proportion to the length of the value. Without this
-limit, ``$ref`` references could double the work with every line of the schema. The jsonschema
-library calls ``get`` on a schema object whenever it applies that object. So this module counts
-steps by counting the ``get`` calls on the objects that contain a reference.
+Two features of a schema can make validation very slow:
 
-Regular expressions are matched with a timeout. By default, jsonschema uses Python's ``re``, which
-has no timeout. A badly written pattern can take years on 60 characters, and would block the whole
-process.
+- References. With ``$ref``, every line of a schema can double the work. So the number of
+  validation steps is limited, in proportion to the length of the value. To count steps,
+  this module counts the ``get`` calls on schema objects that contain a reference. The
+  jsonschema library calls ``get`` whenever it applies a schema object.
+- Regular expressions. A badly written pattern can take years on 60 characters, and would
+  block the whole process. So patterns are matched with a timeout, instead of with
+  jsonschema's default, Python's ``re``, which has none.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class TimedPatternMatcher:
     """Matches the regular expressions of a JSON Schema, with a time limit per JSON value."""
 
     def reset_budget(self) -> None:
-        """Reset the time budget for the next value."""
+        """Reset the time limit for pattern matching, before the next JSON value is validated."""
         self.left_s = JSON_SCHEMA_PATTERNS_S_MAX
 
     def extend_validator(self, kind: Any) -> Any:
@@ -106,17 +107,21 @@ def _get_object_items(value: Any) -> list[tuple[str, Any]]:
 
 
 class _ValidationStepBudget:
-    """The number of validation steps that remain for the current value."""
+    """Counts down the steps that the validation of one value may still take.
+
+    The limit stops a schema that refers to itself from validating almost endlessly.
+    """
 
     def __init__(self) -> None:
         self.left = inf
 
 
 class _StepCountingSchemaDict(dict[str, Any]):
-    """A dict that counts each call of its ``get`` method as one validation step.
+    """A JSON Schema object with a ``$ref``, which counts how often validation applies it.
 
-    It holds a JSON Schema object that contains a ``$ref``. ``get`` raises ValueError once
-    validation of the current value has taken too many steps.
+    References can make validation take exponential time. The jsonschema library calls ``get``
+    whenever it applies a schema object, so each call counts as one step. ``get`` raises
+    ValueError once the value that is being validated has used up its steps.
     """
 
     __slots__ = ("steps",)

@@ -1,10 +1,12 @@
 """Reads and writes Protobuf messages in the Schema Registry wire format.
 
-In this format, the schema id is followed by message indexes. The indexes identify the message type
-within the ``.proto`` file.
+In this format, the schema id is followed by message indexes. The indexes identify the
+message type within the ``.proto`` file.
 
-A message is read into a generated class, or into a mapping. A generated class may be newer than the
-schema that is used for writing. A message is then rejected if it has fields that the schema lacks.
+A message is read into a generated class, or into a mapping.
+
+When messages are written, their generated class may be newer than the schema. A message
+that has fields which the schema lacks is rejected.
 """
 
 from __future__ import annotations
@@ -79,7 +81,8 @@ _MAP_KEY_TYPES: Final = {3, 4, 5, 6, 7, 8, 9, 13, 15, 16, 17, 18}
 def has_fields_missing_from_schema(found: Any, wanted: Any) -> bool:
     """Return whether the message type ``found`` has fields that the type ``wanted`` lacks.
 
-    Nested messages are checked too. A field with an incompatible type counts as missing.
+    ``found`` is the type of a message to be sent, and ``wanted`` is the type in the schema. Nested
+    messages are checked too. A field also counts as missing if its two types are incompatible.
     """
     seen = {(found, wanted)}
     rest = [(found, wanted)]
@@ -171,11 +174,13 @@ class ProtobufSchema:
     def read_message_type_and_start(
         self, value: bytes, at: int, wanted: str | None = None
     ) -> tuple[Any, int]:
-        """Return the message type of an encoded value, and where the message's bytes begin.
+        """Read the header of an encoded value, and return ``(message type, payload position)``.
 
-        ``value`` has a header at position ``at`` that identifies the type (the message indexes).
-        Clients number nested types differently, so two types may match. The type named ``wanted``
-        (a full name) is then preferred.
+        The header begins at position ``at`` of ``value``. It usually identifies the type by its
+        *message indexes*: the path to the type among the schema's nested messages.
+
+        Clients disagree on how to number nested messages next to a map field, so the indexes may
+        match two types. The type whose full name is ``wanted`` is then preferred.
         """
         length = value[at]
         if not length:
@@ -206,8 +211,9 @@ class ProtobufSchema:
     def _list_nested_messages_in_java_order(self, kind: Any) -> list[Any]:
         """List the message types nested in ``kind``, as Java clients would list them.
 
-        A type's position in the list is its message index in the wire format. Python and Go clients
-        may count differently, but this module writes the same indexes as Java.
+        A type's position in this list is its message index in the wire format. Protobuf generates
+        a nested entry type for each map field. Python and Go clients count those types, but Java
+        clients do not. This module writes the same indexes as Java.
         """
         inner = _list_nested_messages(kind)
         # Python and Go producers count the entry message generated for a map field. Java does not.
@@ -322,9 +328,16 @@ def is_builtin_import(name: str) -> bool:
 
 
 def _choose_message_type_for_bytes(kinds: list[Any], wanted: str | None, content: bytes) -> Any:
-    """Choose the message type of ``content`` from the candidates in ``kinds``.
+    """Decide which of the Protobuf message types in ``kinds`` the bytes ``content`` have.
 
-    The type with the full name ``wanted`` is preferred. Raise ValueError if the type is ambiguous.
+    A record identifies its message type by index. Producers number nested messages
+    differently next to a map field, so one index can stand for two types.
+
+    Choose the type whose full name is ``wanted``, if there is one. Otherwise choose the type
+    that parses ``content`` without unknown fields.
+
+    Raises:
+        ValueError: there are two candidates, and these rules do not single out one.
     """
     if kinds[0] is kinds[-1]:
         return kinds[0]
@@ -417,7 +430,11 @@ def _load_file_descriptor(text: str, name: str) -> Any:
 
 
 def _mark_kafka_connect_maps(message: Any) -> None:
-    """Set ``map_entry`` on the nested message types that Kafka Connect generated for maps."""
+    """Mark the nested message types that Kafka Connect generated for maps as map entries.
+
+    Protobuf represents a map as repeated key-value messages whose type has the ``map_entry``
+    option. Connect omits that option, so its maps would otherwise be read as lists.
+    """
     for inner in message.nested_type:
         names = [field.name for field in inner.field]
         # Connect omits the option, and recognizes its maps by their type and field names

@@ -65,7 +65,11 @@ _CONVERSION_ERRORS: Final = (ValueError, TypeError, ArithmeticError, json_format
 
 
 def find_wrapper_message_name(value: Any) -> str | None:
-    """Return the full name of the Protobuf wrapper message for a plain value, or None."""
+    """Return the full name of the Protobuf message type that wraps a scalar value.
+
+    For example, a ``str`` gives ``google.protobuf.StringValue``. Return None if the value's
+    type has no wrapper.
+    """
     return next((name for name, fits in _WRAPPERS.items() if fits is value.__class__), None)
 
 
@@ -260,7 +264,12 @@ def _json_to_message(kind: Any, value: Any) -> Any:
 
 
 def _is_message_or_dict_of_its_fields(kind: Any, value: Any) -> bool:
-    """Return whether ``value`` is a Protobuf message, or a non-empty dict of ``kind``'s fields."""
+    """Return whether ``value`` needs no conversion to be used as a message of type ``kind``.
+
+    That is true of a Protobuf message, and of a non-empty dict whose keys are all field names
+    of ``kind``. The exception is ``google.protobuf.Struct``: a dict for that type is always
+    JSON data, and must be converted.
+    """
     if isinstance(value, dict) and value and kind.full_name != _STRUCT:
         return cast("dict[object, object]", value).keys() <= set(kind.fields_by_name)
     return hasattr(cast("object", value), "DESCRIPTOR")
@@ -300,7 +309,9 @@ Each function returns the constructor arguments for a message of that type.
 class FieldBudget:
     """Limits the total number of fields that are decoded from one Protobuf message.
 
-    Fields of nested messages and unset fields count too.
+    An unset field takes no bytes in the message, but takes memory once decoded. Without a
+    limit, a small message could use a lot of memory. Unset fields therefore count too, as do
+    the fields of nested messages.
     """
 
     def __init__(self, limit: int) -> None:

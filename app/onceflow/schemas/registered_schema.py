@@ -107,8 +107,9 @@ class SerializerInputTypes(NamedTuple):
     Fields:
         native_types: The types that the serializer accepts without conversion.
         converted: Pairs of (type, conversion function).
-        records: Maps the short and full names of Avro record types to their full names. It covers
-            only record types that share a union. None for other formats.
+        records: The Avro record types that appear in a union with other record types. Both
+            ``Order`` and ``shop.Order`` map to the full name ``shop.Order``. Ambiguous short
+            names are left out. None for formats other than Avro.
     """
 
     native_types: frozenset[type] = SCALARS

@@ -220,9 +220,11 @@ class RegistryClient:
     def _call_registry(self, call: Callable[[], Any], *, is_known: bool = True) -> Any:
         """Run one Schema Registry request. Return the response, or None for "not found".
 
-        By default, a 404 response means "not found" only if it has a registry error code. With
-        ``is_known=False``, every 404 does. Use this for requests that some registries do not
-        support.
+        A 404 response from the registry itself has a registry error code, and means "not
+        found". A 404 without that code may come from a proxy, so it raises an error.
+
+        Pass ``is_known=False`` for a request that some registries do not support. Every 404
+        then means "not found".
         """
         try:
             response = call()
@@ -267,9 +269,10 @@ class RegistryClient:
 
 
 def _check_registry_urls(urls: str) -> None:
-    """Reject registry URLs that the client library would misparse.
+    """Raise `ConfigError` for registry URLs that the client library would misparse.
 
-    The library's own error message would reveal parts of the password.
+    ``urls`` is comma-separated. The library must not see such a URL, because its error message
+    would reveal parts of the password.
     """
     for url in urls.split(","):
         try:

@@ -181,14 +181,19 @@ class SchemaCache:
             self._registry = None
 
     def find_unknown_schema_prefixes(self, values: Iterable[bytes | None]) -> set[bytes]:
-        """Return the schema id prefixes in these values whose schemas are not in the cache."""
+        """Return the schema ids that ``values`` use and that the cache has no schema for.
+
+        Each id is returned as the prefix bytes with which a serialized value begins.
+        """
         # Include prefixes whose lookup failed: their schemas may have been registered since.
         return collect_schema_prefixes(values) - self.readers.keys()
 
     def fetch_schema(self, prefix: bytes) -> None:
-        """Fetch the schema for a schema id prefix, and cache it. This call blocks.
+        """Fetch a schema from the registry, and cache it. This call blocks.
 
-        If there is no usable schema, the reason is stored for later error messages.
+        ``prefix`` is the start of an encoded key or value, which holds the schema's id or GUID. If
+        the schema does not exist or cannot be loaded, the reason is stored for later error
+        messages.
         """
         self._unusable.pop(prefix, None)
         try:
@@ -242,9 +247,10 @@ class SchemaCache:
         return reader(value)
 
     def get_prefix_of_cached_schema(self, value: bytes) -> bytes:
-        """Return the schema id prefix of a value.
+        """Return the Schema Registry header of a value: the bytes that identify its schema.
 
-        Raise ValueError if the value has no prefix, or if its schema has not been fetched.
+        Raise ValueError if the value has no such header, or if the schema is not in the cache.
+        The schema may not be loaded yet, or may be unusable.
         """
         prefix = get_schema_prefix(value)
         if prefix is None:

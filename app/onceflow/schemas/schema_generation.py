@@ -97,8 +97,9 @@ def generate_json_schema(model: ModelDescription, describe: ModelDescriber) -> s
 def make_json_schema_compatible(text: str, latest: str) -> str:
     """Adapt the generated JSON Schema ``text`` so that the Schema Registry accepts it.
 
-    ``latest`` is the latest registered schema. If it allows additional properties, the result does
-    too.
+    ``latest`` is the latest registered schema. If ``latest`` allows additional properties,
+    the registry rejects a new version that forbids them. In that case, every
+    ``"additionalProperties": false`` is removed from ``text``.
     """
     # Registries reject a schema that stops allowing additional properties.
     match json.loads(latest):

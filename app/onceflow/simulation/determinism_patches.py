@@ -113,7 +113,11 @@ def _find_patch_targets(module: str) -> list[tuple[dict[str, Any], str, object]]
 
 
 def _iter_namespaces(module: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield a module's globals, and the keyword-only defaults of its functions and methods."""
+    """Yield the dicts in which a module may refer to a function that must be patched.
+
+    These are the module's globals, and the keyword-only defaults of its functions and methods.
+    For example, ``def f(*, clock=time.time)`` keeps such a reference in its defaults.
+    """
     yield module
     members: list[object] = [*module.values()]
     for value in module.values():
@@ -126,7 +130,12 @@ def _iter_namespaces(module: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 @contextmanager
 def _patch_hashes_for_determinism() -> Generator[None]:
-    """Give Faust's services, channels and tables the same hashes in every run."""
+    """Make the hashes of Faust's services, channels and tables the same in every run.
+
+    These objects normally hash by memory address, so a set of them has a different order in
+    each run. While the patch is active, each object is numbered when it is first hashed, and
+    that number is its hash.
+    """
     numbers = count()
 
     def hash_by_first_use(self: object) -> int:

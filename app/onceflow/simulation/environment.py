@@ -103,9 +103,10 @@ class SimulatedEnvironment(Environment):
         process.on_exit.append(partial(self._close_locked_file, process, descriptor, inode))
 
     def _close_locked_file(self, process: SimulatedProcess, descriptor: int, inode: int) -> None:
-        """Unlock and close a file that a killed simulated process had locked.
+        """Unlock and close a file that a simulated process had locked when it ended.
 
-        Do nothing if the file descriptor has been reused since then.
+        The operating system would do this for a real process. If the process has already closed
+        the file, ``descriptor`` may now belong to another file or process, and is left alone.
         """
         if self._lock_holders.get(descriptor) is process:
             with suppress(OSError):

@@ -75,7 +75,10 @@ class Timer:
 
 
 class SimulatedEvent:
-    """`threading.Event` in virtual time. Timer callbacks may set it."""
+    """A `threading.Event` that waits in virtual time.
+
+    `set` never blocks, so the scheduler's timer callbacks may call it as well as threads.
+    """
 
     __slots__ = ("_is_set", "_scheduler", "_waiters")
 

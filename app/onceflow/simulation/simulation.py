@@ -37,8 +37,9 @@ Each simulation picks one at random. A larger value models a busier machine.
 class GuaranteeViolation(NamedTuple):
     """Describes how a simulation violated a processing guarantee, such as exactly-once.
 
-    A failing simulation may be repeated with fewer faults. Two violations then count as the same
-    failure if their ``kind`` is equal.
+    To narrow down the cause, a failing simulation may be repeated with fewer faults. The
+    repeat has reproduced the failure if its violation has the same ``kind``. The ``detail``
+    may differ.
     """
 
     kind: str

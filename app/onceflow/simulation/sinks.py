@@ -181,8 +181,11 @@ class SimulatedDatabase:
     def decode_and_check_rows(self, messages: Sequence[bytes], culprit: int | None) -> list[Any]:
         """Decode outbox messages into rows, and check the rows against the table's constraint.
 
-        Raise `RowsRefused` for invalid data. ``culprit`` is an index that identifies the failed
-        messages for the caller. The error sometimes omits it, as with a deferred constraint.
+        Raise `RowsRefused` if a message cannot be decoded, or if a row violates the constraint.
+        The error carries ``culprit``, the index by which the caller knows these messages.
+
+        At random, some constraint errors omit the index. This simulates a deferred constraint,
+        for which a database does not say which row failed.
         """
         try:
             rows = [
@@ -337,8 +340,9 @@ class SimulatedTwoPhaseSink(Participant):
 class SimulatedOutboxSink(OutboxSink):
     """A sink that writes the rows from its Kafka outbox topic to a `SimulatedDatabase`.
 
-    It takes no locks. It detects a competing worker by checking the stored outbox offsets at each
-    write and commit.
+    Along with the rows, the database stores up to which offset each outbox partition has been
+    applied. The sink takes no locks. Instead, each write and each commit checks these
+    offsets, and raises `ProgressMoved` if another worker has changed them.
     """
 
     system = "a simulated database"
@@ -419,10 +423,11 @@ class SimulatedOutboxSink(OutboxSink):
         self._transaction = None
 
     def _compute_next_progress(self, runs: Sequence[OutboxRun]) -> dict[int, Progress]:
-        """Compute how far each outbox partition is applied once ``runs`` has been written.
+        """Return the offsets that the sink must store after writing ``runs``, by outbox partition.
 
-        Each run is a batch of messages from one partition. The new offsets are returned, not
-        stored. Raise `ProgressMoved` if another worker has changed a stored offset.
+        Each run is a batch of messages from one outbox partition, and says which stored offset it
+        expects. Raise `ProgressMoved` if the stored offset differs, which means that another
+        worker has changed it. This method stores nothing.
         """
         progress = dict(self._tables.progress)
         for run in runs:

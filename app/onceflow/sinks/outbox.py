@@ -33,9 +33,10 @@ from onceflow.sinks.participant import EncodedRows
 
 
 class OnRefused(StrEnum):
-    """An outbox sink's policy for rows that the target system rejects.
+    """What an outbox sink does when the target system rejects a row.
 
-    The rejection happens after the row's input record has been committed.
+    An outbox sink writes a row only after Kafka has committed the input record that produced
+    it. That record can therefore no longer be retried.
     """
 
     DEAD_LETTER = "dead_letter"
@@ -65,14 +66,14 @@ class OutboxRun:
     Args:
         number: The partition number.
         topic_id: The Kafka id of the outbox topic, to be stored in the progress row.
-        expected: The offset that the progress row must have before the batch is applied, or None if
-            the row must not exist yet.
+        expected: The offset that the progress row must have before the batch is applied, or
+            None if the row must not exist yet.
         next_offset: The offset to store in the progress row.
         offsets: The Kafka offset of each message.
         messages: The messages, as `OutboxSink.encode` produced them.
-        refusal: The reason why the target rejected the batch's only message, or None for a normal
-            batch. If a reason is set, the sink must then store the message as rejected instead of
-            applying it.
+        refusal: None for a normal batch. Otherwise the batch has one message, which the target
+            system has rejected for this reason. The sink must store that message as rejected,
+            instead of applying it.
     """
 
     number: int
@@ -247,8 +248,9 @@ class OutboxSink(ABC):
         """Commit the transaction that `write` began.
 
         Raises:
-            RowsRefused: The target rejects the data.
-            ParticipantUnavailable: The outcome is unknown. The worker reads it from `progress`.
+            RowsRefused: The target system rejects the data.
+            ParticipantUnavailable: It is unknown whether the commit succeeded. The worker calls
+                `progress` to find out.
         """
 
     @abstractmethod

@@ -191,8 +191,10 @@ class Participant(ABC):
     def commit(self, branch: BranchId) -> FinishOutcome:
         """Commit a prepared transaction.
 
-        The sink's marker row records the epoch that the worker instance last committed. If that row
-        shows exactly the epoch of `branch`, an earlier call has already committed the transaction.
+        The worker may repeat this call for a transaction that is already committed. To
+        recognize that case, check the worker instance's marker row in the sink. The row holds
+        the last epoch that the instance committed. If that is exactly the epoch of `branch`,
+        an earlier call has committed the transaction.
 
         Args:
             branch: Identifies the prepared transaction.
@@ -241,16 +243,20 @@ class Participant(ABC):
     def raise_marker(self, incarnation: Incarnation) -> None:
         """Fence a worker instance: make all its later `prepare` calls raise `Superseded`.
 
-        The instance's marker row records its last commit. Mark that row as fenced, and keep its
-        epoch unchanged. If an open transaction of the instance locks the row, end that transaction
-        and its connection. Transactions that are already prepared must remain.
+        The sink has a *marker row* for each instance, which holds the epoch of the instance's
+        last commit. Mark that row as fenced, and leave its epoch unchanged.
+
+        A transaction of the instance may hold a lock on the row. If that transaction is still
+        open, end it and close its connection. If it is already prepared, leave it in place and
+        raise `ParticipantUnavailable`.
 
         Args:
             incarnation: The id of the worker instance.
 
         Raises:
-            ParticipantUnavailable: The outcome is unknown, or a prepared transaction of that
-                instance locks the row. The worker finishes that transaction and retries.
+            ParticipantUnavailable: It is unknown whether the instance was fenced, or a prepared
+                transaction locks the row. In the second case, the worker finishes that
+                transaction and retries.
         """
 
     def delete_bookkeeping(self) -> bool:

@@ -239,9 +239,11 @@ def needs_json_storage(value: object) -> bool:
 
 
 def prepare_for_msgspec(value: Any) -> Any:
-    """Convert a value to dicts and lists if it contains a pydantic dataclass.
+    """Return ``value`` in a form that msgspec serializes correctly.
 
-    msgspec would otherwise bypass pydantic's serializer.
+    msgspec would encode a pydantic dataclass itself, and bypass pydantic's serializer. So a value
+    that contains such a dataclass is converted to dicts and lists. Other values are returned
+    unchanged.
     """
     is_affected = may_contain_custom_objects(value) and _has_pydantic_dataclass(value)
     return PlainDataConverter(SerializedFieldSet.ALL)(value) if is_affected else value
@@ -309,16 +311,18 @@ def bisect_rejected_rows(
 ) -> Iterator[tuple[int, T]]:
     """Find the rows that the database rejects, by writing smaller and smaller batches.
 
-    Yield (index in ``rows``, reason) for each rejected item. An item is tried only after all
-    earlier accepted items have been written. The search stops after `REJECTED_SEARCH_S_MAX`.
+    For each rejected item of ``rows``, yield its index and the reason. The items are written
+    in order, so each is tried against a database that has all earlier accepted items. The
+    search stops after `REJECTED_SEARCH_S_MAX` seconds.
 
     Args:
-        rows: The encoded rows of one transaction, with one item per yielded value.
-        write: A function that writes a batch and returns None. If the database rejects the batch,
-            the function undoes the write and returns the reason.
-        is_of_columns: A function that returns True if a reason applies to all rows with the same
-            columns, for example because a column does not exist. The other rows with these columns
-            are then reported without being tried.
+        rows: The encoded rows of one transaction. Each item holds the rows for one value that
+            an agent yielded.
+        write: A function that writes a batch and returns None. If the database rejects the
+            batch, the function undoes the write and returns the reason.
+        is_of_columns: A function that returns True if a reason applies to all rows with the
+            same columns, for example because a column does not exist. The other rows with
+            these columns are then reported without being tried.
     """
     until_s = env.monotonic() + REJECTED_SEARCH_S_MAX
     left = list(enumerate(rows))
@@ -349,7 +353,10 @@ def bisect_rejected_rows(
 
 
 def _get_encoded_column_names(row: EncodedRows) -> object:
-    """Return the column names in the encoded rows of one yielded value."""
+    """Return the names of the columns that one yielded value writes.
+
+    If the value was encoded as a list of rows, return a list with the column names of each.
+    """
     if isinstance(row.payload, list):
         return [shape.columns for shape, _ in cast("list[Any]", row.payload)]
     return row.payload.columns

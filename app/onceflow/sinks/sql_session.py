@@ -85,9 +85,11 @@ class SqlSession(ABC, Generic[E]):
 
     @contextmanager
     def connect_for_startup_checks(self, table: str) -> Generator[None]:
-        """Connect to the database for the startup checks of a server and a table.
+        """Open a new connection, so that the ``with`` block can check the server and table.
 
-        The checks run inside the ``with`` block. If they fail, the connection is closed.
+        The connection stays open if the block succeeds, and is closed if it raises. A database
+        error becomes `ConfigError` if the server refused the request, and `Unreachable`
+        otherwise. ``table`` is used only in the error message.
         """
         classifier = self._classifier
         with self.time_limit(SINK_OPEN_S_MAX), ExitStack() as on_failure:
@@ -120,16 +122,17 @@ class SqlSession(ABC, Generic[E]):
     def call_with_retries(self, attempt: Callable[[], T], should_retry: Callable[[E], bool]) -> T:
         """Call an idempotent function, and retry it if the connection is lost.
 
-        The retries end when the call succeeds or the deadline passes.
+        The retries end when the call succeeds or the session's deadline passes.
 
         Args:
             attempt: the idempotent function to call.
-            should_retry: a function that receives any error other than a lost connection, and
-                returns whether to retry. It may also remove the cause of the error.
+            should_retry: decides about database errors other than a lost connection. It
+                receives the error, and returns whether to retry. It may also help the retry
+                succeed, for example by terminating another session that is in the way.
 
         Raises:
-            ParticipantUnavailable: the deadline has passed, or ``should_retry`` returned False or
-                failed.
+            ParticipantUnavailable: the deadline has passed, or ``should_retry`` returned
+                False or raised a database error itself.
         """
         pause_s = PARTICIPANT_CALL_RETRY_S
         while True:
@@ -179,16 +182,19 @@ class SqlSession(ABC, Generic[E]):
         rows: Sequence[EncodedRows],
         write: Callable[[Sequence[EncodedRows]], E | None],
     ) -> dict[int | None, E]:
-        """Find the values that the database rejects, with trial writes that are rolled back.
+        """Find out which of the values that agents yielded are rejected by the database.
 
-        The result maps the index of each rejected value to its error. The search has a time limit,
-        so the result may be incomplete.
+        The search writes smaller and smaller batches in a transaction that is rolled back.
+        It has a time limit, so it may miss some rejected values.
 
         Args:
             begin: The SQL that begins the transaction for the trial writes.
-            rows: The encoded rows, with one item per value that an agent yielded.
-            write: A function that writes some of these items. It returns None on success, or the
-                database's error if they are rejected.
+            rows: One item per yielded value. Each item holds that value's encoded rows.
+            write: A function that writes some of these items. It returns None on success, or
+                the database's error if they are rejected.
+
+        Returns:
+            The database's error for each rejected item, keyed by the item's index in ``rows``.
         """
 
         def try_write(part: Sequence[EncodedRows]) -> E | None:
@@ -209,9 +215,11 @@ class SqlSession(ABC, Generic[E]):
         return found
 
     def build_rows_rejected_error(self, table: str, found: Mapping[int | None, E]) -> RowsRefused:
-        """Build the `RowsRefused` error for the yielded values that the database rejected.
+        """Build a `RowsRefused` error for the rows that the database rejected.
 
-        ``found`` maps the index of each rejected value to the database's error.
+        ``found`` maps the index of each rejected value that an agent yielded to the database's
+        error. The index is None if it is unknown which value was rejected. The result describes
+        the first rejection, and lists the others in its ``further`` attribute.
         """
         first, *further = [
             RowsRefused(

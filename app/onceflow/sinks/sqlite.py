@@ -165,10 +165,13 @@ def get_column_affinity(type_name: str) -> ColumnAffinity | None:
 
 
 def _convert_losslessly_for_affinity(affinity: ColumnAffinity, plain: Any, value: object) -> Any:
-    """Return ``plain`` in a form that an SQLite column stores without loss, or None.
+    """Return the value to write to an SQLite column, or None if SQLite would lose data.
 
-    ``affinity`` is the column's type affinity. ``plain`` is the original ``value``, converted to a
-    type that SQLite supports.
+    SQLite converts values according to the column's type ``affinity``. For example, a REAL column
+    rounds very large integers. A float that a TEXT column would round is returned as a string.
+
+    ``value`` is the application's original value. ``plain`` is the same value as a type that
+    SQLite supports.
     """
     if type(plain) is float:
         # SQLite's own text would be shorter, so that two keys might become one.
@@ -187,8 +190,10 @@ def _convert_losslessly_for_affinity(affinity: ColumnAffinity, plain: Any, value
 def _is_text_preserved(affinity: ColumnAffinity, text: str, value: object) -> bool:
     """Return whether a numeric SQLite column would store ``text`` without changing it.
 
-    For example, ``"007"`` would become 7. ``text`` was converted from ``value``. If ``value`` is a
-    Decimal, the spelling may change, as long as the number stays the same.
+    Such a column converts text that looks like a number, so ``"007"`` would become 7.
+
+    ``value`` is the Python value from which ``text`` was made. For a Decimal, only the number
+    must stay the same, so ``"1.50"`` may become 1.5.
     """
     if _NUMBER.fullmatch(text.strip()) is None:
         return True

@@ -120,9 +120,12 @@ def unpack_key_ranges(row: bytes) -> tuple[KeyRange, ...]:
 def pack_subscription_state(state: SubscriptionState) -> bytes:
     """Encode the state of one left-table entry in a foreign-key join.
 
-    The entry subscribes to a right-table key, and the right table responds with that key's value.
-    Line 1 identifies the subscription, and line 2 has the status of the response. The right-table
-    value follows.
+    The entry subscribes to a right-table key, and the right table responds with that key's
+    value. The encoding has three parts, separated by newlines:
+
+    1. the subscription: the right-table partition number, the version, and the key as JSON;
+    2. the status of the response;
+    3. the right-table value, or nothing if there is no value.
     """
     (key, number, version), status, right = state
     return b"%d %d %b\n%b\n%b" % (
@@ -147,10 +150,11 @@ def unpack_subscription_state(row: bytes) -> SubscriptionState:
 
 
 def is_same_subscription(row: bytes, other: bytes) -> bool:
-    """Return whether two results of `pack_subscription_state` are for the same subscription.
+    """Return whether two encoded subscription states belong to the same subscription.
 
-    In a foreign-key join, a left-table entry subscribes to a right-table key. The response to the
-    subscription is not compared.
+    In a foreign-key join, a left-table entry subscribes to a right-table key, and the right
+    table responds with that key's value. `pack_subscription_state` encodes the subscription
+    together with its response. This function ignores the response.
     """
     return other.startswith(row[: row.index(b"\n") + 1])
 

@@ -33,8 +33,8 @@ class BufferedRecordBlock(list[BufferedRecord]):
 def pack_buffered_records(block: BufferedRecordBlock) -> bytes:
     """Encode a list of buffered join records as one value for the state store.
 
-    The value starts with the line ``[[time, timer name, length], ...]``. The serialized record
-    values follow.
+    The first line is JSON, with one item per record: ``[[time, timer name, length], ...]``.
+    The records' serialized values follow, and ``length`` is the size of each in bytes.
     """
     if len(block) == 1 and not block[0][1]:  # the most common case
         at_ms, _, value = block[0]
@@ -56,9 +56,11 @@ def unpack_buffered_records(row: bytes) -> BufferedRecordBlock:
 
 
 def strip_timer_names(row: bytes) -> bytes:
-    """Return an encoded list of buffered join records with all timer names cleared.
+    """Return a row of the join buffer with the timer name of each record cleared.
 
-    A timer name identifies the timer that emits a record if no match arrives.
+    In an outer join, a buffered record can name the timer that emits it if no match arrives.
+    The name is valid only in the record's partition, so a rescale clears it before moving the
+    row.
     """
     if b"/" not in row.partition(b"\n")[0]:  # every timer name contains a slash
         return row

@@ -89,9 +89,10 @@ def split_member_key(store_key: bytes, *, windowed: bool) -> tuple[bytes, bytes,
 
 
 def quote_raw_bytes(text: bytes) -> bytes:
-    """Return ``text`` unchanged if it is valid JSON, or else its ``repr`` as a JSON string.
+    """Make an encoded set key or member valid JSON, as a set table's changelog requires.
 
-    For example, the bytes ``ann`` become ``"b'ann'"``.
+    Valid JSON is returned unchanged. Other bytes become their ``repr`` as a JSON string. For
+    example, the bytes ``ann`` become ``"b'ann'"``.
     """
     try:
         parse_strict_json(text)
@@ -113,9 +114,12 @@ def unquote_raw_bytes(text: bytes) -> bytes:
 
 
 def encode_operation_key(operation: int, bounds: bytes, inner: bytes) -> bytes:
-    """Return Faust's changelog key for an operation, such as ``ADD``, on a set.
+    """Return Faust's changelog key for an operation on a set, such as ``ADD``.
 
-    ``inner`` is the set's table key. ``bounds`` is the encoded window, or empty.
+    Args:
+        operation: The code of the operation.
+        bounds: The encoded bounds of the set's window. Empty for a table without windows.
+        inner: The encoded table key under which the set is stored.
     """
     inner = quote_raw_bytes(inner)
     key = to_changelog_key(bounds + inner) if bounds else inner

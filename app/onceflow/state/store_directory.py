@@ -130,10 +130,12 @@ def find_rebuild_reasons(
     now_ms: int,
     trusted_for_ms: int,
 ) -> dict[str, RebuildReason]:
-    """Find the tables that must be rebuilt from the changelog; return {table: reason}.
+    """Return the tables that must be rebuilt from their changelogs, as ``{table: reason}``.
 
-    The key ``"*"`` means the whole store. A table is trusted for ``trusted_for_ms`` after it last
-    caught up with its changelog.
+    The key ``"*"`` means that the whole store must be rebuilt.
+
+    One reason is age. If a table last caught up with its changelog ``trusted_for_ms`` ago or
+    earlier, Kafka may have removed tombstones that the table has not seen.
     """
     if stored.app and stored.app != identity.app:
         return {
@@ -439,7 +441,10 @@ def open_or_rebuild_store(
     now_ms: int,
     trusted_for_ms: int,
 ) -> OpenedStoreDatabase:
-    """Open the store in a directory, or replace it with an empty one if it cannot be trusted.
+    """Open the store in a directory, or replace it with an empty one if it is unusable.
+
+    The result says which tables must be rebuilt from their changelogs, and why. A table's
+    stored data is trusted for ``trusted_for_ms`` after it last caught up with its changelog.
 
     Raises:
         ConfigError: RocksDB finds the store open elsewhere.

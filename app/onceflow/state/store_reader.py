@@ -1,8 +1,9 @@
 """Reads committed keys and values from the RocksDB state store of one task.
 
-rocksdict's ``items()`` and ``keys()`` end without an error at a damaged block (seen with 0.3.29). A
-scan could therefore silently miss rows. To detect this, every scan finally places a RocksDB
-iterator on its last key, and checks the iterator's status.
+At a damaged block, rocksdict's ``items()`` and ``keys()`` simply stop, without an error (seen
+with 0.3.29). A scan could therefore silently miss rows. To detect this, each scan ends with a
+check: a RocksDB iterator seeks to the last key that the scan returned, and moves one step
+further. The iterator's status then reports any damage.
 """
 
 from __future__ import annotations
@@ -171,7 +172,12 @@ def _build_read_options_with_upper_bound(stop: bytes | None) -> ReadOptions:
 
 
 def _raise_if_scan_ended_early(family: Rdict, last: bytes | None, stop: bytes | None) -> None:
-    """Raise if a scan stopped at the key ``last`` because of an error, such as a damaged block."""
+    """Raise the RocksDB error that cut a scan short, if there was one.
+
+    A scan that hits an error, such as a damaged block, ends as if there were no more keys.
+    This function repeats the step after ``last``, the last key that the scan reached, and
+    checks the status of the iterator. ``stop`` is the upper bound of the scan.
+    """
     cursor = family.iter(_build_read_options_with_upper_bound(stop))
     if last is None:
         cursor.seek_to_first()

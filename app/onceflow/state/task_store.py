@@ -89,8 +89,9 @@ class TableChanges(NamedTuple):
 class TaskStore(StoreReader):
     """The open state store of one task. Create it with ``open``.
 
-    ``rebuild_reasons`` maps each table that was emptied to the reason. The key ``"*"`` means the
-    whole store. An emptied table must be restored from the start of its changelog.
+    The store empties a table whose contents it cannot trust. The caller must then restore that
+    table from the start of its changelog. ``rebuild_reasons`` maps the name of each emptied
+    table to the reason. The key ``"*"`` means that the whole store was emptied.
     """
 
     def __init__(
@@ -123,15 +124,16 @@ class TaskStore(StoreReader):
 
         Args:
             path: The task's directory. It is created if it is missing.
-            identity: The application, Kafka cluster and changelog topic ids that the stored state
-                must match.
-            tables: The names of the task's tables. A new table starts without a changelog offset. A
-                stored table that is not listed keeps its rows until ``clear_table`` is called for
-                it.
+            identity: The application, Kafka cluster and changelog topic ids that the stored
+                state must match.
+            tables: The names of the task's tables. A new table starts without a changelog
+                offset. A stored table that is not listed keeps its rows until ``clear_table`` is
+                called for it.
             budget: The memory limit that all stores of the process share.
             now_ms: The current wall-clock time.
-            trusted_for_ms: A table is emptied if it has not been caught up with its changelog for
-                this long. Pass half of the changelogs' ``delete.retention.ms``.
+            trusted_for_ms: A table is emptied if it was last caught up with its changelog at least
+                this long ago. Such a table could miss tombstones that Kafka has since removed.
+                Pass half of the changelogs' ``delete.retention.ms``.
 
         Raises:
             ConfigError: Another process has the store open, or the directory contains unrelated
@@ -164,9 +166,11 @@ class TaskStore(StoreReader):
         return self._metadata.get_last_caught_up_ms(table)
 
     def validate_changelog_offset_or_clear(self, table: str, high_watermark: int) -> bool:
-        """Clear ``table`` if its stored offset is beyond the end of its changelog (INV-STATE-2).
+        """Clear ``table`` if it is ahead of its changelog, and return whether it was kept.
 
-        Return True if the table is kept.
+        The store records the changelog offset that each table has reached. If that offset is beyond
+        ``high_watermark``, the table was built from records that are no longer in Kafka
+        (INV-STATE-2).
         """
         position = self._metadata.positions.get(table)
         if position is None or position <= high_watermark:
@@ -298,7 +302,10 @@ class TaskStore(StoreReader):
         self._dirty_since_ms = None
 
     def flush_if_old(self, now_ms: int) -> None:
-        """Flush if a row has been unflushed for ``STORE_FLUSH_MS``, or the clock was set back."""
+        """Flush the store if its oldest unflushed write is at least ``STORE_FLUSH_MS`` old.
+
+        Also flush if that write seems to be in the future, because the clock was set back.
+        """
         since_ms = self._dirty_since_ms
         if since_ms is not None and not 0 <= now_ms - since_ms < STORE_FLUSH_MS:
             self.flush()

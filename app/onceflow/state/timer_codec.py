@@ -6,18 +6,24 @@ The store keys have the layout of windowed tables: window bounds, then the table
 - A *main row* holds the timers or sessions of one table key (see
   `decisions.event_time.timer_index`). Its window bounds are a constant that sorts after all real
   times.
-- An *index entry* schedules a check of a main row. Its window bounds are the time of the check. So
-  the index entries come first in the store, sorted by time. Each main row has one index entry.
-- A *page* is an additional row for a key with many sessions. Each page has its own index entry.
+- An *index entry* says when to check a main row for a due timer or session. Each main row has one.
+  The entry's window bounds are the time of that check. So the index entries come first in the
+  store, sorted by time.
+- A *page* holds the older sessions of a key with many sessions. Each page has its own index entry.
 
-A main row starts with a line of JSON: ``[index time, [first, last, bytes], ...]``. Times are in
-milliseconds since 1970. ``bytes`` is the length of a value. It is 0 if there is no value, and -1 if
-the encoded value is empty. The encoded values follow the line. A type hint for the key may precede
-the line.
+The value of a main row is a line of JSON, followed by the encoded values of its timers or sessions.
+A type hint for the key may precede the line. The line is ``[index time, [first, last, bytes],
+...]``, with one inner list per timer or session. Times are in milliseconds since 1970.
 
-If a key has pages, the JSON line ends with ``{"pages": [last, ...]}``. The key of a page is written
-as ``{"": last, "of": key}``. This cannot collide with a table key, because no table key is a JSON
-object with an empty name.
+- ``index time`` is the time of the row's index entry.
+- ``first`` and ``last`` are the times of a session's first and last record. For a timer, they are
+  the time for which it was set, and the watermark at which it fires.
+- ``bytes`` is the length of the encoded value. It is 0 if there is no value, and -1 if the encoded
+  value is empty.
+
+If a key has pages, the line ends with ``{"pages": [end, ...]}``, which lists their end times. In a
+page's store key, ``{"": end, "of": key}`` takes the place of the table key. This cannot collide
+with a real table key, because no table key is a JSON object with an empty member name.
 """
 
 from __future__ import annotations
@@ -56,9 +62,11 @@ _PAGE = re.compile(rb'\{"":-?\d+,"of":(.*)\}', re.DOTALL)
 
 
 def session_page_key(row_key: bytes, last_ms: int) -> bytes:
-    """Return the store key of an extra row (a page) for a key with many session windows.
+    """Return the store key of one page of a table key's session windows.
 
-    ``row_key`` is the store key of that key's main row. ``last_ms`` tells its pages apart.
+    A table key with many sessions keeps some of them in extra rows, called pages.
+    ``row_key`` is the store key of the main row. That row lists its pages by time, and
+    ``last_ms`` is the time under which it lists this page.
     """
     return b'%b{"":%d,"of":%b}' % (ROWS_FROM, last_ms, row_key[BOUNDS_BYTES:])
 
@@ -84,16 +92,20 @@ def timer_index_key(row_key: bytes, index_time_ms: int) -> bytes:
 
 
 def is_timer_index_key(store_key: bytes) -> bool:
-    """Return whether a store key has the form of a timer index entry.
+    """Return whether a store key has the form that tables of timers or sessions use.
 
-    In the key of such an entry, the window start equals the window end. This is also true of the
-    rows that hold timers or sessions.
+    Like the key of a window, such a key begins with a start time and an end time, but its two
+    times are equal. The result is True for timer index entries, and also for the rows that
+    hold the timers or sessions.
     """
     return store_key[:8] == store_key[8:BOUNDS_BYTES]
 
 
 def split_timer_index_key(store_key: bytes) -> tuple[int, bytes]:
-    """Split a timer index key into its due time in ms and the store key of the row to check."""
+    """Split the key of a timer index entry into ``(due time in ms, store key of a row)``.
+
+    The index entry says when that row must be checked for due timers or session windows.
+    """
     return round(decode_sortable_seconds(store_key[:8]) * 1000), ROWS_FROM + store_key[
         BOUNDS_BYTES:
     ]

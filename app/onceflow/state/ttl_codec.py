@@ -56,9 +56,10 @@ INDEX_END: Final = b"\xff"
 
 
 def encode_write_time(time_ms: int) -> bytes:
-    """Encode a write time as whitespace, to be appended to a value in a table with a TTL.
+    """Encode the time of an entry's last write as whitespace, for a table with a TTL.
 
-    Times from about the year 8660 on are clamped.
+    The result is appended to the entry's JSON value. JSON parsers skip whitespace, so the
+    value stays valid JSON. Times from about the year 8660 on are clamped.
     """
     number = time_ms - _ZERO_MS
     if not 0 < number <= _NUMBER_MAX:

@@ -1,9 +1,9 @@
 """The TTL index, which sorts a table's keys by write time so that expired rows can be found.
 
-Every row has at least one index entry whose time is at or before the row's last write (INV-TTL-1).
-Rewriting a row does not update its index entry. The entry is checked when the TTL has passed since
-the entry's time. It is then moved to a later time if the row was rewritten, or dropped if the row
-is gone.
+Rewriting a row does not update the row's index entry, so an entry's time may be too early. But
+every row has at least one entry whose time is no later than the row's last write (INV-TTL-1). Once
+an entry is older than the TTL, its row is checked. If the row was rewritten in the meantime, the
+entry moves to a later time. If the row is gone, the entry is dropped.
 
 The index is not in the changelog, because it can be computed from the rows. It is a column family
 of the task's store, and is written in the same batches as the rows. The index also stores the
@@ -11,9 +11,8 @@ changelog offset up to which it is complete. If that offset differs from the tab
 index is rebuilt from the rows.
 
 A table without an ``on_expire`` callback does not need to expire rows in exact order. Such a table
-packs the index keys of one transaction into *blocks*. A block is a single index entry whose value
-lists many keys. The block is sorted by the time of its oldest key. Blocks save one RocksDB write
-per row.
+packs the index keys of one transaction into *blocks*, which saves one RocksDB write per row. A
+block is a single index entry whose value lists many keys. The entry has the time of its oldest key.
 """
 
 from __future__ import annotations
@@ -44,9 +43,10 @@ _decode_block: Final = msgpack.Decoder(list[bytes]).decode
 
 
 class TtlIndexLayout(Enum):
-    """Whether a TTL index has one entry per key, or may pack many keys into one entry (block).
+    """How a TTL index stores its keys: one per index entry, or packed into blocks.
 
-    An index is rebuilt when its layout changes.
+    A block is a single index entry that lists many keys. An index is rebuilt when its layout
+    changes.
     """
 
     SINGLE_KEYS = b"keys"
@@ -64,21 +64,29 @@ def ttl_index_name(table: str) -> str:
 def encode_changelog_offset(offset: int | None, layout: TtlIndexLayout) -> bytes:
     """Encode the metadata of a TTL index: a changelog offset and the index's layout.
 
-    The index covers all writes to its table before ``offset``, which is None for an empty
-    changelog. The result is stored under `CHANGELOG_OFFSET_KEY`.
+    ``offset`` says how up to date the index is: it reflects all of the table's changelog
+    records before that offset. Pass None if the changelog is empty. The result is stored
+    under `CHANGELOG_OFFSET_KEY`.
     """
     return b"%d %b" % (offset or 0, layout.value)
 
 
 def stage_index_keys(batch: WriteBatch, index: ColumnFamily, keys: Iterable[bytes]) -> None:
-    """Add keys to a TTL index through a RocksDB write batch, with one entry per key."""
+    """Add the writes that put ``keys`` into a TTL index to a RocksDB write batch.
+
+    Each key gets its own index entry, instead of being packed into a block.
+    """
     put = batch.put
     for key in keys:
         put(key, b"", index)
 
 
 def stage_index_blocks(batch: WriteBatch, index: ColumnFamily, keys: Iterable[bytes]) -> None:
-    """Add keys to a TTL index through a write batch, with many keys per entry (block)."""
+    """Add keys to a TTL index through a write batch, packed into blocks.
+
+    A block is a single RocksDB entry whose value lists many keys. This takes fewer writes
+    than `stage_index_keys`, which writes one entry per key.
+    """
     ordered = sorted(keys)
     for start in range(0, len(ordered), _BLOCK_KEYS_MAX):
         block = msgpack.encode(ordered[start : start + _BLOCK_KEYS_MAX])
@@ -88,9 +96,10 @@ def stage_index_blocks(batch: WriteBatch, index: ColumnFamily, keys: Iterable[by
 
 
 def unpack_index_entry(key: bytes, value: bytes) -> list[bytes]:
-    """Return the TTL index keys that one RocksDB entry of the index holds.
+    """Return the TTL index keys that are stored in one RocksDB key-value pair.
 
-    An entry with an empty value holds only ``key``. Any other value is a packed list of index keys.
+    To save writes, many index keys can be packed into one value. If ``value`` is empty, nothing
+    was packed, and ``key`` itself is the only index key.
     """
     return _decode_block(value) if value else [key]
 

@@ -1,21 +1,25 @@
 """Defines how versioned tables, which keep each key's past values, are stored in RocksDB.
 
-The versions of a key form a tree. The head holds the latest version, the leaves hold older
-versions, and inner nodes point to other nodes. The head and each node are one row.
-`decisions.event_time.versioned_values` determines the shape of the tree.
+The versions of a key form a tree. The root, called the *head*, holds the latest version. The
+leaves hold older versions, and inner nodes point to other nodes. The head and each node are
+one row. `decisions.event_time.versioned_values` determines the shape of the tree.
 
-The store keys have the layout of windowed tables (see `window_key_codec`). For a node, the window
-start is the time at which its last version was replaced. So old rows come first in the store. The
-window end is a small number that encodes the node's level in the tree. The head's window sorts
-after all real times.
+Store keys reuse the layout of windowed tables (see `window_key_codec`), with other meanings:
 
-A row is a line of JSON, followed by the encoded values. In the JSON, a version is valid from
-``since`` until ``end``, in milliseconds since 1970. ``bytes`` is the length of its value, or null
-if the key was deleted. A type hint for the key may precede the head::
+- The window start holds the node's *end time*, by which all its versions were replaced. So
+  old rows come first in the store. The head sorts after all real times.
+- The window end holds a small number that encodes the node's level in the tree.
+
+A row is a line of JSON, followed by the encoded values::
 
     head    [since, bytes, [end, ...], ...]
     leaf    [[end, since, bytes], ...]
     node    [end, ...]
+
+A version is valid from ``since`` until ``end``, in milliseconds since 1970. ``bytes`` is the
+length of its value, or null if the key was deleted. ``[end, ...]`` lists the end times of
+child nodes, and the head has one such list per tree level. A type hint for the key may
+precede the head's JSON.
 """
 
 from __future__ import annotations
@@ -120,8 +124,10 @@ def pack_version_row(content: VersionTreeHead | VersionNode) -> bytes:
 def unpack_version_row(packed: bytes) -> VersionTreeHead | VersionNode:
     """Decode one stored row of a versioned table.
 
-    Each table key has a tree of rows. The head holds the latest version, and the other nodes hold
-    the past versions. Leading whitespace, which encodes the key's type, is skipped.
+    The versions of one table key are stored as a tree, with one row per node. The root (a
+    `VersionTreeHead`) holds the latest version, and the other nodes hold the past versions.
+
+    A row may begin with whitespace that encodes the key's Python type. That prefix is ignored.
     """
     first, _, values = packed.lstrip().partition(b"\n")
     entries = orjson.loads(first)

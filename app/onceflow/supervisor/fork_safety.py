@@ -130,9 +130,13 @@ def _describe_fork_unsafe_call(called: Any) -> str:
 
 
 def _find_importing_module(frame: FrameType | None) -> FrameType | None:
-    """Search up the stack from ``frame`` for the module being imported; return its frame.
+    """Return the frame of the module whose import led to the call in ``frame``.
 
-    Return None outside an import, and for calls from packages that are safe to fork.
+    That is the nearest frame up the stack that runs a module's top-level code. Return None if there
+    is no such frame. Also return None if the call cannot make a fork unsafe:
+
+    - The call came through one of the `_HARMLESS_PACKAGES`.
+    - The module belongs to one of the `_RESEEDED_PACKAGES`.
     """
     while frame is not None:
         package = _get_package_name(frame)

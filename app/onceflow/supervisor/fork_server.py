@@ -253,9 +253,11 @@ def _import_app(app_path: str) -> ForkSafetyReport:
 
 
 def _describe_env_conflict(variables: set[str]) -> str:
-    """Return the reason why these environment variables prevent forking, or "" if none.
+    """Return a message that says why ``variables`` prevent forking, or "" if it is empty.
 
-    The application read ``variables`` at import time, but each worker needs its own values.
+    ``variables`` are the per-worker environment variables that the application read at
+    import time. The import runs only once, in the fork server. So a forked worker would
+    keep the server's values instead of reading its own.
     """
     names = ", ".join(sorted(variables))
     return (
@@ -297,7 +299,8 @@ def _fork_worker() -> int | None:
 def _find_fork_obstacle(files: set[str]) -> str:
     """Return the reason why forking this process is unsafe, or "" if it is safe.
 
-    ``files`` has the files that were open before the application was imported.
+    Forking is unsafe if importing the application has left files open or threads running.
+    ``files`` holds the files that were already open before the import, which do not count.
     """
     opened = sorted(_list_open_files() - files)
     if opened:

@@ -150,9 +150,10 @@ class ScheduleRestart(Struct, frozen=True):
 
 
 class TerminateWorkers(Struct, frozen=True):
-    """Instructs the supervisor to send SIGTERM to the workers listed in ``parts``.
+    """Instructs the supervisor to send SIGTERM to workers. ``parts`` holds their numbers.
 
-    After the drain timeout, the supervisor passes ``ShutdownTimedOut`` to the restart policy.
+    The supervisor also starts the drain timeout. When the timeout expires, the supervisor
+    passes the event ``ShutdownTimedOut`` to the restart policy.
     """
 
     parts: frozenset[int]

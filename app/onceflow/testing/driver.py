@@ -462,8 +462,8 @@ class TopologyDriver:
     async def _propagate_watermarks(self) -> None:
         """Commit repeatedly until the watermarks stop advancing.
 
-        The app may read topics that it writes itself. A watermark crosses only one such topic per
-        commit.
+        This is needed if the app reads topics that it also writes, such as repartition topics. Each
+        commit carries a watermark across one such topic, so a chain of them takes several commits.
         """
         before = list[WatermarkState]()
         while self._app_consumes_own_output and self._get_watermarks() != before:
@@ -476,7 +476,7 @@ class TopologyDriver:
     async def _commit_epoch_with_retries(self) -> None:
         """Process and commit all pending records, then commit once more to advance watermarks.
 
-        Both steps are repeated if that last transaction is aborted.
+        If the extra commit is aborted, the new watermarks are lost. Both steps are then repeated.
         """
         machine = self._runtime.inbox.machine
         while True:

@@ -1,8 +1,9 @@
 """Simulates how long partitions have been idle in a test.
 
-A test feeds records all at once, although their timestamps are spread over time. The driver treats
-these records as live data: it assumes that the newest record in a group of related topics has just
-arrived. A partition whose last record is older therefore counts as idle since that last record.
+A test feeds all its records at once, so no partition is idle for long in real time. The
+test driver therefore derives idle time from record timestamps. Within a group of related
+topics, the newest timestamp counts as "now". For example, a partition whose last record
+is 5 s older than that has been idle for 5 s.
 """
 
 from __future__ import annotations
@@ -19,9 +20,10 @@ if TYPE_CHECKING:
 def backdate_idle_partitions(watermarks: TaskWatermarks, graph: DataflowGraph) -> None:
     """Make each idle partition count as idle since the timestamp of its last record.
 
-    A test feeds all records at once, so record timestamps stand in for real time. The newest
-    timestamp in a group of related input topics counts as "now". A partition whose last record is 5
-    s older has then been idle for 5 s.
+    A test feeds all records at once, so no real time passes between them. Record timestamps
+    stand in for real time, and "now" is the newest timestamp among the input topics that feed
+    the same table. For example, if that timestamp is 12:00:05, a partition whose last record
+    is from 12:00:00 has been idle for 5 seconds.
     """
     latest_ms: dict[str, int] = {}
     for feeds in {

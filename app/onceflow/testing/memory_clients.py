@@ -294,7 +294,7 @@ def _to_bytes(data: Any) -> bytes | None:
 
 
 class MemoryAdmin:
-    """An in-memory admin client for the topics and end offsets of the log."""
+    """A stand-in for the Kafka admin client that manages the topics of a `MemoryLog`."""
 
     timeout_s = unresponsive_s = 0.0
     client = None
@@ -619,10 +619,12 @@ class MemoryConsumer:
     It is created and used on the event loop.
 
     Attributes:
-        owned: all partitions of the subscribed topics.
-        heartbeat_age_s: always 0: there is no thread that could be stuck.
+        owned: the partitions that are assigned to this consumer. These are all partitions of
+            the subscribed topics, unless a test has revoked some.
+        heartbeat_age_s: always 0, because there is no thread that could be stuck.
         flight: tracks the records that are delivered but not yet finished.
-        held_back: always empty, because a partition without records in flight is always read.
+        held_back: always empty. The real consumer lists here the partitions that it has
+            paused because they have too many unprocessed records.
     """
 
     heartbeat_age_s = 0.0
@@ -648,9 +650,9 @@ class MemoryConsumer:
         log.on_change = self._on_log_change
 
     def commit_probe(self, probe: object) -> None:
-        """Do nothing: the in-memory consumer needs no test commit.
+        """Do nothing, because the in-memory consumer has no group coordinator.
 
-        The real consumer commits a test offset to Kafka's group coordinator.
+        The real consumer commits ``probe``, a test offset, to detect a stale group coordinator.
         """
 
     async def subscribe(self, topics: Iterable[str]) -> None:
@@ -695,7 +697,10 @@ class MemoryConsumer:
         return started is not None and started[0] >= self._log.end(partition)
 
     def pause(self, partitions: Iterable[Partition]) -> None:
-        """Pause partitions. Records that were already delivered for them become stale."""
+        """Stop delivering the records of these partitions.
+
+        Records that were already fetched from them become stale; see `is_current`.
+        """
         for partition in partitions:
             self._started.pop(partition, None)
 

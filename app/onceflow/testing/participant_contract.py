@@ -68,7 +68,8 @@ class ForeignSystem(ABC):
     def participant(self, name: str = "sink") -> Participant:
         """Return a new, unopened sink that writes to the table of this test.
 
-        Each sink stands for a separate worker, so sinks must share nothing except the system.
+        A test may create several sinks, each of which stands for a separate worker. They all use
+        the same external system, but must share nothing else, such as a connection.
 
         Args:
             name: The name of the sink.
@@ -658,7 +659,10 @@ class _SimulatedSinkWorker:
         return True
 
     def retry(self, call: Callable[[], _T]) -> _T:
-        """Retry a call while the system is unavailable, up to the recovery timeout."""
+        """Retry ``call`` while it raises `ParticipantUnavailable`, and return its result.
+
+        After `_RECOVERY_TIMEOUT_S`, the error is passed on.
+        """
         deadline = time.monotonic() + _RECOVERY_TIMEOUT_S
         while True:
             try:

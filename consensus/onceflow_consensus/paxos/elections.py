@@ -1,17 +1,25 @@
 """Leader election for Paxos: decides when a replica may try to become the leader.
 
-Every voter sends heartbeats to all other replicas. A reply contains the peer's own ballot, the
-ballot that the peer considers elected, and whether the peer is *content*. Content means that the
-leader appears to work. The leader is content if a responsive quorum has promised no higher ballot.
-A follower is content if the leader reports being content.
+Every voter sends heartbeats to all other replicas. A reply contains the peer's own ballot,
+the ballot that the peer considers elected, and whether the peer is *content*. A replica is
+content if the leader appears to work:
 
-A follower starts a higher ballot on its own only under two conditions. A quorum must respond to its
-heartbeats. Neither the replica itself nor any responsive peer may be content. A leader that loses
-its quorum is therefore replaced. A replica that has only lost its link to a working leader causes
-no election. Logs play no part, because the elected replica fetches the entries that it lacks.
+- The leader is content if a quorum responds to it and has promised no higher ballot.
+- A follower is content if the leader reports being content.
 
-A reply's age counts from the tick of its request, so delayed or duplicated replies do not look
-recent. The algorithm is Ballot Leader Election (Ng, Haridi and Carbone, EuroSys'23), with
+A follower starts a higher ballot on its own only if both conditions hold:
+
+- A quorum responds to its heartbeats.
+- It is not content, and neither is any peer that responds.
+
+So a leader that loses its quorum is replaced. But a follower that only loses its link to a
+working leader causes no election, because its peers are still content. The election does not
+compare logs, because the elected replica fetches the entries that it lacks.
+
+A reply's age is counted from the tick at which the heartbeat was sent, so delayed or
+duplicated replies do not look recent.
+
+The algorithm is Ballot Leader Election (Ng, Haridi and Carbone, EuroSys'23), with
 contentment as in omnipaxos 0.2.
 """
 
@@ -127,9 +135,11 @@ class BallotElection:
         )
 
     def has_leaderless_higher_ballot(self) -> bool:
-        """Return whether this replica is blocked by a higher ballot that has no working leader.
+        """Return whether this replica is blocked by a higher ballot that has no leader.
 
-        A peer that has elected a higher ballot rejects everything that this replica sends.
+        A peer that has elected a higher ballot than this replica's own rejects everything that
+        this replica sends. The result is True if there are such peers, and none of them reports
+        a working leader.
         """
         higher = [reply for reply in self.get_recent_replies().values() if reply.elected > self.own]
         return bool(higher) and not any(reply.is_content for reply in higher)
@@ -147,7 +157,8 @@ class BallotElection:
     def can_take_over_leadership(self, voters: JointVoters) -> bool:
         """Return whether this replica may try to become the leader.
 
-        A quorum must be responsive. Neither this replica nor any responsive peer may know of a
+        It may do so if a quorum is responding and the cluster seems to have no working leader.
+        The second condition fails if this replica, or any peer that replied recently, knows of a
         working leader.
         """
         if self.is_content or any(reply.is_content for reply in self.get_recent_replies().values()):

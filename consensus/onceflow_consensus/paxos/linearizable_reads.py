@@ -39,9 +39,12 @@ def handle_read_request(state: PaxosState, message: PaxosMessage) -> None:
 
 
 def release_early_reads(state: PaxosState) -> None:
-    """Ask a quorum to confirm this leader, so that the queued reads can be served.
+    """Start serving the queued reads, if the leader's commit index is known to be current.
 
-    The reads stay queued until the leader has committed an entry of its own ballot.
+    A new leader's commit index may be stale until the leader has committed an entry of its
+    own ballot. Until then, reads stay queued in ``state.early_reads``. After that, this
+    function asks a quorum to confirm the leadership. The reads are answered once the quorum
+    has confirmed it.
     """
     index = state.log.commit_index
     # The commit index may be stale until the leader has committed an entry of its own ballot.

@@ -36,9 +36,11 @@ from onceflow_consensus.raft.progress_tracker import FollowerProgress, FollowerR
 
 
 def advance_decided_index(state: PaxosState) -> bool:
-    """Decide the last entry that a quorum has accepted, if it belongs to the current ballot.
+    """Advance the decided (commit) index, and return whether it moved.
 
-    Return whether the decided (commit) index advanced.
+    The index advances to the last entry that a quorum has accepted, but only if that entry
+    belongs to the current ballot. Entries of earlier ballots are thus decided only together
+    with a later entry of the current ballot.
     """
     index = state.tracker.committed_index()
     is_own = state.log.matches(EntryId(state.promised.number, index))

@@ -18,8 +18,9 @@ from onceflow_consensus.raft.messages import NO_PEER, Entry, EntryId, LogIndex, 
 class Ballot(msgspec.Struct, frozen=True, gc=False, order=True):
     """A Paxos ballot: the attempt of the replica ``owner`` to become the leader.
 
-    Ballots are ordered by ``number``, then by ``owner``. An acceptor promises each number only
-    once, so the number serves as the Raft term of log entries.
+    Ballots are ordered by ``number``, then by ``owner``. An acceptor promises each number to
+    only one owner, so at most one leader exists per number. The number can therefore serve as
+    the Raft term of log entries.
     """
 
     number: Term = 0

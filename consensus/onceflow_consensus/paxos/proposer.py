@@ -220,9 +220,13 @@ def advance_preparation(state: PaxosState) -> None:
 
 
 def _fetch_best_log(state: PaxosState) -> None:
-    """Start or continue copying the most up-to-date log among the acceptors that promised.
+    """Start or continue fetching the most up-to-date log that an acceptor has reported.
 
-    If a still more up-to-date log appears during the copy, start a new ballot instead.
+    Acceptors report the end of their logs in their promises. The proposer picks the acceptor
+    with the most up-to-date log, and copies that log before it starts the accept phase.
+
+    A later promise may report an even more up-to-date log. The proposer cannot switch logs
+    within one ballot, so it finishes the current copy and then starts a new ballot.
     """
     proposal = state.proposal
     if proposal.source == NO_PEER:

@@ -8,10 +8,13 @@ The phase describes only the replica's activity as a proposer. A replica accepts
 in every phase. ``TRANSITIONS`` lists every legal phase change. Any other change is a bug and stops
 the replica. The diagram in the package's README is generated from that table.
 
-The durable state is the log, the decided index and the promised ballot. The ballot is stored as the
-term and vote of the hard state. Sequence Paxos also needs the accepted ballot, which here is the
-term of the last log entry. This works because a proposer begins each ballot with a new entry. A
-replica that has received only older entries counts as being in the older ballot.
+The durable state is the log, the decided index and the promised ballot. The ballot's number and
+owner are stored as the term and vote of Raft's ``HardState``.
+
+Sequence Paxos also needs the *accepted ballot*: the ballot in which the replica last accepted
+entries. This ballot is not stored separately, because the term of the last log entry gives its
+number. A proposer begins each ballot by appending a new entry. Until a replica has received that
+entry, the replica counts as being in the older ballot.
 
 This module must not import anything that does I/O, nor the modules that call it.
 """
@@ -212,12 +215,15 @@ class PaxosState:
 
     @property
     def vote(self) -> PeerId:
-        """The owner of the promised ballot."""
+        """The replica whose ballot this replica has promised to follow, like a vote in Raft."""
         return self.promised.owner
 
     @property
     def role(self) -> Role:
-        """The role reported to users: leader in the accept phase, otherwise follower."""
+        """The role reported to users: a replica counts as leader only in the accept phase.
+
+        At all other times, the replica is reported as a follower.
+        """
         return Role.LEADER if self.phase is ProposerPhase.ACCEPT else Role.FOLLOWER
 
     @property

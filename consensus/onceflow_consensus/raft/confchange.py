@@ -104,10 +104,13 @@ class MembershipChangeOp(Enum):
 class ConfChangeTransition(Enum):
     """Specifies how a membership change moves from the old voters to the new voters.
 
-    In a joint configuration, the old and new voters decide together. IMPLICIT enters one, and the
-    leader leaves it automatically. EXPLICIT enters one and stays in it until an empty change is
-    proposed. AUTO applies a single operation directly, and behaves like IMPLICIT for several
-    operations.
+    The change may pass through a joint configuration, in which the old and the new voters
+    decide together.
+
+    - IMPLICIT enters a joint configuration, and the leader leaves it automatically.
+    - EXPLICIT enters a joint configuration, and stays there until an empty change is proposed.
+    - AUTO applies a change with a single operation directly. For a change with several
+      operations, it behaves like IMPLICIT.
     """
 
     AUTO = 0

@@ -164,10 +164,13 @@ def handle_vote_response(state: RaftState, message: Message) -> None:
 
 
 def _adopt_commit_index_from_rejection(state: RaftState, committed: EntryId) -> bool:
-    """Advance the commit index using information from a peer's vote rejection.
+    """Advance a candidate's commit index to that of a peer that refused to vote for it.
 
-    ``committed`` is the peer's last committed entry. It is used only if the local log contains it.
-    Return True if the commit index advanced and a membership change now waits to be applied.
+    ``committed`` is the peer's last committed entry. It is ignored unless the candidate's log
+    contains it, and it is beyond the candidate's commit index.
+
+    Return True if the commit index advanced and a committed membership change is not yet
+    applied. The candidate must then stop campaigning, because the change may alter the quorum.
     """
     if committed.index <= state.log.commit_index or not state.log.matches(committed):
         return False

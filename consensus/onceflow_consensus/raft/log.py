@@ -45,9 +45,11 @@ from onceflow_consensus.raft.messages import (
 class StableLog(Protocol):
     """The durable part of a replica's log, contiguous from ``first_index`` to ``last_index``.
 
-    Entries below ``first_index`` are covered by a snapshot. They may be dropped only after they
-    were reported as applied, because the engine may read any entry above
-    ``ReplicaStatus.applied_index``. An empty log has ``last_index == first_index - 1``.
+    Entries below ``first_index`` have been replaced by a snapshot. An empty log has
+    ``last_index == first_index - 1``.
+
+    The engine may read any entry above ``ReplicaStatus.applied_index``. So an implementation
+    may drop an entry only after the engine has been told that the entry was applied.
     """
 
     @property
@@ -460,11 +462,14 @@ def find_conflict(log: RaftLog, entries: tuple[Entry, ...]) -> LogIndex:
 
 
 def find_conflict_by_term(log: RaftLog, index: LogIndex, term: Term) -> EntryId:
-    """Search backward from ``index`` for the first entry whose term is at most ``term``.
+    """Return the last entry at or before ``index`` whose term is at most ``term``.
 
-    Return that entry's term and index. After a rejected append, this search skips all entries of a
-    conflicting term in one step. If the search reaches an index that is not in the log, it returns
-    that index with term 0.
+    After a rejected append, two replicas must find the point at which their logs still match.
+    This search skips all entries with a later term at once, instead of needing one round trip
+    per entry.
+
+    The result is the entry's term and index. If the backward search reaches an index that is
+    not in the log, the result is that index with term 0.
     """
     while index > 0:
         own_term = log.term_at(index)

@@ -171,8 +171,9 @@ class FollowerProgress:
     def resume(self, first_index: LogIndex) -> None:
         """Resume replication after the follower has acknowledged entries.
 
-        ``first_index`` is the first index of the leader's log. A follower that waits for a snapshot
-        keeps waiting if it needs entries before that index.
+        ``first_index`` is the oldest index that is still in the leader's log. It matters if the
+        follower is waiting for a snapshot. Replication then resumes only if the follower already
+        has all entries before ``first_index``.
         """
         if self.state is FollowerReplicationMode.REPLICATE:
             self.inflights.drop_acknowledged_messages(self.match_index)
@@ -199,7 +200,11 @@ class FollowerProgress:
         self.is_flow_paused = self.inflights.is_full
 
     def can_advance_follower_commit(self, commit_index: LogIndex) -> bool:
-        """Return whether sending ``commit_index`` could advance the follower's commit index."""
+        """Return whether sending ``commit_index`` could advance the follower's commit index.
+
+        The index must be higher than the commit index that was last sent. The follower must also
+        have been sent entries beyond that earlier index, or it would have nothing new to commit.
+        """
         return (
             commit_index > self.sent_commit_index and self.sent_commit_index < self.next_index - 1
         )

@@ -179,8 +179,9 @@ def _adjust_leader_to_config(state: RaftState) -> None:
 def applied_to(state: RaftState, index: LogIndex, entry_bytes: int) -> None:
     """Record that the state machine has applied all entries up to ``index``.
 
-    This may complete the first phase of a membership change, in which old and new voters decide
-    together. If the change has ``auto_leave`` set, a leader then proposes to end that phase.
+    The applied entries may have started joint consensus: the phase of a membership change in
+    which the old and the new voters decide together. If that change has ``auto_leave`` set
+    and this replica is the leader, it now proposes to leave joint consensus.
     """
     state.cursor.applied_to(max(index, state.cursor.applied_index), entry_bytes)
     is_due = (

@@ -1,9 +1,11 @@
 """The base class of the Raft and Paxos engines, and ``Ready``, their batch of work.
 
-An engine does no I/O. ``ConsensusEngine`` instead returns a ``Ready`` to its caller, the *driver*.
-The ``Ready`` lists what to write, send and apply, and which messages must wait for the writes. For
-this module, the engines differ only in their message kinds and in what they report as term and
-leader.
+An engine does no I/O itself. Its caller, the *driver*, fetches a ``Ready`` from it and
+performs the I/O. The ``Ready`` lists what to write, send and apply. It also says which
+messages may be sent only after the writes are durable.
+
+``ConsensusEngine`` implements this for both protocols. Here, Raft and Paxos differ only
+in their kinds of message, and in what they report as the term and the leader.
 """
 
 from __future__ import annotations
@@ -240,9 +242,10 @@ class ConsensusEngine(ABC, Generic[S, M]):
 
     @abstractmethod
     def propose_conf_change(self, change: ConfChange) -> None:
-        """Propose a change of the membership, which takes effect when it is applied.
+        """Propose a membership change. The change takes effect when its log entry is applied.
 
-        If it is invalid for the leader's configuration, it is replaced with an empty entry.
+        If the change is invalid for the leader's configuration, the leader appends an empty entry
+        instead.
 
         Raises:
             ProposalDropped: the change is not in the log; back off, or retry at the leader.
@@ -250,11 +253,11 @@ class ConsensusEngine(ABC, Generic[S, M]):
 
     @abstractmethod
     def apply_conf_change(self, entry: Entry) -> MembershipConfiguration | None:
-        """Activate a committed membership change. Call it when the change's entry is applied.
+        """Activate a committed membership change. Call this method when applying its log entry.
 
         Returns:
-            The new configuration, or None if a received snapshot already covers the entry. Do not
-            apply the rest of the batch in that case.
+            The new configuration, or None if a snapshot from the leader already covers the
+            entry. After a result of None, do not apply the remaining entries of the batch.
         """
 
     def propose(self, *payloads: bytes) -> None:
@@ -289,7 +292,7 @@ class ConsensusEngine(ABC, Generic[S, M]):
         )
 
     def has_ready(self) -> bool:
-        """Return whether ``ready`` would return any work."""
+        """Return whether ``ready()`` has work for the caller, such as messages to send."""
         # Called after every step, so it avoids allocating objects for the comparison.
         state = self.state
         unstable = state.log.unstable
@@ -305,7 +308,11 @@ class ConsensusEngine(ABC, Generic[S, M]):
         )
 
     def ready(self) -> Ready[M]:
-        """Return the pending work. With ``StorageMode.READY``, call ``advance`` when it is done."""
+        """Return the next batch of work for the caller: what to write, send and apply.
+
+        With ``StorageMode.READY``, finish that work and call ``advance`` before you call this
+        method again.
+        """
         invariant(
             not self._on_advance, "INV-RAFT-11: one Ready is finished before the next is taken"
         )
@@ -355,11 +362,11 @@ class ConsensusEngine(ABC, Generic[S, M]):
         received: RaftSnapshot | None,
         committed: tuple[Entry, ...],
     ) -> tuple[M, ...]:
-        """Return the messages in ``promises`` that go to peers, and hold back the rest.
+        """Return the ``promises`` addressed to peers, and keep this replica's own for later.
 
-        ``promises`` contains votes and acknowledgements that wait for a disk write. The held
-        messages are those that this replica addressed to itself. ``advance`` delivers them once the
-        writes are durable.
+        ``promises`` are votes and acknowledgements that must wait for a disk write. A replica
+        also addresses some to itself, such as its vote for itself. ``advance`` delivers those
+        once the writes are durable, together with the reports that storing and applying are done.
         """
         own_id = self.state.peer_id
         reports = (

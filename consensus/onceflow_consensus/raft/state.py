@@ -56,10 +56,10 @@ class ConfirmedRead(msgspec.Struct, frozen=True, gc=False):
 
 
 class PendingRead(msgspec.Struct, Generic[M], frozen=True, gc=False):
-    """A read request that waits for a quorum to confirm the leadership.
+    """A read request that waits until a quorum confirms that this replica still leads.
 
-    ``index`` is the commit index at the time when the request arrived, or a later one. The response
-    must reflect at least that index.
+    The read may be served only after the log is applied up to ``index``. That index is at
+    least the commit index at the time when the request arrived.
     """
 
     request: M

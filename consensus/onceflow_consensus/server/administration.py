@@ -236,9 +236,10 @@ class AdminRequestHandler:
         return ""
 
     def on_entry_applied(self, entry: Entry) -> None:
-        """Respond to the client that waits for a membership change, once its outcome is known.
+        """Respond to a pending membership change request, if ``entry`` decides its outcome.
 
-        The outcome is known when ``entry`` reaches the log index at which the change was proposed.
+        The change was proposed at a certain log index. Once the entry at that index is applied,
+        it is known whether the change was committed or another entry took its place.
         """
         change = self._pending_change
         if change is None or entry.index < change.index:

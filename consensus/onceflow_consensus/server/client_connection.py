@@ -118,7 +118,8 @@ class ClientConnection:
     ) -> None:
         """Queue a response that rejects a request, with the leader's address if it is known.
 
-        ``count`` is the number of outstanding commands or queries that the rejection completes.
+        ``count`` is subtracted from ``outstanding``. It is the number of already accepted
+        commands or queries that this response rejects.
         """
         self._outbox.count_refusal(refusal)
         leader_address = self._outbox.leader_address

@@ -206,8 +206,10 @@ class _WaitingRead:
 class _ReadsAwaitingApply:
     """Reads that wait until the state machine has applied the log entry at ``index``.
 
-    ``round_began_s`` is the time at which the node asked the leader for that index. It is negative
-    infinity if the client supplied the index.
+    Either the client supplied ``index``, or this node asked the leader for it. If the node
+    asked, ``round_began_s`` is the time of that request. Once the entry is applied, the node's
+    state is known to be at least as recent as that time. If the client supplied the index,
+    ``round_began_s`` is negative infinity.
     """
 
     index: int
@@ -220,8 +222,11 @@ class QueryScheduler:
     """Delays client queries until the local state is recent enough, then serves them.
 
     To catch up, the node asks the leader for its commit index (the *read index*), and waits until
-    that index is applied. The state is then at least as recent as that request. ``_fresh_s`` stores
-    the event loop time of the request.
+    that index is applied. The local state then includes everything that was committed before the
+    node asked.
+
+    ``_fresh_s`` is the event loop time at which the node asked, for the latest read index that
+    has been applied. It shows how stale the local state can be.
     """
 
     def __init__(
@@ -281,10 +286,11 @@ class QueryScheduler:
             self._reject_reads(reads)
 
     def on_read_index_confirmed(self, context: bytes, index: int) -> None:
-        """Make a batch of reads wait until the log is applied up to ``index``.
+        """Handle the engine's response to `request_read_index`.
 
-        This handles the engine's response to `request_read_index`. ``context`` identifies the
-        batch.
+        ``context`` identifies the batch of reads that the request was for. Those reads now
+        wait until the log is applied up to ``index``. A response to an outdated request is
+        ignored.
         """
         current = self._round
         if current is None or int.from_bytes(context, "big") != current.number:

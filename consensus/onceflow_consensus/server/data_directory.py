@@ -100,7 +100,13 @@ def create_state_header(
 
 
 def decode_state_reference(data: bytes) -> StateFileSizeAndChecksum:
-    """Decode and validate the ``StateFileSizeAndChecksum`` in a snapshot's data."""
+    """Return the size and checksum of a snapshot's state file, decoded from ``data``.
+
+    The snapshot carries only this reference to the file, and not the file's content.
+
+    Raises:
+        FrameRefused: the data is unreadable, or the size is out of range.
+    """
     try:
         reference = _decode_reference(data)
     except msgspec.DecodeError as error:

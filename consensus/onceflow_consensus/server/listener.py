@@ -271,7 +271,7 @@ class ClientListener(ConnectionListener):
 
 
 class PeerListener(ConnectionListener):
-    """Listens for peers."""
+    """Accepts connections from the other nodes, and receives their messages and snapshots."""
 
     def __init__(self, member: SharedNodeState, driver: NodeDriver) -> None:
         listen, tls = member.options.listen, member.options.peer_tls

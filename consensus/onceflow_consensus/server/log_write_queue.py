@@ -1,13 +1,14 @@
-"""Passes log writes to the writer thread, and sends messages once they are durable.
+"""Passes log writes to the writer thread, and holds messages until the data is durable.
 
-Votes and acknowledgements (called "promises" here) must not be sent before the data behind them is
-on disk. Writes complete in the order in which they were submitted, so each completion belongs to
-the oldest in-flight write. A promise that needs no write of its own waits for the newest in-flight
-write, because it depends on all earlier writes.
+A vote or an acknowledgement (a "promise") may be sent only once the data behind it is on
+disk. So each promise waits for its write. Writes complete in the order in which they were
+submitted. A promise that has no write of its own still depends on all earlier writes, so
+it waits for the newest write in flight.
 
-A small write runs directly on the event loop if no other write is in flight. Passing it to the
-thread and back would take about as long as the sync. The write blocks the event loop, but the node
-would have to wait for it anyway. If the disk is slow, all writes go to the thread for a while.
+A small write skips the thread if no other write is in flight, because passing it to the
+thread and back would take about as long as the disk sync. Such a write blocks the event
+loop, but the node would have to wait for it anyway. If the disk turns out to be slow, all
+writes go to the thread for a while.
 """
 
 from __future__ import annotations
@@ -54,8 +55,8 @@ class WriteQueue:
     Args:
         log: the log to write to.
         on_durable: called with the messages that may now be delivered, in order.
-        run: called as ``run(finish)`` on the event loop after the writer thread has synced. It must
-            call ``finish()``, which completes the synced writes.
+        run: called on the event loop when the writer thread has synced a batch of writes. It
+            receives a function that completes these writes, and must call that function.
         on_failed: called once with the disk error. The node then stops.
 
     Attributes:
@@ -138,9 +139,10 @@ class WriteQueue:
         self._on_durable(promises)
 
     def deliver_after_pending_writes(self, promises: tuple[PeerMessage, ...]) -> None:
-        """Deliver votes and acknowledgements once all in-flight writes are durable.
+        """Hold back votes and acknowledgements until the writes in flight are durable.
 
-        Use this for messages that need no write of their own.
+        Use this for messages (``promises``) that need no write of their own, but may depend on
+        an earlier write. If no write is in flight, they are delivered at once.
         """
         if self._in_flight:
             self._in_flight[-1].promises.extend(promises)

@@ -105,9 +105,10 @@ class NodeDriver:
         self._process_work_unless_scheduled()
 
     def deliver_persisted_responses(self, promises: tuple[PeerMessage, ...]) -> None:
-        """Deliver votes and acknowledgements whose disk write has completed.
+        """Deliver the responses that had to wait for a disk write, which is now complete.
 
-        Each message goes to a peer, or to the local engine if it is addressed to this node.
+        These responses (``promises``) are votes and acknowledgements. A response that is
+        addressed to this node goes to the local engine, and the others go to peers.
         """
         links, own_id = self._member.links, self._member.options.peer_id
         for promise in promises:
@@ -126,10 +127,11 @@ class NodeDriver:
         self._member.run_or_stop_node_on_error(self._process_work_unless_scheduled)
 
     def process_requests_now(self) -> None:
-        """Process pending requests without waiting for the next event loop iteration.
+        """Process the pending requests now, instead of in the next event loop iteration.
 
-        Waiting normally batches the requests of several clients. Use this method when only one
-        client is connected.
+        The node normally waits for the next iteration, so that the requests of several clients
+        form one batch. Call this method when only one client is connected, because there is then
+        nothing to wait for.
         """
         self._member.run_or_stop_node_on_error(self._process_work_unless_scheduled)
 
@@ -165,9 +167,10 @@ class NodeDriver:
 
     @property
     def _election_timeout_spread(self) -> int:
-        """The upper limit of the election timeout's random part, in base timeouts.
+        """The longest random delay to add to the election timeout, as a multiple of it.
 
-        For example, 2 means that a random delay of up to twice the base timeout is added.
+        For example, 2 adds a delay of up to twice the base timeout. The value is 1 while a leader
+        is known, and grows with each failed election.
         """
         if self._member.raft_leader:
             return 1
@@ -299,7 +302,11 @@ class NodeDriver:
         member.reads.on_index_applied(member.data.applied_index)
 
     def _apply_conf_change(self, entry: Entry) -> bool:
-        """Apply a membership change. Return False if a received snapshot already covers it."""
+        """Apply the membership change in ``entry``, and return whether to keep applying entries.
+
+        Return False, without applying the change, if a snapshot that this node has received already
+        covers the entry. The caller must then skip the rest of the batch too.
+        """
         member = self._member
         try:
             configuration = self._member.replica.apply_conf_change(entry)

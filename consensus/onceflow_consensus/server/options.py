@@ -51,17 +51,18 @@ class ClusterTimingOptions:
 
 @dataclass(frozen=True, slots=True)
 class ServerOptions:
-    """Options of one node.
+    """The options of one node of a cluster.
 
     Fields:
         peer_id: the node's id. It must never be reused, even after the node's removal.
         cluster_id: the name of the cluster. Peers and clients with another name are rejected.
         directory: the data directory, which no other node may use.
         listen: the listen addresses for peers and clients. Port 0 picks a free port.
-        members: the addresses of the nodes. With FOUND these are the initial voters; with JOIN,
-            this node and the nodes that may contact it. Addresses in the replicated state take
-            precedence.
-        start: see ``Start``.
+        members: the addresses of the nodes. To found a cluster, list the initial voters. To
+            join one, list this node and the nodes that may contact it. If the replicated
+            state has an address for a node, that address takes precedence.
+        start: whether a node with an empty directory founds or joins a cluster; see
+            ``Start``.
         engine: the consensus protocol, which must be the same on all nodes.
         timing: see ``ClusterTimingOptions``.
         peer_tls, client_tls: files for mutual TLS; None disables TLS.

@@ -1,15 +1,16 @@
 """Checks that all replicas return the same values after writes have stopped.
 
-Usage: ``python -m onceflow_consensus.testing.convergence FILE``, where the file is a recorded
-history of client operations.
+Usage: ``python -m onceflow_consensus.testing.convergence FILE``, where the file is a
+recorded history of client operations.
 
-A read is checked only if it has a ``replica`` field and began after the last write. The time of a
-write is its end time, or its start time if its outcome is unknown. For each key, the last such read
-from every replica must return the same value. That value must be a written value or the initial
-value.
+Only *final reads* are checked: reads that have a ``replica`` field, and that began after
+every write had ended. A write whose outcome is unknown counts as ending when it began.
 
-The history must have such reads from at least two replicas, and each of these replicas must be read
-for every key.
+For each key, the checker takes each replica's last final read. These reads must all return
+the same value, which must be either a written value or the initial value.
+
+The history must have final reads from at least two replicas. Each of these replicas must
+have a final read of every key.
 """
 
 from __future__ import annotations
@@ -69,8 +70,11 @@ def find_reads_after_last_write(
 def find_diverging_reads(operations: Sequence[ClientOperation]) -> list[ClientOperation]:
     """Return reads that prove that the replicas did not converge, or ``[]`` if they did.
 
-    Only each replica's last read after the final write counts. The result is either reads of one
-    key that disagree, or one read of a value that was never written.
+    After the final write, all replicas must end up with the same value for each key. So only
+    each replica's last read after that write is checked. There are two kinds of proof:
+
+    - several reads of one key that returned different values;
+    - a single read that returned a value that was never written.
     """
     of_key = group_operations_by_key(operations)
     for key, reads in sorted(find_reads_after_last_write(operations).items()):

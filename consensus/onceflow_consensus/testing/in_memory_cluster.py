@@ -44,9 +44,10 @@ _REFUSALS = {
 
 
 def run_and_describe_error(action: Callable[[], None]) -> str:
-    """Run an action, and return an error message if the engine rejects the action.
+    """Run an action, and return "" if it succeeds.
 
-    The message has the wording that the test case files expect. Return "" on success.
+    If the consensus engine rejects the action, return an error message instead. The message
+    is worded as in the expected output of the test case files.
     """
     try:
         action()
@@ -110,7 +111,10 @@ class ScriptedReplica:
 
     @property
     def uses_storage_threads(self) -> bool:
-        """Whether the replica sends its storage work to local threads as messages."""
+        """Whether the replica writes its log and applies entries asynchronously.
+
+        The work is then sent as messages to local threads; see `StorageMode`.
+        """
         return self.options.storage is StorageMode.MESSAGES
 
     def persist(

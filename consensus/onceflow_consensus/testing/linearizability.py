@@ -88,10 +88,11 @@ def is_linearizable(operations: Sequence[ClientOperation]) -> bool:
 def _select_relevant_operations(
     operations: Sequence[ClientOperation],
 ) -> tuple[list[ClientOperation], list[ClientOperation]]:
-    """Return the operations that matter to the linearizability check, as two lists.
+    """Return the operations that the linearizability check needs, as (required, optional).
 
-    The first list has the completed operations. The second has the writes of unknown outcome, but
-    only if some operation read or expected the written value.
+    The required operations are those that succeeded. The optional operations are updates
+    whose outcome is unknown, so they may or may not have taken effect. Such an update is left
+    out unless its value was seen: returned by a read, or expected by a compare-and-set.
     """
     required = [item for item in operations if item.outcome is OperationOutcome.OK]
     optional = [
@@ -165,7 +166,9 @@ class _LinearizationSearch:
     def _visit_and_check_redundant(self, at: _PartialLinearization) -> bool:
         """Return True if the search state ``at`` can be skipped. Otherwise mark it as visited.
 
-        A state can be skipped if the search has already visited an equivalent or better state.
+        ``at`` can be skipped if the search has already visited the same state. It can also be
+        skipped if a visited state differs only in having used a subset of its optional
+        operations. Every continuation of ``at`` is also possible from that state.
         """
         met = self._visited.setdefault((at.base, at.taken, at.value), [])
         # An otherwise equal state that used only a subset of these optional operations covers this
@@ -176,10 +179,13 @@ class _LinearizationSearch:
         return False
 
     def _find_possible_next_operations(self, at: _PartialLinearization) -> tuple[list[int], int]:
-        """Find the completed operations that can come next in the sequential order.
+        """Find the completed operations that could be the next one in the sequential order.
 
-        An operation can come next unless another remaining operation ended before it began. Return
-        the indices of these candidates, and the earliest time at which one of them ended.
+        The order must respect real time: if A ended before B began, A comes first. So an
+        operation is a candidate only if no other remaining operation ended before it began.
+
+        Returns:
+            The pair (indices of the candidates, earliest end time of a candidate).
         """
         enabled: list[int] = []
         first_end = -1
@@ -195,7 +201,11 @@ class _LinearizationSearch:
             left ^= bit
 
     def _linearize_matching_reads(self, at: _PartialLinearization) -> _PartialLinearization:
-        """Append to the order every read that can come next and saw the key's current value."""
+        """Extend the partial order ``at`` with all the reads that fit at its end.
+
+        A read fits if it is allowed to come next, and if it returned the value that the key has
+        at that point.
+        """
         while True:
             enabled, _ = self._find_possible_next_operations(at)
             fitting = [
@@ -235,10 +245,13 @@ class _LinearizationSearch:
             yield self._linearize_matching_reads(at._replace(optional_taken=taken, value=value))
 
     def _find_operations_needing_current_value(self, at: _PartialLinearization) -> set[int]:
-        """Return up to two remaining operations that must still see the key's current value.
+        """Return the remaining operations that must run before the key is overwritten.
 
-        Overwriting the key would make these operations impossible. The result is empty if a
-        remaining write can set the same value again.
+        These operations saw the key's current value, and no remaining write can set that value
+        again. If such a write exists, the result is empty.
+
+        At most two operations are returned. The caller only needs to know whether there are
+        none, one or several.
         """
         if self._find_unlinearized_operations(at, self._writers.get(at.value, ()), 1):
             return set()
@@ -250,9 +263,9 @@ class _LinearizationSearch:
     def _find_unlinearized_operations(
         self, at: _PartialLinearization, indices: Sequence[int], count: int
     ) -> list[int]:
-        """Return up to ``count`` operations from ``indices`` that are not yet in the order.
+        """Return up to ``count`` of the operations ``indices`` that ``at`` has not ordered.
 
-        The last operations in ``indices`` are returned first.
+        ``indices`` must be ascending. The result starts with the highest index.
         """
         left: list[int] = []
         for index in reversed(indices):
@@ -265,11 +278,17 @@ class _LinearizationSearch:
     def _iter_useful_unconfirmed_writes(
         self, at: _PartialLinearization, enabled: list[int], first_end: int
     ) -> Iterator[int]:
-        """Yield the writes of unknown outcome that are worth trying next in the order.
+        """Yield the indexes of the writes of unknown outcome that are worth trying next.
 
-        Such a write is useful only if another operation needs to see its value. ``enabled`` lists
-        the completed operations that can come next, and ``first_end`` is their earliest end time;
-        see `_find_possible_next_operations`.
+        A write of unknown outcome may or may not have taken effect. The search needs to place it in
+        the order only if another operation has to see the written value.
+
+        Args:
+            at: the order that the search has built so far.
+            enabled: the indexes of the completed operations that can come next; see
+                `_find_possible_next_operations`.
+            first_end: the earliest end time of those operations. A write that started later cannot
+                come next.
         """
         count = bisect_left(self._optional_invoked, first_end)
         open_ones = [index for index in range(count) if not at.optional_taken >> index & 1]
@@ -405,10 +424,14 @@ class _CounterexampleShrinker:
         candidates: AbstractSet[_T],
         without: Callable[[Sequence[ClientOperation], AbstractSet[_T]], list[ClientOperation]],
     ) -> None:
-        """Shrink the history by removing ``candidates``, as long as it stays non-linearizable.
+        """Remove the ``candidates`` that are not needed to keep the history non-linearizable.
 
-        Candidates are tried in groups. The callback ``without(operations, group)`` returns the
-        history with one group removed.
+        The method tries to remove large groups of candidates first, and then ever smaller groups.
+
+        Args:
+            candidates: the parts of the history to try removing.
+            without: called as ``without(operations, group)``. It returns ``operations``
+                without the candidates in ``group``.
         """
         left = sorted(candidates, key=str)
         size = max(1, len(left) // 2)
@@ -429,10 +452,11 @@ def _remove_operations(
 def remove_operations_on_values(
     operations: Sequence[ClientOperation], out: AbstractSet[str]
 ) -> list[ClientOperation]:
-    """Return the history without the operations that wrote or read a value in ``out``.
+    """Return a copy of the history in which the values in ``out`` do not occur.
 
-    A compare-and-set that expected such a value becomes a plain write. This only removes
-    constraints, so a linearizable history stays linearizable.
+    Operations that wrote or read such a value are removed. A compare-and-set that expected
+    such a value becomes a plain write. Both changes only remove constraints, so a
+    linearizable history stays linearizable.
     """
     return [
         replace(item, op=OperationKind.WRITE, expected=INITIAL_VALUE)

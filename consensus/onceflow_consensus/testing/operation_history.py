@@ -62,16 +62,17 @@ class OperationOutcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ClientOperation:
-    """One operation on one key.
+    """One client operation on one key, parsed from a history file.
 
-    Values are canonical JSON strings, so that they can be compared and hashed.
+    The file has one line for the start of the operation, and usually one for its end. Values are
+    canonical JSON strings, so that they can be compared and hashed.
 
     Fields:
         value: the value read or written. It is meaningless for a read of unknown outcome.
         expected: the expected value of a compare-and-set; ``INITIAL_VALUE`` for other operations.
-        invoked, returned: the positions of the start and end lines in time order. ``returned`` is
-            None if the outcome is unknown.
-        began, ended: the times from the file, for display.
+        invoked, returned: the positions of the start line and the end line, when all lines are
+            sorted by time. ``returned`` is None if the outcome is unknown.
+        began, ended: the timestamps of those two lines, for display.
         replica: the replica that responded, if recorded.
     """
 
@@ -285,9 +286,12 @@ def group_operations_by_key(
 def run_history_checker(
     name: str, check: Callable[[list[ClientOperation]], tuple[int, str]], arguments: Sequence[str]
 ) -> int:
-    """Check the file of client operations in ``arguments``, and print the verdict.
+    """Run a checker as a command: read a history file, check it, and print the verdict.
 
-    ``check`` returns the exit code and the verdict.
+    Args:
+        name: The checker's module name, for the usage message.
+        check: Takes the client operations in the file, and returns ``(exit code, verdict)``.
+        arguments: The command-line arguments. The only argument is the path of the file.
 
     Returns:
         The exit code: 0 if the history is valid, 1 if it is invalid, 2 if it cannot be checked.

@@ -204,9 +204,11 @@ class _OrderConstraintCollector:
 
 
 def find_session_violation(operations: Sequence[ClientOperation]) -> list[OrderConstraint]:
-    """Return a violation of the session guarantees, or an empty list if all four hold.
+    """Check a history for read-your-writes and the three other session guarantees.
 
-    The violation is the shortest cycle of ordering constraints.
+    The guarantees imply constraints of the form "value A is older than value B". A cycle of
+    such constraints is a violation. Return the shortest cycle, or an empty list if there is
+    none.
     """
     collector = _OrderConstraintCollector()
     writes = [(item.invoked, item) for item in operations if item.is_update]

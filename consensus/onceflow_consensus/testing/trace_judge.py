@@ -68,7 +68,7 @@ class TracedLog:
         return self._terms[bisect_right(self.starts, index) - 1]
 
     def put(self, index: int, term: int) -> None:
-        """Store an entry at an index, truncating the log from there."""
+        """Replace the entries from ``index`` on with one entry of the given term."""
         while len(self.starts) > 1 and self.starts[-1] >= index:
             self.starts.pop()
             self._terms.pop()
@@ -253,7 +253,8 @@ class ExpectedReplicaState:
     def apply_configuration(self, event: TracedEvent) -> None:
         """Replay an ``ApplyConfChange`` trace line, which records a membership change.
 
-        The new set of voters takes effect with the next trace line.
+        This line still reports the old voters. The new voters are only remembered here. The next
+        trace line must report them, and they take effect then.
         """
         taken = self.last_received
         self._apply_received_message()

@@ -71,14 +71,15 @@ class TraceWriter:
 class StateTracer(Generic[_Message]):
     """A mixin for an engine's state class that writes a trace line for every change.
 
-    The commit index, the log and the configuration change in many places. Their changes are
-    therefore detected by comparison: before each message or role change, and at the end of each
-    event.
+    The commit index, the log and the configuration change in many places, and those places do
+    not call the tracer. Instead, the tracer compares the three with their last traced values.
+    It does so before each message or role change, and at the end of each event.
 
     Attributes:
-        arriving: the received message that is being processed and is not yet traced. It is traced
-            before its first effect, together with the old state.
-        tag: the tag for the events that both engines have, such as ``InitState``.
+        arriving: the received message that is being processed, until its trace line is
+            written. That line comes before the lines for the message's effects, and shows the
+            state from before the message.
+        tag: the tag for the events that both Raft and Paxos have, such as ``InitState``.
     """
 
     arriving: _Message | None = None
@@ -165,11 +166,15 @@ class StateTracer(Generic[_Message]):
         prop: dict[str, object] | None = None,
         last: EntryId | None = None,
     ) -> None:
-        """Write one trace line for the event ``name``.
+        """Write one trace line with the event ``name`` and the replica's state.
 
-        ``tag`` is the line's category, and ``prop`` holds details of the event. The line also shows
-        the replica's state. Its log position is the last one that was traced, unless ``last`` is
-        given.
+        Args:
+            tag: The category of the line.
+            name: The name of the event.
+            message: The message that the event concerns, if any.
+            prop: Further details of the event.
+            last: The entry to show as the end of the replica's log. The default is the end of
+                the log as traced so far.
         """
         last = self._traced_last if last is None else last
         term, vote, role = self.get_term_vote_role()
@@ -192,7 +197,8 @@ class StateTracer(Generic[_Message]):
 def find_term_starts(log: RaftLog) -> list[tuple[LogIndex, Term]]:
     """Return the index at which each term begins in the log, as (index, term) pairs.
 
-    The first pair is for the position just before the log's first entry.
+    The scan starts one position before the log's first entry, so the first pair always has
+    the index ``log.first_index - 1``.
     """
     starts: list[tuple[LogIndex, Term]] = []
     for index in range(log.first_index - 1, log.last_index + 1):

@@ -293,9 +293,15 @@ _Kind = MessageKind | PaxosKind
 class PeerMessageCodec:
     """Encodes and decodes the messages between peers, for either Raft or Paxos.
 
-    ``appends`` is the set of message kinds that carry log entries and the commit index. Such a
-    message may be delayed if it has no entries. ``acknowledges`` is the message kind that
-    acknowledges entries. Consecutive messages of that kind may be merged.
+    The codec also knows which messages may be delayed or merged before they are sent.
+
+    Args:
+        make: builds a message from its decoded fields.
+        kinds: all message kinds. A kind is encoded as its position in this sequence.
+        appends: the kinds that carry log entries and the commit index. Such a message may
+            be delayed if it has no entries.
+        acknowledges: the kind that acknowledges entries. Consecutive messages of this kind
+            may be merged.
     """
 
     def __init__(

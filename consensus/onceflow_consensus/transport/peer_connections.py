@@ -203,19 +203,19 @@ class PeerConnectionPool:
 
     @property
     def oldest_deferred_append_s(self) -> float | None:
-        """The time since which the oldest deferred message has been waiting, or None.
+        """The clock time at which the oldest deferred message was queued; None if there is none.
 
-        A message is deferred if it is an append without entries, which only updates a peer's commit
-        index.
+        An append without entries only updates a peer's commit index. Such a message is deferred,
+        because an append with entries may follow soon and replace it.
         """
         waiting_s = [each.deferred_s for each in self._peers.values() if each.deferred is not None]
         return min(waiting_s) if waiting_s else None
 
     def queue_deferred_appends(self, until_s: float) -> None:
-        """Move deferred messages to the send queue if they have waited since ``until_s``.
+        """Move the messages that were deferred at or before ``until_s`` to the send queues.
 
-        A message is deferred if it is an append without entries, which only updates a peer's commit
-        index. Messages deferred after the time ``until_s`` keep waiting.
+        An append without entries only updates a peer's commit index, so it is deferred instead of
+        being sent immediately.
         """
         for peer in self._peers.values():
             if peer.deferred is not None and peer.deferred_s <= until_s:

@@ -1,16 +1,17 @@
 """Decides when the next commit is due.
 
-An epoch is the work between two commits. No record is processed during a commit, so the share of
-time that a busy worker spends on commits is limited. The rules are:
+An epoch is the work between two commits. No record is processed during a commit, so frequent
+commits cost a busy worker throughput. The rules are:
 
 - A worker that keeps up with its input commits once per commit interval, for the lowest latency. It
   has time to spare, so its commits cost no throughput.
 - A busy worker makes its epochs longer if commits are slow, for example with several two-phase
   sinks, a busy broker or three replicas. A worker is busy if its agents are never idle. Queued
   records alone do not make it busy, because under load a few records are always queued.
-- An epoch is not made longer once it modifies `ROWS_MAX` table entries, unless commits would then
-  take too much time. A longer epoch saves writes only if entries change twice, which is rare in a
-  large table. It would only lengthen the pause for the commit.
+- A busy worker stops extending an epoch once it has modified `ROWS_MAX` table entries. A longer
+  epoch saves writes only if entries change twice, which is rare in a large table. It would only
+  lengthen the pause for the commit. The epoch does continue if commits would otherwise take more
+  than a third of the worker's time.
 - The work of an aborted epoch must be repeated. So epochs start short after each abort, and grow
   with the time since that abort.
 - A worker with no work left commits early. A single record can then pass through several agents
@@ -104,7 +105,8 @@ class CommitPacer:
     def record_abort(self, at_s: float) -> None:
         """Record the time of an abort, so that the following transactions are kept short.
 
-        The caller skips this call if the aborted transaction only retried a single record.
+        Another abort then discards little work. The caller does not report the abort of a
+        transaction that only retried a suspected poison pill, because no other work was lost.
         """
         self._aborted_s = at_s
 
@@ -157,8 +159,9 @@ class CommitPacer:
     def earliest_idle_commit_time_s(self) -> float:
         """The earliest time at which a worker that has run out of records may commit.
 
-        Early commits average at most one per commit interval, so a steady load causes no extra
-        commits.
+        Such a worker need not wait for the commit interval to end. It may commit early several
+        times in a row, but on average only once per interval. A steady load therefore causes no
+        extra commits.
         """
         if not self.allows_early_commits:
             return inf

@@ -107,13 +107,15 @@ def infer_topic_partitions(
 ) -> dict[str, int]:
     """Choose partition counts for new topics, so that they match the tables that they feed.
 
-    Each table needs at least one input topic with the same partition count.
+    A table needs at least one input topic with the same partition count as the table. If a table
+    has no such topic, its input topics of unspecified size get the table's count. A topic that
+    already matches another table is left alone. Only the changed topics are returned.
 
     Args:
         table_partition_counts: the partition count of each table.
         sources: maps each table to the input topics of its agents, with their partition counts. A
             count is None if neither Kafka nor the app specifies it.
-        default: the count to assume in place of None, unless a table needs a different count.
+        default: the count that a topic of unspecified size gets otherwise.
     """
     used = {
         table: {topic: count or default for topic, count in sources.get(table, {}).items()}
@@ -160,7 +162,10 @@ def check_tables_copartitioned(
 def check_joins_copartitioned(
     join_partition_counts: Mapping[str, int], sources: Mapping[str, Mapping[str, int]]
 ) -> None:
-    """Raise `TopologyError` if a join is not co-partitioned with all of its topics."""
+    """Raise `TopologyError` unless each join has as many partitions as its input topics.
+
+    ``sources`` maps each join's name to the partition counts of its topics, by topic name.
+    """
     for join, count in sorted(join_partition_counts.items()):
         counts = sources[join]
         if set(counts.values()) == {count}:

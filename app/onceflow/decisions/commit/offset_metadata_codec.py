@@ -16,12 +16,13 @@ group's offsets a few days after its last worker has left. Without the backup, t
 then assume that it had never run, and would duplicate or skip input.
 
 A backup record is written in the same transaction that commits its offset. Not every transaction
-writes one, because that would add milliseconds to each commit. So the backup may lag, and each
-backup record says whether it is *final*: whether no later offset was committed.
+writes one, because that would add milliseconds to each commit. So the backup may lag behind the
+committed offset. A backup record that is marked as *final* does not lag: it equals the committed
+offset (INV-KEPT-1).
 
 A final record is written when a partition is taken over, handed over or idle. The next transaction
-that advances the partition must write a non-final record (INV-KEPT-1). So once all workers have
-stopped, the backup is inexact only if a worker was killed while it was processing records.
+that advances the partition must replace it with a non-final record. So once all workers have
+stopped, the backup lags only if a worker was killed while it was processing records.
 """
 
 from __future__ import annotations
@@ -71,7 +72,7 @@ together with a watermark. Packed values have 19 digits and start at this thresh
 
 
 class PartitionReleaseState(StrEnum):
-    """Shows if a partition's last owner gave it up cleanly, or may still write to it."""
+    """Whether a partition's last owner has released it cleanly, or may still write to it."""
 
     HELD = "h"
     """The partition's owner has not released it, and may still write to it.
@@ -142,9 +143,9 @@ class CommitMarker:
     def is_written_by(self, incarnation: Incarnation, commit_epoch: CommitEpoch) -> bool:
         """Return whether the given worker instance and transaction committed this metadata.
 
-        ``commit_epoch`` must be the number of the current or the last committed transaction. An
-        older number could match by accident: if the metadata includes a watermark, it stores the
-        number only modulo 500,000.
+        ``commit_epoch`` must be the number of the current or the last committed transaction.
+        Metadata that includes a watermark stores this number only modulo 500,000, so an older
+        number could match by accident.
         """
         own = self.commit_epoch
         if self.clock is not None:
@@ -155,8 +156,9 @@ class CommitMarker:
     def _packed_epoch(self) -> int:
         """The transaction number (epoch) and the optional watermark, packed into one integer.
 
-        Sharing one field lets older releases parse the marker, so old and new workers can run
-        together.
+        The watermark has no field of its own, because older releases would reject a marker with
+        an extra field. They read the packed value as a large epoch, so old and new workers can
+        run together.
         """
         watermark = self.clock
         invariant(
@@ -251,14 +253,19 @@ def parse_marker(metadata: str | None) -> CommitMarker | None:
 def compute_attempt_count_on_takeover(
     previous: CommitMarker | None, own: Collection[Incarnation]
 ) -> int:
-    """Return the poison-pill attempt count for a partition that this worker is taking over.
+    """Return how many attempts have failed at the committed offset of a partition.
 
-    The count is the number of failed attempts at the committed offset. A crash of the previous
-    owner adds one attempt, up to ``PROBATION_ATTEMPTS``.
+    A worker calls this function when it takes over the partition. The count reveals poison
+    pills: records that crash every worker that processes them.
+
+    If the previous owner crashed, its stored count is increased by one, but not beyond
+    ``PROBATION_ATTEMPTS``. Later attempts are counted before they start, so the stored count
+    already includes them.
 
     Args:
         previous: the offset metadata that the previous owner committed.
-        own: the current and earlier instance ids of this process.
+        own: the current and earlier instance ids of this process. A previous owner with one of
+            these ids did not crash.
     """
     if previous is None:
         return 0
@@ -274,23 +281,24 @@ def compute_attempt_count_on_takeover(
 def compute_attempt_count_on_commit(present: int, *, moved: bool, is_isolating: bool) -> int:
     """Return the attempt count to store with a partition's offset in the next commit.
 
-    The count (``CommitMarker.attempts``) detects poison pills.
+    The count (``CommitMarker.attempts``) is the number of unsuccessful attempts to process the
+    record at that offset. A high count suggests that the record is a poison pill.
 
     Args:
         present: the count that was stored in the last commit.
         moved: whether the next commit advances the offset. That resets the count.
-        is_isolating: whether the record at the offset is about to be processed alone. That attempt
-            is counted in advance.
+        is_isolating: whether the record is about to be processed alone. That attempt may
+            crash the worker, so it is counted before it starts.
     """
     count = 0 if moved else present
     return max(count, PROBATION_ATTEMPTS) + 1 if is_isolating else count
 
 
 def count_single_record_attempts(attempts: int) -> int:
-    """Return how often a suspected poison pill was processed alone.
+    """Return how many of the ``attempts`` at a suspected poison pill processed it alone.
 
-    ``attempts`` is the total attempt count. The record is processed alone only after the first
-    ``PROBATION_ATTEMPTS`` attempts.
+    In the first ``PROBATION_ATTEMPTS`` attempts, the record is processed along with other
+    records. Only the later attempts process it alone.
     """
     return max(0, attempts - PROBATION_ATTEMPTS)
 
@@ -313,7 +321,14 @@ NO_BACKUP: Final = OffsetBackupState(Offset(-1), is_last=False)
 def compute_next_backup_state(
     last: OffsetBackupState, offset: Offset, *, is_backup_due: bool
 ) -> OffsetBackupState:
-    """Return the state to write to the offset backup topic, or ``last`` if no write is needed.
+    """Return the state to write to the offset backup topic, or ``last`` for no write.
+
+    A backup is *final* (``is_last``) if it is known to equal the committed offset. Most
+    commits write no backup. There are two exceptions:
+
+    - The last backup is final, and the offset has advanced since.
+    - The last backup is not final, and the periodic backup is due. If the offset has not
+      changed, the partition is idle, and the new backup is final.
 
     Args:
         last: the backup state that was last written for the partition.
@@ -332,16 +347,18 @@ class OffsetBackupRecord:
     """A backup copy of one partition's committed offset, stored in a compacted topic.
 
     Attributes:
-        topic_id: the id of the input topic. A topic gets a new id if it is deleted and recreated.
+        topic_id: the id of the input topic. A topic gets a new id if it is deleted and
+            recreated.
         offset: the offset that was committed together with this backup.
         metadata: the metadata (commit marker) of that offset.
-        is_last: whether the backup is exact, which means that no later offset was committed. See
-            ``OffsetBackupState``.
-        tables: the materialized tables that have received all records of the partition so far, or
-            None if unknown. A table drops out of this list while the application does not declare
-            it. If the table is declared again, it receives the records that it missed.
-        delay_ms: how far the partition's event times usually lag behind the wall clock, or None if
-            unknown. See `decisions.event_time.watermarks`.
+        is_last: whether ``offset`` is known to be the latest committed offset. If False, later
+            offsets may have been committed without a backup. See ``OffsetBackupState``.
+        tables: the materialized tables that have received all records of the partition so far,
+            or None if unknown. If the application stops declaring a table, the table is
+            removed from this list. If the table is later declared again, it receives the
+            records that it missed.
+        delay_ms: how far the partition's event times usually lag behind the wall clock, or
+            None if unknown. See `decisions.event_time.watermarks`.
     """
 
     topic_id: str
@@ -374,9 +391,11 @@ def restore_offsets_from_backup(
 
 
 def explain_lost_offsets(committed: Mapping[Partition, CommittedOffset]) -> str | None:
-    """Return an error message if Kafka has deleted offsets that the backup cannot restore.
+    """Return an error message if any partition's committed offset is lost, otherwise None.
 
-    Return None if no partition is affected.
+    Kafka deletes a group's offsets some days after its last worker has stopped. They can normally
+    be restored from the offset backup. But if that worker was killed while it processed records,
+    the backup is not exact, and the offsets are lost.
     """
     # An inexact backup restores the metadata, but not the offset.
     lost = [p for p, at in sorted(committed.items()) if at.offset is None and at.marker is not None]
@@ -396,7 +415,11 @@ def explain_lost_offsets(committed: Mapping[Partition, CommittedOffset]) -> str 
 
 
 def offsets_expired_error(app: str, changelogs: list[str]) -> DataAtRisk:
-    """Return the error for an application that has state but no committed input offset."""
+    """Return the error for an application that has state but no committed input offsets.
+
+    This happens if Kafka has expired the offsets while the application was stopped.
+    ``changelogs`` names the changelog topics that still hold records.
+    """
     return DataAtRisk(
         f"{app} has run before: there are records in {', '.join(changelogs)}. But Kafka has no "
         "committed offset for any of its input partitions. Kafka deletes offsets some days after "

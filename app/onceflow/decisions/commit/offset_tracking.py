@@ -238,8 +238,11 @@ def build_commit_offsets(
 ) -> dict[Partition, PositionToCommit]:
     """Return the offset and encoded metadata to commit for each partition of ``pending``.
 
-    ``committed`` holds the offsets and metadata of the previous commit. If a partition needs a
-    write to the offset backup topic, its entry also includes that backup.
+    ``own`` is this worker's instance id. ``committed`` holds the offsets and metadata of the
+    previous commit.
+
+    Offsets are also copied to the offset backup topic, but not at every commit. If a
+    partition's copy is due, its entry in the result includes the backup to write.
     """
     invariant(
         pending.positions and all(at.offset >= 0 for at in pending.positions.values()),
@@ -274,7 +277,10 @@ def build_commit_offsets(
 
 
 class TransactionVerdict(StrEnum):
-    """The outcome of an in-doubt Kafka commit, as the committed offsets and metadata show it."""
+    """What happened to a Kafka commit whose outcome the worker did not learn.
+
+    The worker finds out by reading the committed offsets and their metadata.
+    """
 
     COMMITTED = "committed"
     NOT_COMMITTED = "not_committed"
@@ -289,14 +295,25 @@ class TransactionVerdict(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class TransactionOutcomeEvidence:
-    """The outcome of an in-doubt commit, and the committed offset that shows this outcome."""
+    """What the committed offsets reveal about a Kafka commit whose outcome was unknown.
+
+    Fields:
+        verdict: whether the commit succeeded, or else why the offsets are unexpected.
+        partition: a partition with an unexpected offset. It is set only for the verdicts
+            ``FENCED`` and ``FOREIGN_CHANGE``.
+        found: the committed offset that was found for ``partition``.
+    """
 
     verdict: TransactionVerdict
     partition: Partition | None = None
     found: CommittedOffset | None = None
 
     def explain(self) -> str:
-        """Return an error message that describes the unexpected offset and the action to take."""
+        """Return the error message for a committed offset that this worker did not expect.
+
+        Either another worker has fenced this one, or the offsets were changed or lost. In the
+        second case, the message also says what the operator must do.
+        """
         where = ""
         if self.partition is not None:
             where = f" of {self.partition.topic}[{self.partition.number}]"
@@ -320,13 +337,17 @@ def determine_commit_outcome(
     committed: Mapping[Partition, OwnedPartitionPosition],
     identity: tuple[Incarnation, CommitEpoch],
 ) -> TransactionOutcomeEvidence:
-    """Determine whether a Kafka transaction committed, from the committed offsets' metadata.
+    """Determine whether a Kafka transaction committed, after its outcome was lost.
 
-    The caller must first fence the transaction's producer. It must then fetch ``markers`` with a
-    stable read, which waits for open transactions.
+    Each transaction writes a *commit marker* into the metadata of its offsets. The marker
+    names the worker instance and the transaction. So the markers in Kafka show which
+    transaction committed last.
+
+    The caller must first fence the transaction's producer. It must then fetch ``markers`` with
+    a stable read, which waits for open transactions.
 
     Args:
-        markers: the committed offsets and metadata, as Kafka has them now.
+        markers: the committed offsets and their metadata, as Kafka has them now.
         pending: the transaction whose outcome is unknown, if there is one.
         committed: the offsets of this worker's last known commit.
         identity: this worker's instance id, and the transaction number of that last commit.
@@ -362,10 +383,14 @@ def determine_commit_outcome(
 def _classify_changed_offsets(
     changed: Mapping[Partition, CommittedOffset], own: Incarnation
 ) -> TransactionOutcomeEvidence:
-    """Determine why the committed offsets differ from those that this worker expected.
+    """Determine why the committed offsets differ from the offsets that this worker expected.
 
-    The verdict is FENCED if other worker instances wrote all of the changed offsets. Otherwise it
-    is FOREIGN_CHANGE.
+    The metadata of a committed offset names the worker instance that wrote it. The verdict
+    is:
+
+    - FENCED, if every changed offset names another worker instance.
+    - FOREIGN_CHANGE, if any changed offset names this instance or no instance. The offsets
+      were then changed from outside, or Kafka has lost a commit.
     """
     for partition, found in changed.items():
         if found.marker is None or found.marker.incarnation == own:

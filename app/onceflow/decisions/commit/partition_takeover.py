@@ -63,7 +63,10 @@ class OffsetResetPolicy(StrEnum):
 
 
 class UnstableCommitMarkersRead(Struct, frozen=True):
-    """The committed offsets and metadata that ``ReadUnstableCommitMarkers`` requested."""
+    """The response to ``ReadUnstableCommitMarkers``: committed offsets and their metadata.
+
+    The read did not wait for open transactions, which may still change the offsets.
+    """
 
     markers: Mapping[Partition, CommittedOffset]
 
@@ -120,9 +123,11 @@ TakeoverEvent = (
 
 
 class ReadUnstableCommitMarkers(Struct, frozen=True):
-    """Asks the engine to read committed offsets and their metadata immediately.
+    """Asks the engine to read the committed offsets and metadata of some partitions.
 
-    The read does not wait for open transactions.
+    The read does not wait for open transactions. The result is therefore *unstable*: an open
+    transaction may still commit newer offsets. A takeover uses the result to find the previous
+    owners that it must fence.
     """
 
     partitions: frozenset[Partition]
@@ -163,10 +168,10 @@ class RestoreStateStores(Struct, frozen=True):
 
 
 class TakeoverReadyToCommit(Struct, frozen=True):
-    """Reports that a partition takeover is complete, except for the first commit.
+    """Reports that a takeover of partitions is complete, except for the first commit.
 
-    ``starts`` holds the start position of each partition. The engine passes it to the commit state
-    machine in a ``TakeoverCompleted`` event.
+    ``starts`` holds the position at which to start reading each partition. The engine passes
+    these positions to the commit state machine in a ``TakeoverCompleted`` event.
     """
 
     starts: Mapping[Partition, PartitionStartPosition]
@@ -208,16 +213,17 @@ class TakeoverOptions(Struct, frozen=True):
     """The settings for taking over newly assigned partitions.
 
     Fields:
-        materialized: the topics that tables are materialized from. If such a topic has no committed
-            offset, it is read from the beginning, regardless of ``reset_policy``.
-        dead: the worker instances on this machine that were killed. They are always fenced, because
-            they may have left a transaction open without ever committing an offset.
-        former: the earlier instance ids of this process. They are fenced like other previous
-            owners, but do not count as crashes in poison-pill detection.
-        skipped: the topics that another application version is processing during a blue/green
-            upgrade. It is not an error if their unread records were deleted.
-        from_end: the topics that are read from the end if they have no committed offset, regardless
-            of ``reset_policy``.
+        materialized: the source topics of materialized tables. If such a topic has no
+            committed offset, it is read from the beginning, regardless of ``reset_policy``.
+        dead: the worker instances on this machine that were killed. They are always fenced,
+            because they may have left a transaction open without ever committing an offset.
+        former: the instance ids that this process used earlier. They are fenced like other
+            previous owners, but do not count as crashes in poison-pill detection.
+        skipped: the topics that this application version leaves to the other version during a
+            blue/green upgrade. It is not an error if Kafka has deleted records of these topics
+            that this version never read.
+        from_end: the topics that are read from the end if they have no committed offset,
+            regardless of ``reset_policy``.
     """
 
     own: Incarnation
@@ -315,12 +321,19 @@ def _read_stable_commit_markers(
 def _resolve_previous_owners_sink_txns(
     markers: Mapping[Partition, CommittedOffset], options: TakeoverOptions
 ) -> TakeoverSteps[Mapping[Incarnation, CommitEpoch] | None]:
-    """Commit or roll back the prepared sink transactions of the partitions' previous owners.
+    """Commit or roll back the sink transactions that previous owners left prepared.
+
+    Args:
+        markers: The committed offsets of the partitions that this worker is taking over,
+            with their metadata.
+        options: The options of the takeover.
 
     Returns:
-        A mapping from each fenced owner to the number of its last committed transaction that wrote
-        to the sinks (``PreviousSinkTxnsResolved.settled``). The result is None if the committed
-        offsets or their metadata no longer match ``markers``. The takeover must then begin again.
+        For each fenced owner, the number of its last committed transaction that wrote to the
+        sinks (``PreviousSinkTxnsResolved.settled``).
+
+        None if the committed offsets or their metadata have changed since ``markers`` was
+        read. The takeover must then begin again.
     """
     if (message := explain_lost_offsets(markers)) is not None:
         raise _TakeoverError(message, exit_code=4)

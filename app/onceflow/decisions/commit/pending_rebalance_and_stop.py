@@ -17,9 +17,10 @@ from onceflow.ids import Partition
 
 
 class CleanHandoverPossibility(Enum):
-    """Shows if a clean handover of partitions is still possible, in a revocation or shutdown.
+    """Whether a revocation or shutdown can still hand over its partitions cleanly.
 
-    A clean handover is a last commit that marks the partitions as released.
+    A clean handover is a last commit that marks the partitions as released. Their next owner
+    then does not need to fence this worker.
     """
 
     POSSIBLE = auto()
@@ -63,8 +64,11 @@ class PendingAssignmentChanges:
     ) -> None:
         """Record newly assigned partitions, so that the worker takes them over later.
 
-        ``membership`` is the sequence number of this assignment's consumer group metadata. ``held``
-        is the set of partitions that the worker already owns.
+        Args:
+            partitions: the newly assigned partitions.
+            membership: identifies the consumer group metadata of this assignment. The engine
+                saves that metadata at each assignment, under a sequence number.
+            held: the partitions that the worker already owns.
         """
         mine = held - self.lost
         invariant(
@@ -96,7 +100,8 @@ class PendingAssignmentChanges:
     def on_lost(self, partitions: frozenset[Partition], held: AbstractSet[Partition]) -> None:
         """Record that the worker has lost partitions without an orderly revocation.
 
-        ``held`` must list all owned partitions, even if their first commit is still running.
+        ``held`` is the set of partitions that the worker owned until now. It must include those
+        that the worker is still taking over, whose first commit has not finished.
         """
         self.lost |= partitions & held
         self.joining -= partitions
@@ -105,7 +110,11 @@ class PendingAssignmentChanges:
             self.leaving -= partitions
 
     def schedule_repeated_takeover(self, claimed: AbstractSet[Partition]) -> None:
-        """Make a fenced worker drop its partitions (``claimed``) and take them over again."""
+        """Schedule a fenced worker to drop its partitions and then take them over again.
+
+        ``claimed`` holds the partitions that the worker owns. Those that it has already lost
+        are not taken over again.
+        """
         self.joining |= claimed - self.lost
         self.lost |= claimed
 
@@ -125,9 +134,11 @@ class PendingAssignmentChanges:
     def select_partitions_to_release(
         self, departing: set[Partition], claimed: Mapping[Partition, OwnedPartitionPosition]
     ) -> set[Partition]:
-        """Return the partitions in ``departing`` that still need a commit to mark them as released.
+        """Return the partitions in ``departing`` that are not yet marked as released.
 
-        The result is empty if that commit was abandoned, for example after a timeout.
+        Before a worker gives up a partition, it makes a last commit that marks the partition as
+        released. If the worker has abandoned that commit, for example after a timeout, the result
+        is empty.
         """
         if self.release_chance is CleanHandoverPossibility.ABANDONED:
             return set()

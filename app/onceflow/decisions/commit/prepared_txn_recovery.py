@@ -1,52 +1,67 @@
-"""Commits or rolls back the prepared transactions that workers left in two-phase-commit sinks.
+"""Commits or rolls back the prepared transactions that workers left in sinks.
+
+A worker prepares a transaction in each two-phase-commit sink, commits in Kafka, and then
+commits in the sinks. If the worker dies in between, the prepared transactions remain.
+They must get the same outcome as the Kafka transaction.
 
 The module uses these terms:
 
 - A *branch* is a prepared transaction in a sink, and a *participant* is a sink.
-- An *incarnation* is one instance of a worker, and an *epoch* is one of its Kafka transactions.
-- A *commit marker* is the metadata of a committed Kafka offset. It records the incarnation's last
-  committed epoch that wrote to the sinks.
+- An *incarnation* is one instance of a worker, and an *epoch* is one of its Kafka
+  transactions.
+- A *commit marker* is the metadata of a committed Kafka offset. It names the incarnation
+  that committed the offset, and its last committed epoch that wrote to the sinks.
 - A *marker row* is a row in a sink that stores an incarnation's last committed epoch.
 
-``resolve_previous_sink_txns`` runs whenever a worker takes over partitions.
-``resolve_orphaned_sink_txns`` is a periodic scan. Each function yields one request (effect) at a
-time, and receives one event as the response. If sinks or brokers do not respond, the engine raises
-an alert and retries indefinitely.
+There are two entry points. Each yields one request (effect) at a time, and receives one
+event as the response. If sinks or brokers do not respond, the engine raises an alert and
+retries indefinitely.
 
-**Takeover.** If a branch's epoch appears in a commit marker, Kafka has committed that epoch.
-Otherwise the epoch was either aborted, or is still committing. To prove an abort, the steps must
-run in this order:
+**Takeover.** ``resolve_previous_sink_txns`` runs whenever a worker takes over partitions.
+
+If a commit marker names a branch's epoch, Kafka has committed that epoch. If no marker
+names it, the epoch may have been aborted, but it may also still be committing. To tell
+these cases apart, the steps must run in this order:
 
 1. List the branches.
-2. Fence the incarnation. Every transaction in flight is then committed or aborted.
+2. Fence the incarnation in Kafka. This commits or aborts its transactions in flight.
 3. Read the commit markers of all the app's partitions.
 4. Commit or roll back only the branches that step 1 listed.
 
-Previous owners are treated in two ways:
+What the takeover may do depends on how the previous owner lost the partition:
 
-- An owner that released its partition cleanly may still be running. The takeover commits those of
-  its branches that appear in a commit marker, and leaves the rest to that owner.
-- Any other owner is also fenced in every sink, through its marker row, so that a PREPARE in flight
-  fails. The branches are then listed again.
+- An owner that released the partition cleanly may still be running. The takeover commits
+  the branches that a commit marker names, and leaves the other branches to that owner.
+- Any other owner may still have a PREPARE in flight. The takeover also fences that owner
+  in every sink, through its marker row, so that the PREPARE fails. It then lists the
+  branches again.
 
-Finally, the marker rows are compared with Kafka. A row that is behind Kafka means that the sink has
-lost commits, for example by a restore from backup. A row that is ahead means that Kafka has lost
-commits.
+Finally, the takeover compares the marker rows with Kafka. If a row is behind Kafka, the
+sink has lost commits, for example in a restore from backup. If a row is ahead, Kafka has
+lost commits.
 
-**The periodic scan** finds three kinds of branch that no takeover checks:
+**Periodic scan.** ``resolve_orphaned_sink_txns`` finds three kinds of branch that no
+takeover checks:
 
 - This worker's branches of aborted epochs, whose PREPARE reached the sink late.
-- This worker's branch of the last committed epoch. It reappears if a sink is restored from a
-  backup.
-- Branches of incarnations that own no partition according to the commit markers. Such an
-  incarnation released all partitions and died, or was taken over before its last PREPARE arrived.
+- This worker's branch of its last committed epoch, which can reappear when a sink is
+  restored from a backup.
+- Branches of an incarnation that owns no partition, according to the commit markers.
+  Either it released all its partitions and died, or its last PREPARE reached the sink
+  after its partitions were taken over.
 
-An incarnation without partitions may still be running, and may take over a partition at any time.
-So the scan fences it, lists its branches, and only then reads the commit markers again. If a marker
-now shows the incarnation as an owner, the scan leaves its branches alone. Otherwise the fencing has
-ended the Kafka transactions of these branches, so the uncommitted ones can be rolled back. Any
-other order could lose rows of a running worker. The scan never commits the branches of other
-incarnations, and never fences through marker rows.
+An incarnation without partitions may still be running, and may take over a partition at
+any time. To avoid losing its rows, the scan must work in this order:
+
+1. Fence the incarnation in Kafka.
+2. List its branches.
+3. Read the commit markers again.
+4. If the incarnation now owns a partition, leave its branches alone. Otherwise, roll back
+   the branches that Kafka has not committed. This is safe, because step 1 ended their
+   Kafka transactions.
+
+The scan never commits the branches of other incarnations, and never fences through marker
+rows.
 """
 
 from __future__ import annotations
@@ -72,7 +87,11 @@ ResponseT = TypeVar("ResponseT", bound=Struct)
 
 
 def check_response_type(event: object, kind: type[ResponseT]) -> ResponseT:
-    """Check that the engine's response ``event`` has the expected type, and return the event."""
+    """Check that ``event`` is an instance of ``kind``, and return it with that type.
+
+    The recovery logic yields a request, and the engine responds with an event. A response
+    of the wrong type violates INV-TAKEOVER-2.
+    """
     invariant(
         isinstance(event, kind),
         "INV-TAKEOVER-2: a response must match the pending request",
@@ -149,21 +168,24 @@ class FenceIncarnationsInSinks(Struct, frozen=True):
 
 
 class ReadLastSinkCommits(Struct, frozen=True):
-    """Asks the engine to read each given worker instance's last commit from every sink.
+    """Asks the engine for the last transaction that each worker instance committed in each sink.
 
-    The response is ``LastSinkCommitsRead``.
+    Recovery compares the result with the commit markers in Kafka, to detect a sink that
+    disagrees with Kafka. The response is ``LastSinkCommitsRead``.
     """
 
     incarnations: frozenset[Incarnation]
 
 
 class PreviousSinkTxnsResolved(Struct, frozen=True):
-    """Reports that the sink transactions of the new partitions' previous owners are resolved.
+    """Reports that no prepared sink transaction affects the new partitions anymore.
 
-    No prepared transaction affects these partitions anymore.
+    The partitions' previous owners may have left transactions prepared in the sinks. These
+    have now been committed or rolled back.
 
-    ``settled`` has an entry for each previous owner that did not release its partitions, and is now
-    fenced in the sinks. The value is the number of its last committed sink transaction, or 0.
+    A previous owner that did not release its partitions is now fenced in the sinks.
+    ``settled`` maps each such owner to the number of its last committed sink transaction, or
+    to 0 if it has none.
     """
 
     settled: Mapping[Incarnation, CommitEpoch] = field(
@@ -235,15 +257,16 @@ class IncarnationsFenced(Struct, frozen=True):
 class PreparedSinkTxnsListed(Struct, frozen=True):
     """The prepared sink transactions that ``ListPreparedSinkTxns`` found.
 
+    The periodic scan for orphaned transactions also finds this worker's own transactions.
+    It rolls back those in ``dropped``, and commits the one numbered ``committed``. Nothing
+    else uses these two fields. The engine copies both at the same moment from the worker's
+    `SinkTxnTracker` (``CommitStateMachine.branch``), after it has queried the sinks.
+
     Args:
         branches: all prepared transactions of the requested worker instances.
         dropped: the numbers of the sink transactions that this worker has aborted.
-        committed: the number of this worker's last committed transaction that wrote to two-phase
-            sinks.
-
-    Only the periodic scan for orphaned transactions uses the last two fields. The engine copies
-    both at the same moment from the worker's `SinkTxnTracker` (``CommitStateMachine.branch``),
-    after it has queried the sinks.
+        committed: the number of this worker's last committed transaction that wrote to
+            two-phase sinks.
     """
 
     branches: frozenset[ParticipantBranch]
@@ -268,7 +291,10 @@ class SinkTxnsCommittedOrRolledBack(Struct, frozen=True):
 
 
 class IncarnationsFencedInSinks(Struct, frozen=True):
-    """The requested worker instances are fenced, and can no longer prepare in any sink."""
+    """The event that the sinks have fenced the requested worker instances (incarnations).
+
+    Those instances can no longer prepare a transaction in any sink.
+    """
 
 
 class SinkFenceRejected(Struct, frozen=True):
@@ -282,8 +308,9 @@ class SinkFenceRejected(Struct, frozen=True):
 class LastSinkCommitsRead(Struct, frozen=True):
     """The response to ``ReadLastSinkCommits``: each worker instance's last commit in each sink.
 
-    ``rows`` maps every configured sink and requested instance to a transaction number (epoch). The
-    number is 0 if the instance never committed in that sink.
+    ``rows`` maps (sink name, worker instance) to the number (epoch) of the last transaction
+    that the instance committed in that sink. The number is 0 if there is no such transaction.
+    Every configured sink has an entry for every requested instance.
     """
 
     rows: Mapping[tuple[str, Incarnation], CommitEpoch]
@@ -304,10 +331,11 @@ BranchEvent = (
 def collect_committed_epochs(
     markers: Mapping[Partition, CommittedOffset],
 ) -> dict[Incarnation, frozenset[CommitEpoch]]:
-    """Map each worker instance to its transactions that Kafka is known to have committed.
+    """Return the transactions that ``markers`` prove committed, for each worker instance.
 
-    The transaction numbers (epochs) come from the offset metadata in ``markers``. Only transactions
-    that wrote to two-phase sinks are included.
+    The metadata of a committed offset names the worker instance that made the commit. It
+    also has the number (epoch) of that instance's last committed transaction that wrote to
+    two-phase sinks, or 0 if there is none. This function collects those numbers.
     """
     named: dict[Incarnation, frozenset[CommitEpoch]] = {}
     for committed in markers.values():
@@ -335,14 +363,20 @@ def resolve_previous_sink_txns(
     object,
     PreviousSinkTxnsResolved | SinkKafkaMismatchFound | RemovedSinksStillNeeded | None,
 ]:
-    """Commit or roll back the prepared sink transactions of previous partition owners.
+    """Commit or roll back the sink transactions that previous partition owners prepared.
 
-    ``acquired`` holds the committed offsets of the new partitions. This worker may itself be a
-    previous owner, and must have no open transaction.
+    A previous owner may have stopped in the middle of a two-phase commit. Its prepared sink
+    transaction is committed if the matching Kafka transaction committed, and is rolled back
+    otherwise. An owner that released its partitions is left to do its own rollbacks.
+
+    Args:
+        own: This worker's instance id. This worker may itself be a previous owner. It must
+            have no open transaction.
+        acquired: The committed offsets of the newly assigned partitions.
 
     Returns:
-        The result of the recovery, or None if ``acquired`` is outdated. After None, the takeover
-        must begin again.
+        The result of the recovery, or None if the offsets in Kafka have changed since
+        ``acquired`` was read. After None, the partition takeover must begin again.
     """
     named, held = (
         frozenset(each.incarnation for each in extract_commit_markers(acquired)),
@@ -404,18 +438,21 @@ def _commit_or_roll_back_sink_txns(
 ) -> Generator[BranchEffect, object, frozenset[ParticipantBranch] | None]:
     """Commit each prepared sink transaction that Kafka committed, and roll back the others.
 
-    Before a rollback, the function fences the transaction's worker and rereads the offset metadata.
+    A transaction that is not in ``proven`` may still be committing in Kafka. So before any
+    rollback, the function fences the worker that prepared the transaction, and reads the
+    offset metadata again.
 
     Args:
         own: this worker's instance id. This worker is never fenced.
         acquired: the committed offsets and metadata of the newly assigned partitions.
         listed: the prepared sink transactions to commit or roll back.
-        proven: the transaction numbers that Kafka is known to have committed, by worker instance.
-            The function adds any further commits that it finds.
+        proven: the transaction numbers that Kafka is known to have committed, by worker
+            instance. The function adds any further commits that it finds.
 
     Returns:
-        The transactions that had to be committed but no longer existed in their sinks. The result
-        is None if the offsets or metadata in Kafka no longer match ``acquired``.
+        The transactions that should have been committed, but were missing from their sinks.
+        None if ``acquired`` turns out to be outdated; nothing is then committed or rolled
+        back.
     """
     unproven = frozenset(
         at[1].incarnation for at in listed if not is_committed_in_kafka(at, proven)
@@ -448,17 +485,20 @@ def _find_sink_mismatch(
     last: Mapping[Incarnation, CommitEpoch],
     rows: Mapping[tuple[str, Incarnation], CommitEpoch],
 ) -> SinkKafkaMismatchFound | RemovedSinksStillNeeded | None:
-    """Return the first disagreement between a sink and Kafka about commits, or None.
+    """Check that the sinks and Kafka agree on which transactions were committed.
 
-    The function also reports a removed sink that may still hold a prepared transaction.
+    Return the first problem found, or None. There are three kinds of problems:
+
+    - A sink was removed from the application, but may still hold a prepared transaction.
+    - A sink is behind: it lacks a transaction that Kafka has committed.
+    - A sink is ahead: it has committed a transaction that Kafka has not.
 
     Args:
         markers: the offset metadata of the newly assigned partitions.
-        missing: the prepared sink transactions that had to be committed but no longer existed.
-        last: maps each previous owner that did not release its partitions to its last sink
-            transaction, according to Kafka.
-        rows: maps each sink and worker instance to the last committed transaction, according to the
-            sink.
+        missing: the prepared sink transactions that recovery tried to commit, but did not find.
+        last: Kafka's view. For each previous owner that did not release its partitions, the last
+            committed transaction that wrote to sinks.
+        rows: the sinks' view. For each sink and worker instance, the last committed transaction.
     """
     configured = frozenset(participant for participant, _ in rows)
     if (message := explain_missing_sinks(markers, configured)) is not None:
@@ -495,8 +535,11 @@ def explain_missing_sinks(
 ) -> str | None:
     """Return an error message if a removed sink may hold a prepared transaction, else None.
 
-    If there is an error, this worker must not commit. A commit would overwrite the offset metadata
-    (``markers``), and only that metadata shows whether the prepared transaction must commit.
+    ``markers`` comes from the committed offset metadata, and names the sinks that earlier
+    workers wrote to. ``configured`` names the sinks that the application has now.
+
+    If a message is returned, this worker must not commit. A commit would overwrite the offset
+    metadata, which is the only record of whether the prepared transaction must commit.
     """
     for marker in sorted(markers, key=lambda each: each.incarnation):
         gone = sorted(frozenset(marker.participants) - configured)
@@ -543,10 +586,13 @@ def _build_sink_ahead_outcome(
 def resolve_orphaned_sink_txns(
     own: Incarnation,
 ) -> Generator[BranchEffect | OrphanedSinkTxnScanFinished, object]:
-    """Commit or roll back the prepared sink transactions that no takeover would find.
+    """Commit or roll back the prepared sink transactions that were left behind.
 
-    Workers run this scan periodically. It yields requests to the engine, and finally the number of
-    rollbacks.
+    A worker that takes over partitions resolves the transactions of their previous owners. This
+    periodic scan finds the rest, such as an aborted transaction whose PREPARE reached the sink
+    late. The module docstring lists the cases.
+
+    The generator yields requests to the engine. Its last item reports the number of rollbacks.
     """
     found = check_response_type((yield ListPreparedSinkTxns(None)), PreparedSinkTxnsListed)
     ours = [at for at in found.branches if at[1].incarnation == own]

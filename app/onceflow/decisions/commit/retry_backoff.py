@@ -35,9 +35,10 @@ class RetryBackoff:
         self._wait_s = after_s
 
     def on_stale_membership(self) -> None:
-        """Set a short delay, because the worker's group membership is outdated.
+        """Set a short delay after the worker was fenced, or its offset commit was rejected.
 
-        A rebalance is expected during the delay.
+        In both cases the worker's group membership is outdated, so an immediate retry would fail
+        too. The delay leaves time for the rebalance.
         """
         self._wait_s = REFUSED_BACKOFF_S
 
@@ -63,6 +64,9 @@ class RetryBackoff:
         self._aborts_in_a_row = 0
 
     def take_delay(self) -> float:
-        """Return the delay before the next attempt, in seconds, and reset the delay to zero."""
+        """Return the seconds to wait before the next attempt.
+
+        The delay applies only once: further calls return 0 until a failure sets a new delay.
+        """
         wait_s, self._wait_s = self._wait_s, 0.0
         return wait_s

@@ -45,7 +45,8 @@ class SinkTxnPhase(Enum):
 class SinkTxnTracker:
     """Tracks this worker's current transaction in the two-phase-commit sinks.
 
-    The tracker also stores the number of the last such transaction that Kafka committed.
+    Each sink transaction belongs to one Kafka transaction, and has the same number (epoch).
+    The tracker also remembers the last of these numbers that was committed in Kafka.
     """
 
     def __init__(self, participants: tuple[str, ...] = ()) -> None:
@@ -84,17 +85,23 @@ class SinkTxnTracker:
 
     @property
     def is_pending(self) -> bool:
-        """Whether a sink may still hold a prepared transaction, which blocks the next PREPARE."""
+        """Whether a sink may still hold a prepared transaction.
+
+        While this is true, the next transaction cannot be prepared.
+        """
         return self.phase is not SinkTxnPhase.NONE
 
     @property
     def commit_marker_fields(self) -> tuple[CommitEpoch, tuple[str, ...], PartitionReleaseState]:
-        """The values that describe two-phase sinks in the next commit's offset metadata.
+        """What the next commit's offset metadata must record about the two-phase sinks.
 
         Returns:
-            A tuple of three items. The first two are the last sink transaction's number and the
-            names of its sinks. The third is the state to store for any partition that the worker
-            releases: UNFINISHED if the sinks still have to commit, and RELEASED otherwise.
+            A tuple of three items:
+
+            - The number of the last sink transaction.
+            - The names of the sinks in that transaction.
+            - The state to store for any partition that the worker releases. It is UNFINISHED
+              if the sinks still have to commit, and RELEASED otherwise.
         """
         last = self.number if self.phase is SinkTxnPhase.PREPARE_SENT else self.last_committed
         unfinished = self.phase in (SinkTxnPhase.PREPARE_SENT, SinkTxnPhase.FINISHING)
@@ -106,10 +113,11 @@ class SinkTxnTracker:
 
     @property
     def dropped(self) -> frozenset[CommitEpoch]:
-        """The numbers of this worker's aborted sink transactions, which it may safely roll back.
+        """The epochs of the sink transactions that this worker knows it has aborted.
 
-        Rolling back any other transaction is unsafe. It may have committed, and appear as prepared
-        only because the sink was restored from a backup.
+        Only these transactions are safe to roll back. Any other prepared transaction may
+        already have committed: a sink that is restored from a backup can show a committed
+        transaction as prepared again.
         """
         return frozenset(self._dropped)
 
@@ -143,8 +151,8 @@ class SinkTxnTracker:
     def on_partition_handed_over(self, released: PartitionReleaseState) -> None:
         """Record that this worker no longer owns a partition.
 
-        ``released`` shows if the worker gave it up cleanly. If not, the next owner will fence this
-        worker in the sinks.
+        If ``released`` is ``HELD``, the worker did not give the partition up cleanly. The
+        partition's next owner will then fence this worker in the sinks.
         """
         if released is PartitionReleaseState.HELD:
             # The next owner will fence this worker in the sinks.
@@ -172,9 +180,10 @@ class SinkTxnTracker:
             self.phase = SinkTxnPhase.NONE
 
     def roll_back_if_aborted(self) -> list[EpochEffect]:
-        """Start the rollback of the sink transaction, if it was marked as aborted.
+        """Return the effect that rolls back the sink transaction, if it was marked as aborted.
 
-        The caller must have no Kafka transaction that is open or has an unknown outcome.
+        Otherwise return an empty list. Call this method only when the Kafka transaction has
+        certainly ended: it must not be open, and its outcome must be known.
         """
         if self.phase is not SinkTxnPhase.DROPPED:
             return []

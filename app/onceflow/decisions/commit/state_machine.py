@@ -181,24 +181,26 @@ class CommitStateMachine:
     def owns_partitions(self, partitions: Iterable[Partition]) -> bool:
         """Return whether this worker owns all of these partitions.
 
-        A worker owns a partition from its first commit on that partition.
+        An assignment is not enough: the worker owns a partition only after it has committed
+        an offset for that partition.
         """
         return all(partition in self._claimed for partition in partitions)
 
     @property
     def committed_attempts(self) -> dict[Partition, int]:
-        """Maps each owned partition to the number of failed attempts at its committed offset.
+        """Maps each owned partition to the attempt count that is stored with its committed offset.
 
-        The counts are used to detect poison pills.
+        The count shows how often workers have failed at that offset. Repeated failures at one
+        offset point to a poison pill, a record that crashes the worker.
         """
         return {partition: at.attempts for partition, at in self._claimed.items()}
 
     @property
     def membership(self) -> int:
-        """Identifies the consumer group metadata that the worker sends with its offset commits.
+        """The sequence number of the consumer group metadata to send with offset commits.
 
-        The engine saves the group metadata at each assignment, under a sequence number. Metadata
-        with a number below this value is obsolete.
+        Each partition assignment comes with new group metadata, which the engine saves under a
+        sequence number. The engine can discard the metadata with lower numbers than this one.
         """
         return self._membership
 
@@ -236,9 +238,11 @@ class CommitStateMachine:
         return self._handle_rebalance_or_stop()
 
     def _handle_rebalance_or_stop(self) -> list[EpochEffect]:
-        """Carry out a rebalance or stop request as soon as no transaction is running.
+        """Carry out a pending rebalance or stop request, or work toward doing so.
 
-        If records are being processed, start a commit first.
+        - Between transactions, the request is carried out at once.
+        - While records are being processed, a commit is started, and the request waits for it.
+        - In any other state, the request waits for the current transaction to end.
         """
         if self.state in BETWEEN_EPOCHS:
             return [*self._cancel_takeover(), *self._apply_pending_requests()]
@@ -259,14 +263,18 @@ class CommitStateMachine:
     def _on_revoke_timeout_before_commit(self, event: ev.RevokeTimedOut) -> list[EpochEffect]:
         """Abort the transaction, because a revocation or shutdown has run out of time.
 
-        The worker then gives up its partitions without a last commit that marks them as released.
+        Normally, a worker hands over its partitions with a final commit that marks them as
+        released. There is no time left for that commit, so the worker skips it.
         """
         if self._requests.is_handing_over:
             self._requests.release_chance = CleanHandoverPossibility.ABANDONED
         return self._on_handover_drain_timeout(event)
 
     def _on_revoke_timeout_while_ending_txn(self, _: ev.RevokeTimedOut) -> list[EpochEffect]:
-        """Complete the revocation or shutdown without waiting for the transaction's outcome."""
+        """Give up waiting for the transaction to end, because a revocation or shutdown timed out.
+
+        Revoked partitions are treated as lost. If a shutdown was requested, the worker stops.
+        """
         effects: list[EpochEffect] = []
         if self._requests.leaving is not None:
             self._mark_partitions_lost(self._requests.leaving)
@@ -308,7 +316,7 @@ class CommitStateMachine:
         return [fx.CancelTakeover()]
 
     def _get_pending_partitions(self) -> frozenset[Partition]:
-        """Return the partitions of the pending transaction."""
+        """Return the partitions of the Kafka transaction that is being committed, if any."""
         return frozenset(self._pending.positions) if self._pending is not None else frozenset()
 
     # Between two epochs.
@@ -351,7 +359,11 @@ class CommitStateMachine:
         ]
 
     def _replace_incarnation(self) -> list[EpochEffect]:
-        """Drop all partitions, and take them over again under a new worker instance id."""
+        """Drop all partitions, and take them over again under a new worker instance id.
+
+        This is necessary when the two-phase sinks reject further transactions from the
+        current id.
+        """
         self._requests.joining |= self._claimed.keys()
         effects = self._forget_partitions(set(self._claimed))
         # Waiting for the sinks costs nothing, because the takeover needs them anyway.
@@ -366,7 +378,10 @@ class CommitStateMachine:
         return self._apply_pending_requests()
 
     def _on_fenced(self) -> None:
-        """Make a fenced worker drop all its partitions, and take them over again after a delay."""
+        """Handle the fencing of this worker: schedule a new takeover of all its partitions.
+
+        The worker first drops the partitions, and then takes them over again after a delay.
+        """
         self._requests.schedule_repeated_takeover(self._claimed.keys())
         self._backoff.on_stale_membership()
 
@@ -392,7 +407,8 @@ class CommitStateMachine:
     def _select_departing_partitions(self) -> set[Partition]:
         """Return the partitions that the worker can give up now, in a revocation or shutdown.
 
-        While a sink transaction is pending, only revoked partitions are returned.
+        A shutdown normally gives up all partitions. But while a sink may still hold a prepared
+        transaction, the worker gives up only the partitions that Kafka has revoked.
         """
         departing = self._requests.select_departing_partitions(self._claimed.keys())
         return (
@@ -400,7 +416,11 @@ class CommitStateMachine:
         )
 
     def _stop_worker(self) -> list[EpochEffect]:
-        """Stop the worker once its sink transaction has ended or the shutdown has timed out."""
+        """Stop the worker, unless it first has to wait for its sink transaction to end.
+
+        The worker waits, in the state FINISHING, while a sink may still hold a prepared
+        transaction. It does not wait if the shutdown has already timed out.
+        """
         if (
             self.branch.is_pending
             and self._requests.release_chance is CleanHandoverPossibility.POSSIBLE
@@ -613,7 +633,11 @@ class CommitStateMachine:
         return self._continue_after_sink_txn_ended()
 
     def _continue_after_sink_txn_ended(self) -> list[EpochEffect]:
-        """Resume the step that was waiting for the prepared sink transaction to end."""
+        """Continue after the sinks have committed or rolled back their prepared transaction.
+
+        The worker may have been waiting for this to prepare its next sink transaction, or to
+        stop or restart. If it was not waiting, there is nothing to do.
+        """
         if self.state is EpochState.AWAITING_BRANCH:
             self.state = EpochState.PREPARING
             return self.branch.prepare(self.commit_epoch)
@@ -645,7 +669,10 @@ class CommitStateMachine:
         return [*self._drop_attempt(), *self._replace_producer()]
 
     def _on_send_failed_between_epochs(self, _: ev.SendFailed) -> list[EpochEffect]:
-        """Replace a producer that failed between transactions, and cancel any takeover."""
+        """Replace a producer that failed between transactions.
+
+        If the worker is taking over newly assigned partitions, cancel that takeover.
+        """
         self._outcome_check.reason = CommitOutcomeCheckReason.ABORTED
         return [*self._cancel_takeover(), *self._replace_producer()]
 
@@ -656,7 +683,7 @@ class CommitStateMachine:
     def _abort_after_unexpected_failure(
         self, _: ev.DrainTimedOut | None = None
     ) -> list[EpochEffect]:
-        """Abort the transaction. After repeated aborts, also delay the next attempt.
+        """Abort the transaction, and delay the next attempt if the previous one aborted too.
 
         Without a delay, the same problem could abort the next attempt immediately.
         """
@@ -680,9 +707,11 @@ class CommitStateMachine:
     ) -> list[EpochEffect]:
         """Discard the uncommitted work of the current transaction.
 
-        The caller must still end the transaction in Kafka. ``sends`` applies to output that was not
-        caused by an input record, such as a send from a timer. By default, that output is sent
-        again.
+        The caller must still end the transaction in Kafka.
+
+        Some sends, such as those from a timer, have no input record, so reprocessing the input
+        would not repeat them. ``sends`` decides what happens to these sends. By default, they
+        are repeated in the next transaction.
         """
         kind = TransactionPurpose.RECORDS if self._pending is None else self._pending.kind
         self._pending = None
@@ -722,7 +751,8 @@ class CommitStateMachine:
     def _skip_commit_outcome_check(self) -> list[EpochEffect]:
         """Stop checking whether the last commit succeeded, because all partitions were lost.
 
-        The next owners of the partitions determine the outcome instead.
+        The check reads the commit markers of the worker's partitions, and the worker has none
+        left. The next owners of the partitions determine the outcome instead.
         """
         unknown = self._outcome_check.finish_check() is CommitOutcomeCheckReason.OUTCOME
         if unknown:
@@ -732,9 +762,10 @@ class CommitStateMachine:
         return [*effects, *self._apply_pending_requests()]
 
     def _on_commit_marker_read_blocked(self, _: ev.CommitMarkerReadBlocked) -> list[EpochEffect]:
-        """Retry reading the committed offsets, after an open transaction blocked the read.
+        """Handle a read of the committed offsets that was blocked by an open transaction.
 
-        Skip the retry if the worker already knows that its last commit succeeded.
+        The read is normally retried. If the worker already knows that its last commit
+        succeeded, it continues without the read.
         """
         if self._outcome_check.reason is not CommitOutcomeCheckReason.COMMITTED:
             return self._read_commit_markers()

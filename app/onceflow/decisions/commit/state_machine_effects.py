@@ -30,12 +30,13 @@ class EpochScopedEffect(Struct, frozen=True):
 class BeginPartitionTakeover(Struct, frozen=True):
     """Asks the engine to take over these partitions from their previous owners.
 
-    At most one takeover runs at a time. The engine reports ``TakeoverCompleted`` on success. On
-    ``TakeoverFailed``, the worker exits.
+    At most one takeover runs at a time. The engine reports ``TakeoverCompleted`` on success.
+    On ``TakeoverFailed``, the worker exits.
 
     Fields:
         assignment: the sequence number of the partition assignment. It identifies the takeover.
-        after_s: the delay before the takeover, used when a rebalance is expected.
+        after_s: how long to wait before the takeover. For example, a worker that was fenced
+            waits, because it expects a rebalance.
     """
 
     assignment: int
@@ -59,8 +60,10 @@ class ResumeRecordDelivery(Struct, frozen=True):
 
     A ``PauseAndDrainRecords`` effect during the delay cancels the request.
 
-    On resuming, the engine labels the running agents and their unread batches with ``attempt_id``.
-    That is safe, because the records in flight under earlier ids are finished or discarded.
+    Each batch of records carries the id of a transaction attempt, and a batch with an
+    outdated id is dropped. So on resuming, the engine makes ``attempt_id`` the current id,
+    and gives it to the batches that agents have yet to finish. That is safe, because the
+    records that were in flight under earlier ids are finished or discarded by then.
     """
 
     attempt_id: AttemptId
@@ -70,9 +73,11 @@ class ResumeRecordDelivery(Struct, frozen=True):
 class PauseAndDrainRecords(Struct, frozen=True):
     """Asks the engine to pause record delivery, and to let agents finish the records in flight.
 
-    The engine reports ``RecordsDrained`` when all agents that read a partition have reached the
-    same offset. If the transaction is aborted first, ``DiscardUncommittedWork`` follows, and
-    nothing is reported.
+    Several agents may read one partition, but only one offset can be committed for it. So the
+    engine reports ``RecordsDrained`` only once these agents have all reached the same offset.
+
+    If the transaction is aborted before then, the engine receives ``DiscardUncommittedWork``
+    and does not report ``RecordsDrained``.
     """
 
 
@@ -119,11 +124,11 @@ class CommitSinkTxn(EpochScopedEffect, frozen=True):
 class RollBackSinkTxn(EpochScopedEffect, frozen=True):
     """Asks the engine to roll back an aborted transaction in every two-phase sink.
 
-    A failed PREPARE may still take effect later. So the engine then also rolls back this worker's
-    prepared transactions up to ``commit_epoch``. That is safe, because the worker neither prepares
-    nor commits in the sinks meanwhile.
+    A PREPARE that seemed to fail may still reach a sink later. So the engine also rolls back any
+    prepared transactions that are left from this worker's earlier aborted epochs. That is safe,
+    because the worker does not prepare or commit a new epoch in the sinks meanwhile.
 
-    The engine retries forever, and reports ``SinkTxnRolledBack`` when none is left.
+    The engine retries until no such transaction is left, and then reports ``SinkTxnRolledBack``.
     """
 
 
@@ -171,9 +176,9 @@ class WriteEpochToStores(EpochScopedEffect, frozen=True):
 
 
 class AbortedSendAction(StrEnum):
-    """How an abort affects sends that were not caused by an input record.
+    """What to do after an abort with the sends from timers, web views and the like.
 
-    Examples are sends from timers and web views.
+    No input record caused these sends, so reprocessing the input does not repeat them.
     """
 
     REPEAT = "repeat"
@@ -199,7 +204,7 @@ class DiscardUncommittedWork(Struct, frozen=True):
 
 
 class RewindConsumer(Struct, frozen=True):
-    """Seek the consumer back to these offsets."""
+    """Asks the engine to seek the consumer to these offsets, for example after an abort."""
 
     offsets: Mapping[Partition, Offset]
 
@@ -207,8 +212,9 @@ class RewindConsumer(Struct, frozen=True):
 class DropLostPartitions(Struct, frozen=True):
     """Asks the engine to close the stores of lost partitions, and to drop their buffered data.
 
-    Record delivery is paused at this point, and all records in flight are finished or discarded.
-    Further work on the remaining partitions uses the new ``attempt_id``.
+    When the engine receives this request, record delivery is paused and no record is in
+    flight. ``attempt_id`` identifies the next attempt to commit. All further work on the
+    remaining partitions belongs to that attempt.
     """
 
     partitions: frozenset[Partition]

@@ -49,7 +49,7 @@ class SendFailureKind(StrEnum):
 
 
 class SinkRowPresence(StrEnum):
-    """Shows if a transaction has written any rows to two-phase-commit sinks: NONE or SOME."""
+    """Whether a transaction has written any rows to two-phase-commit sinks."""
 
     NONE = "none"
     SOME = "some"
@@ -104,8 +104,9 @@ class EpochScopedEvent(Struct, frozen=True):
 class PartitionsAssigned(Struct, frozen=True):
     """The consumer group has assigned additional partitions, possibly none, to this worker.
 
-    The engine saves the consumer group metadata at each assignment, under a sequence number.
-    ``membership`` is the number for this assignment.
+    Committing offsets in a transaction needs the consumer group metadata of the assignment.
+    The engine keeps that metadata, and ``membership`` is the sequence number that identifies
+    it.
     """
 
     partitions: frozenset[Partition]
@@ -123,18 +124,20 @@ class RevokeRequested(Struct, frozen=True):
 
 
 class HandoverDrainTimedOut(Struct, frozen=True):
-    """Finishing the in-flight records took too long during a revocation or shutdown.
+    """During a revocation or shutdown, the in-flight records did not finish in time.
 
-    The epoch is aborted if its commit has not been sent yet. That leaves time to release the
-    partitions. The event is ignored if no revocation or shutdown is pending.
+    The state machine then aborts the transaction, unless the commit has already been sent.
+    Aborting leaves enough time to release the partitions cleanly. The event is ignored if no
+    revocation or shutdown is pending.
     """
 
 
 class RevokeTimedOut(Struct, frozen=True):
-    """A revocation or shutdown has run out of time.
+    """A partition revocation or a shutdown has taken too long.
 
-    The worker gives up its partitions without a last commit that marks them as released. The event
-    is ignored if no revocation or shutdown is pending.
+    Normally, the worker makes a last commit that marks its partitions as released. After this
+    event, it gives up the partitions without that commit. The event is ignored if no
+    revocation or shutdown is pending.
     """
 
 
@@ -207,10 +210,10 @@ class CommitDue(Struct, frozen=True):
 
 
 class SingleRecordAttemptDue(Struct, frozen=True):
-    """The worker is about to process a possible poison pill alone.
+    """The worker is about to process a suspected poison pill in a transaction of its own.
 
-    That record is the first uncommitted one in ``partition``. The worker must first commit an
-    increased attempt count, so that the attempt is counted even if it crashes the process.
+    The suspect is the first uncommitted record in ``partition``. It may crash the process. So
+    the worker first commits an increased attempt count, and the attempt counts even after a crash.
     """
 
     partition: Partition
@@ -264,9 +267,10 @@ class RecordFailed(Struct, frozen=True):
 
 
 class EpochOutputsProduced(EpochScopedEvent, frozen=True):
-    """The transaction's remaining output was passed to the Kafka producer.
+    """The last output of the transaction was passed to the Kafka producer.
 
-    This output consists of the changelog records and the results that are emitted once per commit.
+    Most output is produced while records are processed. This event covers the output that
+    waits until the commit: changelog records, and results that are emitted once per commit.
     ``watermarks`` holds the current watermark of each partition that has one.
     """
 
@@ -290,7 +294,8 @@ class SinkPrepareFailed(EpochScopedEvent, frozen=True):
 class EarlierSinkTxnsTimedOut(EpochScopedEvent, frozen=True):
     """The worker has waited too long for its earlier sink transactions to end.
 
-    ``AwaitEarlierSinkTxns`` started the timeout.
+    The current transaction cannot be prepared until they have ended, so it is aborted and
+    retried after a backoff. The effect ``AwaitEarlierSinkTxns`` starts this timeout.
     """
 
 
@@ -337,9 +342,12 @@ class OffsetsRejected(EpochScopedEvent, frozen=True):
 class TransactionEnded(EpochScopedEvent, frozen=True):
     """The call that commits the Kafka transaction has returned.
 
-    ``is_producer_unusable`` means that the producer must be replaced. The flag is set if the call
-    took over a second, or if the client retried or saw transport errors. If ``outcome`` is UNKNOWN,
-    the producer is replaced regardless of the flag.
+    ``is_producer_unusable`` means that the producer must be replaced, even if the commit
+    succeeded. The flag is set if the call took over a second, or if the client retried or saw
+    transport errors. A duplicate of the commit request may then still be in flight, and could
+    end the producer's next transaction halfway.
+
+    If ``outcome`` is UNKNOWN, the producer is replaced regardless of the flag.
     """
 
     outcome: CommitOutcome

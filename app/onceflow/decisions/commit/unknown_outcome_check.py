@@ -48,9 +48,10 @@ class CommitOutcomeCheck:
         """The partitions whose committed offsets are being read, or None if no read is running."""
 
     def start_commit_marker_read(self, partitions: AbstractSet[Partition]) -> frozenset[Partition]:
-        """Remember which partitions' committed offsets are about to be read, and return them.
+        """Note that these partitions' commit markers are about to be read, and return them.
 
-        Call this method after the producer was replaced.
+        Call this method only after the producer was replaced, so that the old producer is fenced.
+        `finish_commit_marker_read` checks that exactly these partitions were read (INV-EPOCH-7).
         """
         self._requested = frozenset(partitions)
         return self._requested

@@ -1,13 +1,18 @@
 """Decides when a worker that was started with ``--until-end`` has finished its input.
 
-Such a *bounded run* is complete when all input is read, and no window or timer is pending. The
-worker reads in rounds. The first round reads up to the end offsets that the partitions had at the
-start. Each later round reads up to the new end offsets, because the application may have written to
-its own input topics. Reading is finished when no end offset has advanced.
+Such a *bounded run* is complete when all input is read, and no window or timer is pending.
 
-External producers may never stop, so the number of rounds is limited to the number of topics plus
-one. Each round moves the records one topic downstream. A round does not count towards the limit if
-only topics that the application writes to have grown.
+The application may write to its own input topics, so the end offsets can advance while
+the worker reads. The worker therefore reads in rounds. Each round reads up to the end
+offsets that the partitions had when the round began. Reading is finished when no end
+offset has advanced during a round.
+
+External producers may never stop, so the number of rounds is limited to the number of
+topics plus one. That is enough for a record to pass through every topic, because each
+round moves it one topic downstream.
+
+An agent may also keep sending work to itself. So a round does not count towards the limit
+if the application itself writes to every topic that has grown.
 """
 
 from __future__ import annotations
@@ -39,7 +44,8 @@ class WorkerExitCondition(StrEnum):
 class BoundedRunTracker:
     """Decides whether a worker that was started with ``--until-end`` has read all its input.
 
-    The worker reads in rounds, because the end offsets may advance while it reads.
+    More records may arrive while the worker reads. So it works in rounds: it fetches the end
+    offsets, reads up to them, and then checks whether they have moved.
     """
 
     def __init__(self) -> None:
@@ -47,14 +53,18 @@ class BoundedRunTracker:
         self._rounds = 0
 
     def is_complete(self, ends: Mapping[Partition, int], sent_to: AbstractSet[str]) -> bool:
-        """Return whether the worker has read all input, and remember the current end offsets.
+        """Return whether the worker has read all its input.
 
-        If the result is False, read up to ``ends`` and call again. The number of such rounds is
-        limited, because external producers may never stop.
+        The input is complete if no end offset has advanced since the previous call. If the
+        result is False, read up to ``ends`` and call again.
+
+        External producers may never stop, so the result is also True after a limited number of
+        such rounds.
 
         Args:
             ends: the current end offsets of all input partitions. It must not be empty.
-            sent_to: the topics that the application itself has produced to.
+            sent_to: the topics that the application itself has produced to. A round in which
+                only these topics grew does not count towards the limit.
         """
         advanced_topics = {
             each.topic for each, end in ends.items() if self._previous_ends.get(each) != end
@@ -90,7 +100,11 @@ class WindowClosingSchedule(NamedTuple):
     step_ms: int
 
     def get_time_before_next_close_ms(self, due_ms: int) -> int:
-        """Return the next window closing time after ``due_ms``, minus one millisecond."""
+        """Return the last millisecond before the first closing time that follows ``due_ms``.
+
+        For example, if windows close at 0, 1000 and 2000, the result for 1000 or 1500 is 1999.
+        The watermark can advance that far without closing a window that is open at ``due_ms``.
+        """
         return due_ms + self.step_ms - (due_ms - self.origin_ms) % self.step_ms - 1
 
 
@@ -103,17 +117,20 @@ It is used for sessions, timers and joins, which can end at any time.
 
 @dataclass(slots=True)
 class WindowClosingTargetWatermark:
-    """The target of one step in closing the windows that are open at the end of the input.
+    """How far the watermark may advance in one step of closing windows at the end of the input.
 
-    A worker that was started with ``--until-end`` advances its watermark in steps, because one
-    window can feed another through a topic. Each step stops before the downstream window would
-    close.
+    A worker that was started with ``--until-end`` closes the remaining windows by advancing its
+    watermark. A window may send its result through a topic to a downstream window, which must
+    stay open until that result arrives. So the watermark advances in steps, and each step stops
+    before such a downstream window would close.
 
     Attributes:
         until_ms: the watermark at which this step ends.
-        awaited: for each topic, the closing times of the windows that read the topic.
-        limits_ms: upper limits for the watermarks of tables, keyed by a table's input topics. A
-            table has a limit while an upstream table can still emit later results.
+        awaited: maps each topic that can carry such results to the closing times of the
+            windows that read the topic.
+        limits_ms: upper limits for the watermarks of downstream tables, keyed by each
+            table's input topics. A table has a limit while an upstream table can still
+            emit later results.
     """
 
     until_ms: int
@@ -121,14 +138,18 @@ class WindowClosingTargetWatermark:
     limits_ms: Mapping[FeedingTopics, int] = field(default_factory=dict["FeedingTopics", "int"])
 
     def get_watermark_limit_ms(self, feeds: FeedingTopics) -> int:
-        """Return the highest watermark allowed for the tables that read the topics ``feeds``."""
+        """Return how far this step may advance the watermark of a table that reads ``feeds``.
+
+        The result is ``until_ms``, unless ``limits_ms`` has a lower limit for these input topics.
+        """
         return min(self.until_ms, self.limits_ms.get(feeds, self.until_ms))
 
     def limit_after_callback(self, due_ms: int, sent_to: Iterable[str]) -> None:
-        """Lower the target watermark, so that downstream windows stay open for a new result.
+        """Lower the target watermark, so that a callback's result does not arrive late.
 
-        A window or timer callback was due at ``due_ms``, and has sent its result to the topics in
-        ``sent_to``. Windows that read these topics must not close before the result arrives.
+        A window or timer callback that was due at ``due_ms`` has sent a result to the topics in
+        ``sent_to``. Other windows may read these topics. They must stay open until the result has
+        arrived, so the target is lowered to just before they would close.
         """
         for topic in self.awaited.keys() & sent_to:
             watermarks_ms = [

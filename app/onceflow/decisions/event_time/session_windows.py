@@ -64,9 +64,12 @@ class SessionWindows:
         return NOTHING_CLOSED if watermark_ms is None else watermark_ms - self.close_delay_ms
 
     def is_touched(self, span: TimerOrSession, at_ms: int, closed_until_ms: int) -> bool:
-        """Return whether the session ``span`` is open, and a record at time ``at_ms`` extends it.
+        """Return whether a record with the timestamp ``at_ms`` joins the session ``span``.
 
-        The session is open if its last record is later than ``closed_until_ms``.
+        Two conditions must hold:
+
+        - The session is still open: its last record is later than ``closed_until_ms``.
+        - The record falls inside the session, or at most one gap before or after it.
         """
         last_ms, gap_ms = span.last_ms, self.gap_ms
         return last_ms > closed_until_ms and span.first_ms - gap_ms <= at_ms <= last_ms + gap_ms
@@ -74,12 +77,13 @@ class SessionWindows:
     def find_touched_sessions(
         self, spans: Sequence[TimerOrSession], at_ms: int, closed_until_ms: int
     ) -> tuple[int, int]:
-        """Return the index range of the open sessions that a record extends.
+        """Return the open sessions that a record extends, as slice bounds into ``spans``.
 
-        The range has two sessions if the record connects them.
+        The slice ``spans[begin:end]`` is empty if the record extends no session. It has two
+        sessions if the record bridges the gap between them.
 
         Args:
-            spans: the sessions. At least the open ones must be sorted by their last timestamps.
+            spans: the sessions. The open ones must be sorted by their last timestamps.
             at_ms: the record's timestamp.
             closed_until_ms: sessions that end at or before this time are closed.
         """
@@ -169,15 +173,17 @@ class PagedSessionRows:
     ) -> tuple[tuple[int, ...], dict[int, list[TimerOrSession]]]:
         """Compute the state store changes that replace the ``removed`` sessions with ``added``.
 
-        A key's sessions are stored in rows called pages. Return the key's new page ids, and the new
-        contents of each changed page.
+        A key's sessions are spread over state store rows, called pages.
 
         Args:
             removed: the sessions to remove, as (page id, session) pairs from
                 `find_touched_sessions`.
             added: the replacement session; None to only remove sessions.
-            closed_until_ms: the time up to which sessions are closed. Empty pages up to this time
-                are dropped.
+            closed_until_ms: the time up to which sessions are closed. Empty pages that end by
+                this time are dropped.
+
+        Returns:
+            The new value of ``ends_ms``, and the new sessions of each changed page, by page id.
         """
         ends_ms = list(self.ends_ms)
         rows = {end_ms: list(self._read_page(end_ms)) for end_ms, _ in removed}
@@ -210,10 +216,13 @@ def replace_newest_sessions(
     removed: Sequence[tuple[int, TimerOrSession]],
     added: TimerOrSession,
 ) -> tuple[TimerOrSession, ...] | None:
-    """Return a copy of a key's sessions (``spans``), with ``removed`` replaced by ``added``.
+    """Return a copy of a key's sessions in which ``added`` replaces the newest sessions.
 
-    This is a fast path. It applies when records arrive in order and the key's sessions fit in one
-    state store row. If the result is None, use `PagedSessionRows.plan_session_replacement`.
+    This is a fast path for records that arrive in order. ``spans`` holds all sessions of the
+    key, oldest first. ``removed`` lists the sessions to replace, and may be empty.
+
+    Return None if the change is not at the end of ``spans``, or if the result does not fit in
+    one state store row. Use `PagedSessionRows.plan_session_replacement` in that case.
     """
     kept = len(spans) - len(removed)
     if kept <= 0:
@@ -236,7 +245,10 @@ def _is_row_full(row: Sequence[TimerOrSession], added: TimerOrSession) -> bool:
 def _split_session_row(
     row: list[TimerOrSession], added: TimerOrSession
 ) -> tuple[list[TimerOrSession], list[TimerOrSession]]:
-    """Split a full row of sessions into an earlier and a later part."""
+    """Split a row that has grown too large into its earlier and its later sessions.
+
+    ``added`` is the session that was just put into the row.
+    """
     # If the added session is the newest, split just before it: the older sessions no longer change.
     cut = len(row) - 1 if row[-1] is added else len(row) // 2
     return row[:cut], row[cut:]

@@ -46,7 +46,9 @@ Each part (sub-block) covers a shorter time interval.
 
 @dataclass(frozen=True, slots=True)
 class SlidingWindows:
-    """The definition of sliding windows, where each record ends a window of fixed length.
+    """The definition of sliding windows.
+
+    Each record has its own window, which has a fixed length and ends at the record's timestamp.
 
     Attributes:
         size_ms: the time from a window's first timestamp to its last timestamp.
@@ -62,18 +64,22 @@ class SlidingWindows:
         check_grace_not_negative(self.grace_ms)
 
     def due_ms(self, start_s: float) -> int:
-        """Return the watermark at which a stored row of sliding-window values can be deleted.
+        """Return the watermark at which the time block that begins at ``start_s`` can be deleted.
 
-        The row covers a time interval that begins at ``start_s``. If a row was split into shorter
-        intervals, the result is the same for all of them.
+        A block is a stored row with a key's values for one interval of the window's length. Once
+        the watermark reaches the result, only late records could still need the block.
+
+        A full block is split into shorter sub-blocks. They all get the same result as that block.
         """
         start_ms = round(start_s * 1000)
         return start_ms - start_ms % self.size_ms + 2 * self.size_ms + self.grace_ms
 
     def bounds(self, watermark_ms: int | None) -> LatenessCutoffs:
-        """Return the cutoff times for late records and expired stored values, at this watermark.
+        """Return two cutoff times for this watermark: one for records, one for stored values.
 
-        If the watermark is None (unknown), nothing is late or expired.
+        A record before the first cutoff is late. A stored value before the second cutoff has
+        expired, because only late records could still need it. If the watermark is None
+        (unknown), nothing is late or expired.
         """
         if watermark_ms is None:
             return NOTHING_LATE
@@ -96,7 +102,11 @@ def block_range_s(block: TimeBlock) -> tuple[float, float]:
 
 
 def find_sub_block(block: TimeBlock, at_ms: int) -> TimeBlock:
-    """Divide the time interval ``block`` equally, and return the part that contains ``at_ms``."""
+    """Return the sub-block of ``block`` that contains the time ``at_ms``.
+
+    A block is a time interval, given as (start, length) in milliseconds. It is divided into at
+    most `SUB_BLOCKS_MAX` sub-blocks of equal length.
+    """
     start_ms, length_ms = block
     part_ms = -(-length_ms // SUB_BLOCKS_MAX)
     return at_ms - (at_ms - start_ms) % part_ms, part_ms
@@ -130,8 +140,9 @@ It returns None if nothing is stored for that interval.
 def read_values_between(read: BlockReader, size_ms: int, first_ms: int, last_ms: int) -> list[Any]:
     """Return a key's sliding-window values from ``first_ms`` to ``last_ms``, in time order.
 
-    The range includes its two ends. To save reads, the result may contain one pre-merged value in
-    place of several adjacent values.
+    Both bounds are inclusive. The values are stored in blocks that each cover ``size_ms``,
+    the window size. A block with many values is split into sub-blocks. To save reads, the
+    result may contain a sub-block's merged value in place of its individual values.
     """
     found: list[Any] = []
     for start_ms in range(first_ms - first_ms % size_ms, last_ms + 1, size_ms):
@@ -165,9 +176,11 @@ def _collect_block_values_in_range(
 
 @dataclass(frozen=True, slots=True)
 class SlidingBlockUpdater:
-    """Computes how a write changes the stored sliding-window values of one key.
+    """Computes which stored rows change when a value is written to a key's sliding window.
 
-    The values are stored in a tree of time intervals, called blocks.
+    Each row holds one *block*: the key's values in one time interval. A block with many values
+    is split into sub-blocks, and keeps only a summary of each. So a write changes the smallest
+    block that contains its timestamp, and all parents of that block.
     """
 
     read: BlockReader
@@ -211,10 +224,13 @@ class SlidingBlockUpdater:
         change: Callable[[Any], Any],
         written: dict[TimeBlock, TimeBlockContent],
     ) -> TimeBlockContent:
-        """Apply ``change`` to the value at ``at_ms``, and return the new content of ``block``.
+        """Replace the value at time ``at_ms`` with ``change(value)``, in an unsplit block.
 
-        ``block`` is a time interval that has not been split into shorter ones. The rows to store
-        are added to ``written``.
+        ``block`` is a time interval whose values are all stored in one row. ``content`` is that
+        row, or None if the block is new. ``change`` receives None if there is no value at
+        ``at_ms`` yet.
+
+        Add the rows that must be stored to ``written``, and return the block's new content.
         """
         if content is None:
             times, values = [at_ms], [change(None)]
@@ -235,10 +251,11 @@ class SlidingBlockUpdater:
         values: list[Any],
         written: dict[TimeBlock, TimeBlockContent],
     ) -> TimeBlockContent:
-        """Build and return the state store row for ``values`` in the time interval ``block``.
+        """Build and return the state store row that holds a key's values in one time block.
 
-        If there are too many values, the interval is split into shorter ones. All rows to store are
-        added to ``written``.
+        ``times`` has the timestamp of each value. If there are more than `VALUES_MAX` values,
+        they go into the rows of shorter sub-blocks. The returned row then holds one merged value
+        per sub-block. Every new row, including the returned one, is added to ``written``.
         """
         if len(times) <= VALUES_MAX:
             after = TimeBlockContent(times, times, values)

@@ -37,9 +37,11 @@ _END_MS = 1 << 63
 class DueWindowOrTimerQueue(Generic[Key]):
     """A queue of one table's windows or timers that are due at a watermark, earliest first.
 
+    Windows and timers that turn out to be due after the watermark are left out of the queue.
+
     Fields:
-        complete_until_ms: nothing that is due by this time was left out. The queue skips entries
-            that are due after the watermark. This time is 1 ms before the earliest skipped entry.
+        complete_until_ms: the time up to which nothing was left out. It is 1 ms before the
+            earliest due time that was left out.
         earliest_ms: a lower bound on the next due time.
     """
 
@@ -98,7 +100,11 @@ class DueWindowOrTimerQueue(Generic[Key]):
         return None
 
     def _load_earliest_due_entry(self) -> bool:
-        """Read from the timer index until the earliest due entry is at the top of the heap.
+        """Make sure that the top of the heap is the window or timer that is due first.
+
+        The timer index is sorted by time, and is read lazily. An entry is never due before
+        its time in the index, but may be due later. Reading therefore continues until no
+        unread entry can come before the top of the heap.
 
         Return whether any entry is due.
         """
@@ -177,16 +183,22 @@ class FiringQueue(Generic[Key]):
         return self._tables[position.rank].pop()
 
     def complete_until_ms(self) -> int:
-        """Return the time up to which this queue is complete.
+        """Return the time up to which no window or timer is missing from this queue.
 
-        The queue contains all windows and timers that are due by that time.
+        The queue leaves out a window or timer that turns out to be due after its task's
+        watermark. The result is just before the earliest such due time, or ``_END_MS`` if
+        nothing was left out.
         """
         return min([each.complete_until_ms for each in self._tables], default=_END_MS)
 
     def get_watermarks_during_callback_ms(self) -> list[int]:
-        """Return the watermark that each table has while a window or timer callback runs.
+        """Return the watermark of each table for the callback that is now firing.
 
-        These watermarks decide whether the callback's writes are late.
+        A window or timer callback may write to other tables, and these watermarks decide whether
+        such a write is late. They are based on the callback's due time, not on the task's
+        watermark. So windows that have yet to fire still accept writes.
+
+        The list has one item per table, in the queue's order of tables.
         """
         due_ms, now = self.now
         # Tables that fire later get 1 ms less, so that their windows with the same due time are

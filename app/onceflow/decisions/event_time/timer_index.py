@@ -1,9 +1,17 @@
 """Defines how a key's timer or open session windows are stored, and when a timer fires.
 
-Each key has one row in the state store. Each row has one entry in the timer index, which is sorted
-by time (`decisions.event_time.timer_firing_order`). If the due time moves earlier, the index entry
-is updated immediately. If the due time moves later, the entry is updated only when its old time is
-reached. So resetting a timer a thousand times, or extending a session, rewrites only one row.
+A key's timer or sessions are stored in a row of the state store. To find the rows that
+are due, each row is also listed in the *timer index*, which is sorted by time (see
+`decisions.event_time.timer_firing_order`).
+
+When a row's due time changes, the index is updated only if necessary:
+
+- If the due time moves earlier, the index entry is moved immediately.
+- If the due time moves later, the index entry stays until its old time is reached, and is
+  moved only then.
+
+So postponing a timer a thousand times, or extending a session, rewrites only the key's
+row and not the index.
 """
 
 from __future__ import annotations
@@ -18,10 +26,10 @@ class TimerOrSession(NamedTuple):
     """A timer, or an open session window. Both are stored in the same form.
 
     Fields:
-        first_ms: for a timer, the time for which it was set. For a session, the time of its first
-            record.
-        last_ms: for a timer, the watermark at which it fires. For a session, the time of its last
-            record.
+        first_ms: for a timer, the time that the application asked for. For a session, the time of
+            its first record.
+        last_ms: for a timer, the watermark at which it fires. That is normally ``first_ms`` plus
+            the grace period. For a session, the time of its last record.
         row: the encoded value; None if there is no value.
     """
 
@@ -33,11 +41,12 @@ class TimerOrSession(NamedTuple):
 class TimerOrSessionRow(Struct, frozen=True, gc=False):
     """The state store row that holds the timer or the open sessions of one key.
 
+    A key with many sessions keeps its older sessions in additional rows, called *pages*.
+
     Fields:
         index_time_ms: the time under which the row is listed in the timer index.
         spans: the timer or the sessions, sorted by ``last_ms``. Never empty.
-        pages: the end times of the additional rows that hold the key's older sessions, ascending.
-            Only a key with many sessions has such rows.
+        pages: the end time of each of the key's pages, ascending. Empty for most keys.
     """
 
     index_time_ms: int
@@ -57,12 +66,14 @@ def timer_due_ms(wanted_ms: int, watermark_ms: int | None, closing_ms: int | Non
     """Return the watermark at which a timer fires: normally ``wanted_ms``.
 
     A timer that is set in the past is moved forward, to the current watermark or later.
+    Otherwise it would be due before windows and timers that have already fired.
 
     Args:
         wanted_ms: the timer's time plus its grace period.
-        watermark_ms: the current watermark, which decides whether a write is late; None if unknown.
-        closing_ms: during a window or timer callback, the worker is firing everything that is due
-            up to this watermark. None at other times.
+        watermark_ms: the current watermark, which decides whether a write is late; None if
+            unknown.
+        closing_ms: the watermark up to which the worker is firing windows and timers, if one
+            of their callbacks is setting this timer. None otherwise.
     """
     if watermark_ms is None or wanted_ms > watermark_ms:
         return wanted_ms

@@ -62,7 +62,8 @@ class HistoryRetention:
     def due_ms(self, end_s: float) -> int:
         """Return the watermark at which a stored row of a key's old values can be deleted.
 
-        ``end_s`` is the time at which the newest value in the row was replaced.
+        A row holds several old values, and is kept until the newest of them has expired. ``end_s``
+        is the time at which that value was replaced.
         """
         return round(end_s * 1000) + self.grace_ms
 
@@ -79,9 +80,10 @@ class HistoryRetention:
     def choose_new_leaf_end_ms(self, end_ms: int, watermark_ms: int | None) -> int:
         """Choose the end time of a new leaf in the tree that stores a key's past values.
 
-        The leaf's first value was replaced at ``end_ms``. This time is rounded up, so that later
-        values can share the leaf. Rounding delays the first value's expiry by at most an eighth of
-        its remaining retention time.
+        A leaf holds values that were replaced by its end time, and they all expire together.
+        The new leaf's first value was replaced at ``end_ms``. The result is that time rounded
+        up, so that values replaced slightly later can share the leaf. Rounding delays the
+        first value's expiry by at most an eighth of its remaining retention time.
         """
         stays_ms = self.grace_ms + max(
             0, end_ms - (end_ms if watermark_ms is None else watermark_ms)
@@ -105,7 +107,12 @@ NO_VERSION: Final = ValueVersion(0, None)
 
 
 class VersionNodeAddress(NamedTuple):
-    """Identifies a node in the tree of a key's past values, by its end time and tree level."""
+    """Identifies a node in the tree that stores the past values (versions) of one key.
+
+    Attributes:
+        end_ms: the node holds versions that end at or before this time.
+        level: the node's height in the tree. Leaves have level 0.
+    """
 
     end_ms: int
     level: int
@@ -133,10 +140,11 @@ class VersionNode:
         return count > 1 and size_bytes > BYTES_MAX
 
     def split(self, at: int) -> VersionNode:
-        """Remove the earlier entries from this node, and return them as a new node.
+        """Move the earlier entries of this node to a new node, and return the new node.
 
-        ``at`` is the index of the entry that was just written. If that entry is the last one, only
-        it stays in this node. Otherwise the node is split in half.
+        ``at`` is the index of the entry that was just written. If that entry is the last one,
+        all other entries move, so that writes in time order leave full nodes behind. Otherwise
+        the first half moves.
         """
         cut = at if at == len(self.ends_ms) - 1 else len(self.ends_ms) // 2
         earlier = VersionNode(self.ends_ms[:cut], self.versions[:cut])
@@ -148,10 +156,14 @@ class VersionNode:
 class VersionTreeHead:
     """The root of the tree that stores the current and past values (versions) of one key.
 
+    The root can have children at several levels. It points directly to the leaves with recent
+    versions, and reaches older versions through inner nodes.
+
     Attributes:
         latest: the version with the newest timestamp.
-        levels: one list per tree level, starting with the leaves. Each list holds the end times of
-            the root's children at that level, ascending. Higher levels hold older versions.
+        levels: the end times of the root's children, in one ascending list per level.
+            ``levels[0]`` lists leaves, and the further lists hold inner nodes. Higher levels
+            hold older versions.
     """
 
     latest: ValueVersion
@@ -168,13 +180,17 @@ class VersionTreeHead:
                 return
 
     def is_expired(self, retained_from_ms: int) -> bool:
-        """Return whether the key is deleted and all its earlier versions have expired."""
+        """Return whether the key is deleted, and none of its history needs to be kept.
+
+        ``retained_from_ms`` is the start of the period for which past values are kept.
+        """
         return self.latest.row is None and self.get_latest_end_time_ms() <= retained_from_ms
 
     def get_latest_end_time_ms(self) -> int:
-        """Return the latest time in the key's version tree.
+        """Return the latest time at which one of this key's versions began or ended.
 
-        This is the current value's timestamp or a node's end time, whichever is later.
+        This is the newest version's timestamp or the highest end time of a node, whichever is
+        later.
         """
         return max([self.latest.since_ms, *[ends[-1] for ends in self.levels if ends]])
 
@@ -251,9 +267,10 @@ class VersionTreeWriter:
     write: Callable[[VersionNodeAddress, VersionNode], None]
 
     def add(self, head: VersionTreeHead | None, version: ValueVersion) -> VersionTreeHead:
-        """Add a version to the key's tree, and return the updated root of the tree.
+        """Add a value to a key's history, and return the updated root of the key's tree.
 
-        An existing version with the same timestamp is replaced.
+        ``head`` is the current root, or None if the key has no history yet. If the history already
+        has a version with the same timestamp, ``version`` replaces it.
         """
         if head is None:
             head = VersionTreeHead(version)
@@ -308,10 +325,14 @@ class VersionTreeWriter:
     def _store_in_subtree(
         self, level: int, ends_ms: list[int], end_ms: int, version: ValueVersion
     ) -> None:
-        """Store a past version of the key's value in the child node that covers ``end_ms``.
+        """Store a past version of the key's value in the subtree that covers its end time.
 
-        ``ends_ms`` lists the end times of the child nodes at ``level``. It is updated in place if a
-        node is split.
+        The caller is a parent node. ``ends_ms`` is the parent's list of the end times of its
+        children, and ``level`` is the children's level. ``end_ms`` is when ``version`` ends, and
+        selects the child.
+
+        If that child becomes too large, it is split. The end time of the new child is then
+        inserted into ``ends_ms``.
         """
         child_index = bisect_left(ends_ms, end_ms)
         address = VersionNodeAddress(ends_ms[child_index], level)

@@ -51,13 +51,14 @@ class SourcePartitionSnapshot(NamedTuple):
 
     Fields:
         offset: the committed offset; None before the first commit.
-        watermark_ms: the watermark that was committed with the offset, or None. Offsets that were
-            committed before onceflow supported event time have no watermark.
-        is_read: whether the committed offset has reached the partition's end offset. The end offset
-            is fetched after the committed offset. The flag is always False for a ``group_by``
-            partition once its own inputs have a watermark.
-        has_due_left: whether windows or timers are due at ``watermark_ms``, but have not sent their
-            results yet. If so, downstream partitions keep using this partition's previous
+        watermark_ms: the watermark that was committed with the offset, or None. Offsets that
+            were committed before onceflow supported event time have no watermark.
+        is_read: whether the partition has been read to its end, and may therefore become idle.
+            The end offset for this check is fetched after the committed offset. For a
+            ``group_by`` or ``through`` partition, the flag can be true only if the partition has
+            no watermark and its own source topics have always been empty.
+        has_due_left: whether windows or timers are due at ``watermark_ms``, but have not sent
+            their results yet. If so, downstream partitions keep using this partition's previous
             watermark.
     """
 
@@ -72,7 +73,9 @@ class _SourcePartitionState(NamedTuple):
 
     Fields:
         snapshot: the partition's committed offset and watermark at the last poll.
-        since_ms: the time when ``snapshot`` last changed; None if the partition has unread records.
+        since_ms: the time since which the partition has been idle and ``snapshot`` has not
+            changed. It is None while the partition has unread records, or has windows or
+            timers that are due.
         is_idle_advancing: whether the watermark has advanced without a new record.
     """
 
@@ -83,14 +86,17 @@ class _SourcePartitionState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SourceWatermarks:
-    """The combined watermark of all source partitions that feed one topic.
+    """The combined watermark of the source partitions that feed one topic.
+
+    For example, the sources of a repartition topic are the input partitions from which its
+    records come. Their committed watermarks are polled regularly.
 
     Attributes:
-        watermark_ms: the watermark of the slowest source; None if unknown, or if no source ever had
-            a record.
-        holder: the source that holds the watermark back.
+        watermark_ms: the watermark of the slowest source; None if unknown, or if no source
+            ever had a record.
+        holder: the slowest source, which holds the watermark back; None if no source does.
         idle_since_ms: the time when all sources became idle; None if more records may arrive.
-        polled_ms: the time of the last poll.
+        polled_ms: the time when the sources were last polled.
     """
 
     watermark_ms: int | None
@@ -163,9 +169,10 @@ class SourceWatermarks:
         return _SourcePartitionState(snapshot, before.since_ms, before.is_idle_advancing)
 
     def find_blocking_source(self) -> WatermarkBlockingPartition | None:
-        """Return the source partition that holds the combined watermark back, or None.
+        """Return the source partition that keeps the combined watermark from advancing.
 
-        An idle source whose watermark advances without records does not count as blocking.
+        Return None if there is no such partition. Also return None if that partition is idle, and
+        its watermark is advancing even without records.
         """
         holder = self.holder
         return (
@@ -184,10 +191,14 @@ class SourceWatermarks:
 
 
 class PendingWatermarks:
-    """Queues the watermarks from upstream partitions until a downstream partition can use them.
+    """Holds back upstream watermarks until a downstream partition is read far enough.
 
-    Each watermark is queued with an offset of the downstream partition. The watermark takes effect
-    when that partition has been read up to the offset.
+    The downstream partition belongs to an intermediate topic, such as that of a ``group_by``.
+    When an upstream watermark advances, records that were forwarded earlier may still be
+    unread in this partition. Applying the watermark immediately could make them late.
+
+    So each watermark is queued together with the partition's end offset. The watermark takes
+    effect once the partition has been read up to that offset.
     """
 
     def __init__(self) -> None:
@@ -223,14 +234,18 @@ class PendingWatermarks:
             del self._pending[1:-1:2]
 
     def clear_idle_state(self) -> None:
-        """Stop treating the upstream partitions as idle, because their state is unknown."""
+        """Stop treating the upstream partitions as idle, after a failed attempt to poll them.
+
+        They may have received records since the last successful poll.
+        """
         self._idle = None
 
     def progress_at(self, position: int) -> UpstreamWatermarkProgress:
-        """Return the upstream watermark that applies once this partition is read to ``position``.
+        """Return the upstream watermark that applies when this partition reaches ``position``.
 
-        The result also says since when the upstream partitions have been idle. All records below
-        ``position`` must have been processed.
+        All records below the offset ``position`` must have been processed. If all upstream
+        partitions are idle and this partition has caught up with their output, the result also
+        says when they became idle.
         """
         idle = self._idle
         return UpstreamWatermarkProgress(

@@ -1,33 +1,40 @@
 """Computes the watermarks of a task's input partitions, and of the tables that they feed.
 
-1. Each table has its own watermark, so a window, join or timer waits only for the topics that feed
-   it.
-2. A partition's watermark is the newest timestamp of its records. A table's watermark is the lowest
-   watermark of its input partitions.
-3. An idle partition's watermark advances without records, but only after a wait that depends on how
-   old its records usually are. So live data closes its last window without another record, while a
-   pause in historical data closes nothing.
-4. If the application itself produces to a topic, the topic takes the watermark of its sources
-   (`decisions.event_time.watermark_propagation`).
+1. Each table has its own watermark, so a window, join or timer waits only for the topics
+   that feed it.
+2. A partition's watermark is the newest timestamp of its records. A table's watermark is
+   the lowest watermark of its input partitions.
+3. An idle partition's watermark advances without records, but only after an idle timeout.
+4. If the application itself produces to a topic, the topic takes the watermark of its
+   sources (`decisions.event_time.watermark_propagation`).
 
-A partition is *idle* if it is read to its end and no records arrive. A partition is not idle if its
-records merely wait while the worker reads other partitions.
+A partition is *idle* if it is read to its end and no records arrive. A partition is not
+idle if its records merely wait while the worker reads other partitions.
 
-The *delay of the data* (`InputWatermark.delay_ms`) is how far event times lag behind the wall
-clock. It is the median over the last ten records that ended an idle period. An idle partition's
-watermark first stays unchanged for twice that delay. It then advances at the speed of the wall
-clock. For historical data the delay is days, so the watermark does not move. The partition's tables
-wait for an unchanged watermark for at most `HOLD_MS_MAX`.
+The idle timeout depends on the *delay of the data* (`InputWatermark.delay_ms`): how far
+event times lag behind the wall clock. The delay is the median of the last ten samples,
+each taken from a record that ended an idle period. The timeout is twice the delay, but no
+less than a configured minimum. After the timeout, the watermark advances at the speed of
+the wall clock.
+
+- Live data has a short delay, so its last window closes without another record.
+- Historical data has a delay of days, so a pause in the data closes nothing.
+
+A long timeout must not stall a table that has other inputs. So a table ignores a partition
+that has been idle for `HOLD_MS_MAX`, unless the application has configured a longer wait
+(`PartitionIdleTimeout`).
 
 The engine replaces its `WatermarkState` at each commit. So watermarks advance only between
-transactions: there is no cost per record, and an abort has nothing to undo. The exception is tasks
-with timers, which also advance watermarks per record (`engine.event_time.punctuation`).
+transactions: there is no cost per record, and an abort has nothing to undo. The exception
+is tasks with timers, which also advance watermarks per record
+(`engine.event_time.punctuation`).
 
-Partition watermarks are stored in the offset metadata. Table watermarks are derived from them after
-a restart. Each table also stores which windows it has closed (`WindowCloseTimeStore`).
+Partition watermarks are stored in the offset metadata. Table watermarks are derived from
+them after a restart. Each table also stores which windows it has closed
+(`WindowCloseTimeStore`).
 
-Times are milliseconds since 1970, except that ``now_ms`` is monotonic process time. This module
-must not import anything with side effects.
+Times are milliseconds since 1970, except that ``now_ms`` is monotonic process time. This
+module must not import anything with side effects.
 """
 
 from __future__ import annotations
@@ -109,9 +116,11 @@ class PartitionIdleTimeout(NamedTuple):
     is_exact: bool = False
 
     def idle_ms_before_advancing(self, delay_ms: int) -> int:
-        """Return how long a partition must be idle before its watermark advances.
+        """Return how long a partition must be idle before its watermark advances by itself.
 
-        ``delay_ms`` is the usual lag of the partition's event times behind the wall clock.
+        ``delay_ms`` is how far the partition's event times usually lag behind the wall clock.
+        The result is twice that delay, but at least ``idle_after_ms``. So a pause in
+        historical data closes no windows. With ``is_exact``, the delay is ignored.
         """
         return self.idle_after_ms if self.is_exact else max(self.idle_after_ms, 2 * delay_ms)
 
@@ -156,8 +165,8 @@ class Progress(NamedTuple):
 class UpstreamWatermarkProgress(NamedTuple):
     """The combined watermark and idle state of the upstream partitions that feed a partition.
 
-    The values apply to the downstream partition only after it has caught up. It must first process
-    all records that were sent before the values were measured.
+    When these values are measured, records from upstream may still be waiting in the downstream
+    partition. That partition may use the values only after it has processed those records.
 
     Fields:
         watermark_ms: the combined watermark; None if unknown, or if no upstream partition ever had
@@ -174,14 +183,17 @@ class UpstreamWatermarkProgress(NamedTuple):
 class InputWatermark:
     """The watermark and idle state of one input partition.
 
+    While a partition is idle, its watermark may advance with the wall clock. The usual lag of
+    its event times behind the wall clock is tracked for this purpose.
+
     Attributes:
         watermark_ms: the watermark; None before the first record.
-        base_ms: the watermark as of the last records, before idle time is added or an upper limit
-            is applied.
+        base_ms: the watermark according to the records alone, before it is advanced for idle
+            time or capped.
         idle_since_ms: the time when the partition became idle; None if it is not idle.
-        ages_ms: samples of how far event time lags behind the wall clock, most recent last. Each
-            sample comes from the first record after an idle period.
-        estimated_delay_ms: an estimate of that lag, used while ``ages_ms`` is empty.
+        ages_ms: samples of the lag, most recent last. Each sample comes from the first record
+            after an idle period.
+        estimated_delay_ms: an estimate of the lag, used while ``ages_ms`` is empty.
         prior_idle_ms: how long the partition had been idle when this worker took it over.
         follows_upstream: whether the watermark comes from upstream partitions, as after a
             ``group_by``.
@@ -202,11 +214,15 @@ class InputWatermark:
     ) -> InputWatermark:
         """Create the watermark state of a partition that this worker takes over.
 
+        The partition may already be idle. For example, its watermark is 60 s behind the wall
+        clock, but its records usually arrive only 5 s after their event time. The partition
+        then counts as having been idle for 55 s.
+
         Args:
             watermark_ms: the partition's stored watermark; None if it has none.
             age_ms: how far that watermark is behind the wall clock now.
-            delay_ms: the usual lag of the partition's event times behind the wall clock. If it is
-                None (unknown), ``age_ms`` serves as an estimate.
+            delay_ms: how far the partition's event times usually lag behind the wall clock.
+                If this is None (unknown), all of ``age_ms`` counts as lag, not as idle time.
         """
         if delay_ms is None:
             return cls(watermark_ms, watermark_ms, estimated_delay_ms=age_ms)
@@ -216,7 +232,10 @@ class InputWatermark:
 
     @property
     def delay_ms(self) -> int:
-        """The estimated delay between the partition's event times and the wall clock."""
+        """How far the partition's event times usually lag behind the wall clock.
+
+        This is the median of ``ages_ms``, or ``estimated_delay_ms`` if there are no samples yet.
+        """
         return median_high(self.ages_ms) if self.ages_ms else self.estimated_delay_ms
 
     @property
@@ -227,13 +246,17 @@ class InputWatermark:
     def is_holding_back(
         self, now_ms: int, idle_timeout: PartitionIdleTimeout, peer_delay_ms: int
     ) -> bool:
-        """Return whether the tables that this partition feeds must still wait for its watermark.
+        """Return whether this partition still counts towards the watermark of its tables.
+
+        A table's watermark is the lowest among its input partitions. A partition that has been
+        idle for long enough is left out, so that it does not stall the table.
 
         Args:
             now_ms: the current monotonic time.
             idle_timeout: the idle timeout of the partition's topic.
-            peer_delay_ms: the event-time lag of the other partitions behind the wall clock. It is
-                used if this partition has never had a record.
+            peer_delay_ms: how far the event times of the table's other input partitions lag
+                behind the wall clock. It stands in for this partition's own delay if this
+                partition has never had a record.
         """
         if self.idle_since_ms is None:
             return True
@@ -247,8 +270,9 @@ class InputWatermark:
     def _idle_duration_ms(self, now_ms: int, idle_timeout: PartitionIdleTimeout) -> int:
         """Return how long the partition has been idle.
 
-        Idle time under the previous owner is added once this worker has itself seen the partition
-        idle for the minimum idle timeout.
+        The partition may already have been idle when this worker took it over. That earlier time
+        does not count at first. It is added once this worker has itself seen the partition idle
+        for ``idle_timeout.idle_after_ms``.
         """
         idle_ms = now_ms - (now_ms if self.idle_since_ms is None else self.idle_since_ms)
         # Idle time from before the takeover counts only once this worker has itself seen the
@@ -333,9 +357,10 @@ class WatermarkState:
 
     Attributes:
         inputs: the watermark of each input partition.
-        table_watermarks: the watermark of each table, keyed by the set of topics that feed the
-            table. A table has no entry while it still waits for the first record of an input
-            partition. Until then, no record is late and no window is due.
+        table_watermarks: maps a set of input topics to the watermark of the tables that
+            those topics feed. The entry is missing while the tables still wait for an input
+            partition's first record. During that wait, no record is late and no window is
+            due.
     """
 
     inputs: Mapping[Partition, InputWatermark] = field(
@@ -347,7 +372,7 @@ class WatermarkState:
 
     @property
     def watermark_ms(self) -> int | None:
-        """The watermark of the slowest table; None if unknown."""
+        """The lowest watermark of any table, or None if no table has a watermark."""
         return min(self.table_watermarks.values(), default=None)
 
     def after_epoch(
@@ -357,9 +382,10 @@ class WatermarkState:
         idle_timeout: Callable[[str], PartitionIdleTimeout],
         feeds: Collection[FeedingTopics],
     ) -> WatermarkState:
-        """Return the task's new watermarks, given each partition's progress in one transaction.
+        """Return the task's watermarks as they will be after a transaction (epoch).
 
-        The caller must use the result only after that transaction (epoch) has committed.
+        ``progress`` says how far each input partition advanced in that transaction. The caller
+        must not use the result until the transaction has committed.
         """
         inputs = {
             partition: watermark.after_epoch(
@@ -409,10 +435,10 @@ class WatermarkState:
         return max_ignoring_none(known_ms, min_watermark(watermarks_ms))
 
     def with_final_watermarks(self, watermarks_ms: Mapping[FeedingTopics, int]) -> WatermarkState:
-        """Return a copy in which the table watermarks are raised to ``watermarks_ms``.
+        """Return a copy with the table watermarks to use once all input has been read.
 
-        It is used when all input has been read. A watermark that is already higher is kept. Tables
-        that are not in ``watermarks_ms`` have no watermark in the copy.
+        Each watermark is raised to its value in ``watermarks_ms``, unless it is already higher.
+        The copy has only the table watermarks that ``watermarks_ms`` lists.
         """
         reached = {
             each: max(self.table_watermarks.get(each, at), at) for each, at in watermarks_ms.items()
@@ -459,10 +485,11 @@ class WatermarkState:
         }
 
     def with_tables_capped(self, watermark_ms: int, read: WatermarkState) -> WatermarkState:
-        """Return a copy in which table watermarks above ``watermark_ms`` are lowered to that value.
+        """Return a copy in which table watermarks are capped at ``watermark_ms``.
 
-        ``read`` holds the watermarks that the tables reached by reading input records. No table is
-        lowered below its watermark in ``read``.
+        At the end of a bounded run, the watermarks jump ahead to close the remaining windows. The
+        cap takes back only that jump. ``read`` holds the watermarks that the tables reached by
+        reading input records, and no table is lowered below its watermark in ``read``.
         """
         bounds = {
             each: max(watermark_ms, read.table_watermarks.get(each, watermark_ms))
@@ -487,9 +514,11 @@ class WatermarkState:
     def find_slowest_partition(
         self, feeds: FeedingTopics, now_ms: int, idle_timeout: Callable[[str], PartitionIdleTimeout]
     ) -> WatermarkBlockingPartition | None:
-        """Return the slowest partition that holds a table's watermark back.
+        """Return the input partition that holds back a table's watermark the most.
 
-        Return None if there is none, or if its watermark already advances with the wall clock.
+        ``feeds`` are the table's input topics. Return None if no partition holds the watermark
+        back. Also return None if the slowest partition is idle and its watermark already
+        advances with the wall clock.
         """
         holding = _select_inputs_blocking_watermark(
             _select_table_input_watermarks(self.inputs, feeds), now_ms, idle_timeout

@@ -116,9 +116,10 @@ class WindowsWithGracePeriod:
 
 @dataclass(frozen=True, slots=True)
 class ExpiringWindows:
-    """Windows that are deleted when their retention time (``expires``) has passed.
+    """The rules for windows that are deleted ``expires`` seconds after their end.
 
-    If a record arrives for a deleted window, the window is created again.
+    These seconds are event time. No record is ever late: if a record arrives for a
+    window that was already deleted, the window is created again.
     """
 
     windows: HoppingWindows
@@ -133,10 +134,10 @@ class ExpiringWindows:
         return (int(start_s) + int(self.windows.size_s)) * 1000 + self.grace_ms
 
     def bounds(self, watermark_ms: int) -> LatenessCutoffs:
-        """Return the cutoff time for expired windows, at this watermark.
+        """Return which windows have expired at this watermark.
 
-        Windows that start before ``first_open_s`` have expired. With this window type, no record
-        counts as late.
+        A window has expired if it starts before the result's ``first_open_s``. No record
+        counts as late, because a record for an expired window creates that window again.
         """
         over_s = (watermark_ms - self.grace_ms) // 1000
         return LatenessCutoffs(first_open_s=over_s - int(self.windows.size_s) + 1)
@@ -145,7 +146,11 @@ class ExpiringWindows:
 def split_open_and_missed_windows(
     ranges: list[WindowRange], bounds: LatenessCutoffs
 ) -> OpenAndMissedWindows:
-    """Split a record's windows, ordered oldest first, into missed and open windows."""
+    """Split a record's windows into those that have already closed and those still open.
+
+    The closed windows are the ones that the record *missed*. ``ranges`` must be ordered oldest
+    first.
+    """
     first = bisect_left(ranges, bounds.first_open_s, key=_window_start_s)
     return OpenAndMissedWindows(ranges[:first], ranges[first:])
 
@@ -159,7 +164,8 @@ def lateness_watermark_ms(
 ) -> int | None:
     """Return the watermark to use when checking whether a record is late.
 
-    This is normally ``watermark_ms``. It is raised if it would reopen a closed window.
+    This is normally ``watermark_ms``. But a closed window must never reopen, even if the grace
+    period has since been increased. So the result is at least ``closed_ms + grace_ms``.
 
     Args:
         closed_ms: the time up to which windows have already been closed, or None.
@@ -194,7 +200,11 @@ would exceed Kafka's record size limit.
 
 
 def build_late_headers(table: str, missed: list[WindowRange]) -> list[tuple[str, bytes]]:
-    """Return the headers to add to a record that is sent to the late topic."""
+    """Return the headers for a late record that is sent to the late topic.
+
+    The headers name the table, and the closed windows that the record ``missed``. If there
+    are many such windows, they give only the first, the last and the count.
+    """
     if len(missed) <= LISTED_WINDOWS_MAX:
         windows = f"[{','.join(map(_format_window, missed))}]"
     else:

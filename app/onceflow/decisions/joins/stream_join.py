@@ -62,16 +62,19 @@ _LENGTHS_MS = tuple(4**power * 1000 for power in range(20))
 class JoinInterval:
     """The time interval within which two records of a stream-stream join match.
 
+    For example, with ``first_ms=-1000`` and ``last_ms=5000``, a left record matches right
+    records from one second before it to five seconds after it.
+
     The join buffers its records in *blocks*. Each block covers a fixed length of event time.
 
     Attributes:
         first_ms: The earliest time of a matching right record, relative to the left record.
         last_ms: The latest time of a matching right record, relative to the left record.
         grace_ms: How far a record may be behind its task's watermark without being late.
-        block_ms: The length of new blocks. A block is at least as long as the interval, so all
-            matches of a record are in at most two blocks.
-        longest_ms: The length of the longest blocks that are already stored. If it exceeds
-            ``block_ms``, blocks are kept longer.
+        block_ms: The length of new blocks. A block is at least as long as the interval, so
+            all matches of a record are in at most two blocks.
+        longest_ms: The greatest block length in use. The store may still hold longer blocks
+            from a time when the join had a wider interval. All blocks are then kept longer.
 
     Raises:
         ConfigError: The interval is empty or too long, or the grace period is negative.
@@ -100,9 +103,10 @@ class JoinInterval:
         object.__setattr__(self, "block_ms", block_ms)
 
     def match_range_ms(self, side: JoinSide) -> tuple[int, int]:
-        """Return the earliest and latest time at which a record of ``side`` can have a match.
+        """Return the range of times in which to look for matches of a record on ``side``.
 
-        Both times are in milliseconds, relative to the record's own time.
+        The result is (earliest, latest), in milliseconds relative to the record's own time. If
+        it is ``(0, 900)`` for a left record, it is ``(-900, 0)`` for a right record.
         """
         if side is JoinSide.LEFT:
             return self.first_ms, self.last_ms
@@ -118,17 +122,22 @@ class JoinInterval:
         return max(self.block_ms, self.longest_ms) + max(self.last_ms, -self.first_ms, 0)
 
     def due_ms(self, start_s: float) -> int:
-        """Return the watermark at which a time block of buffered records can be deleted.
+        """Return the watermark at which a block of buffered records can be deleted.
 
-        ``start_s`` is the event time at which the block starts.
+        The join buffers records in blocks, each of which covers a fixed length of event time.
+        ``start_s`` is the start of the block. From the returned watermark on, any new record
+        that could match a record in the block is late.
         """
         return round(start_s * 1000) + self._retention_ms + self.grace_ms
 
     def bounds(self, watermark_ms: int | None) -> LatenessCutoffs:
-        """Return two cutoff times: one for late records, and one for expired buffered records.
+        """Return the cutoffs for late records and for expired records at this watermark.
 
-        The join buffers records in fixed-length time blocks. A block has expired if it starts
-        before the second cutoff. Nothing is late or expired if ``watermark_ms`` is None.
+        - A new record is late if its time is before ``late_before_s``.
+        - Buffered records are kept in blocks that each cover a fixed length of event time. A
+          block has expired if it starts before ``first_open_s``.
+
+        If ``watermark_ms`` is None, nothing is late or expired.
         """
         if watermark_ms is None:
             return NOTHING_LATE
@@ -142,10 +151,10 @@ def block_starts_between(first_ms: int, last_ms: int, block_ms: int) -> range:
 
 
 class BlockAlignedRange(NamedTuple):
-    """A range of event times. A stream-stream join can process its records as one batch.
+    """A range of event times whose records a stream-stream join can process as one batch.
 
-    The join buffers records in fixed-length time blocks. All records in the range go into the same
-    block, and search the same blocks for matches.
+    The join buffers records in blocks, each of which covers a fixed length of event time. All
+    records in this range go into the same block, and search the same blocks for matches.
     """
 
     since_ms: int
@@ -157,13 +166,14 @@ def find_block_aligned_range(
 ) -> BlockAlignedRange:
     """Return the time range around ``at_ms`` in which a join can process records as one batch.
 
-    The join buffers records in time blocks. All records in the range use the same blocks.
+    The join buffers records in fixed-length time blocks. All records with a timestamp in the
+    range go into the same block, and search the same blocks for matches.
 
     Args:
         at_ms: The timestamp of one record.
-        distances_ms: The times of a record's earliest and latest possible match, relative to the
-            record.
-        lengths_ms: The lengths of all blocks in the join buffer.
+        distances_ms: The bounds of the join interval, relative to a record's timestamp. For
+            example, ``[-5000, 0]`` if a match may be up to five seconds older than the record.
+        lengths_ms: Every block length that the join buffer uses.
     """
     since_ms: list[int] = []
     until_ms: list[int] = []

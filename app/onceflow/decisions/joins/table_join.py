@@ -44,7 +44,10 @@ class TableValueChange(NamedTuple):
 
 
 class ForeignKeySubscription(NamedTuple):
-    """In a foreign-key join, a left entry's request for updates of one right-table key.
+    """A request to receive the value of one right-table key, in a foreign-key join.
+
+    For example, an order in the left table subscribes to its customer in the right table. The
+    order then receives every update of that customer.
 
     Fields:
         key: The key in the right table.
@@ -58,9 +61,10 @@ class ForeignKeySubscription(NamedTuple):
 
 
 class SubscriptionResponseStatus(StrEnum):
-    """In a foreign-key join, the status of a request to the right table.
+    """In a foreign-key join, whether the right table has responded to a left entry, and how.
 
-    An entry of the left table sends this request to get its matching value.
+    An entry of the left table sends a request (a *subscription*) for the right-table key that
+    it refers to. The response contains the matching entry, or says that there is none.
     """
 
     FIRST = "first"
@@ -82,7 +86,13 @@ class SubscriptionResponseStatus(StrEnum):
 
 
 class SubscriptionState(NamedTuple):
-    """In a foreign-key join, a left entry's request for a right-table key, and the response."""
+    """In a foreign-key join, what one left-table entry knows about its match.
+
+    Fields:
+        subscription: The entry's request for the right-table key that it refers to.
+        status: Whether the right table has responded, and whether it has that key.
+        right: The encoded value from the right table, or None if there is none.
+    """
 
     subscription: ForeignKeySubscription
     status: SubscriptionResponseStatus
@@ -117,16 +127,19 @@ def plan_foreign_key_join_actions(
     now: SubscriptionState | None,
     last_result: JoinedPair | None,
 ) -> ForeignKeyJoinActions:
-    """Decide what a foreign-key join does for a left entry that changed or got a response.
+    """Decide which subscriptions and results a foreign-key join sends for one left entry.
+
+    A left entry *subscribes* to the right entry that it refers to, and receives that entry's
+    value in a *response*. Call this when the left entry has changed or has received a response.
 
     Args:
         kind: The join type, inner or left.
         row: The value of the left entry.
-        subscription: The subscription to the right table that the entry needs now. None if the
-            entry does not exist or has no foreign key.
+        subscription: The subscription that the entry needs now. None if the entry does not
+            exist or has no foreign key.
         before: The entry's subscription state at the last commit.
         now: The entry's subscription state after the responses of the current transaction.
-        last_result: The result of `last_emitted_result` for the entry.
+        last_result: The entry's join result at the last commit; see `last_emitted_result`.
     """
     if subscription is None:
         state = None
@@ -156,10 +169,14 @@ STALE = JoinedPair(None, None)
 def last_emitted_result(
     kind: JoinKind, row: bytes | None, state: SubscriptionState | None
 ) -> JoinedPair | None:
-    """Return the foreign-key join result that a left table entry had at the last commit.
+    """Return the result that a foreign-key join last emitted for an entry of the left table.
 
-    ``row`` and ``state`` are the entry's value and subscription state at that commit. Return None
-    if the entry had no result, and `STALE` if the result's value is unknown.
+    The result is derived from ``row`` and ``state``, the entry's value and subscription state
+    at the last commit.
+
+    Return None if the entry had no result. Return `STALE` if the entry had a result whose
+    value is no longer known, because the entry was waiting for a new response from the right
+    table.
     """
     if state is None:
         return join_values(kind, row, None)
@@ -179,11 +196,13 @@ def plan_subscriber_ranges_to_notify(
 ) -> tuple[KeyRange, ...]:
     """Return the key ranges of the subscribers to notify, in notification order.
 
-    In a foreign-key join, left entries subscribe to a right entry. They are notified when it
-    changes.
+    In a foreign-key join, left entries subscribe to a right entry. When the right entry
+    changes, all its subscribers must be notified. If some still wait to be notified of the
+    previous change, the new round starts with those subscribers and then wraps around.
 
     Args:
-        pending: The subscribers that have not yet been notified of the previous change.
+        pending: The key ranges of the subscribers that have not yet been notified of the
+            previous change.
         all_subscribers: The key range that covers all subscribers of the right entry.
     """
     if not pending:

@@ -70,7 +70,7 @@ class Windows(NamedTuple):
     """The settings of a windowed table that determine when its windows close.
 
     Fields:
-        lag_ms: The event time that passes between the end of a window and its closing.
+        lag_ms: A window closes when event time is this far past the window's end.
         step_ms: Windows end at multiples of this value. 0 means that they can end at any time.
     """
 
@@ -139,7 +139,9 @@ class WindowClosingProgress(NamedTuple):
 def window_overlap_ms(active: WindowClosingProgress, windows: Windows) -> int:
     """Return how far the new version's first window overlaps the old version's closed windows.
 
-    An overlap can arise when a blue/green upgrade changes the window size.
+    An overlap can arise when a blue/green upgrade changes the window size. Suppose that the old
+    version has closed its windows up to 10:20, and the new version has hourly tumbling windows.
+    The first new window starts at 10:00, so the overlap is 20 minutes.
 
     Args:
         active: How far the old version has closed the table's windows.

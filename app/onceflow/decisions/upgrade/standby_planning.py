@@ -1,17 +1,17 @@
 """Plans how the standby (inactive) version in a blue/green upgrade builds its state.
 
-Each table of the standby is either *carried* (copied from the active version) or *computed* from
-the input. `decisions.upgrade.table_manifest` explains both kinds. The `StandbyPlan` is derived from
-each version's list of tables (its manifest), and from the topics and tables that the standby's code
-uses. There are three steps:
+Each table of the standby is either *carried* (copied from the active version) or *computed*
+from the input. `decisions.upgrade.table_manifest` explains both kinds. The `StandbyPlan` is
+derived from each version's list of tables (its manifest), and from the topics and tables that
+the standby's code uses. There are three steps:
 
-1. `match_tables_across_versions` pairs each table with its counterpart in the active version, and
-   decides whether the table can be carried.
-2. Every agent, callback or join that a computed table depends on is selected to run. A carried
-   table never triggers callbacks or emits join results. So the tables that trigger a selected
-   callback or join must be computed too.
-3. The topics that the running agents need are selected for reading. All other input is skipped, or
-   left until the standby becomes active.
+1. Match the tables. `match_tables_across_versions` pairs each table with its counterpart in
+   the active version, and decides whether the table can be carried.
+2. Select the code to run: every agent, callback or join that a computed table depends on. If
+   a callback or join is selected, the tables that trigger it must be computed too, because a
+   carried table triggers nothing.
+3. Select the topics to read: those that the running agents need. All other input is skipped,
+   or left until the standby becomes active.
 """
 
 from __future__ import annotations
@@ -65,11 +65,13 @@ class StandbyDataflow(NamedTuple):
     """The agents, callbacks, joins and topics of the standby version in a blue/green upgrade.
 
     Attributes:
+        processors: The standby's agents, callbacks and joins.
         shared: The topics that both the active and the standby version read.
         internal: The topics that only the standby writes and reads.
-        added: The topics that only the standby reads, except those in ``internal``.
-        timed: The tables that event time drives, such as windowed tables.
-        external: The topics in ``added`` that neither version's code names as an output.
+        added: The other topics that only the standby reads.
+        timed: The tables that depend on event time, such as windowed tables.
+        external: The topics in ``added`` that seem to be written by other programs,
+            because neither version's code names them as an output.
     """
 
     processors: Sequence[DataflowProcessor]
@@ -97,9 +99,10 @@ class UpgradeVersionPair(NamedTuple):
 
     @property
     def newer(self) -> Manifest:
-        """The manifest (list of tables and topics) of the newer version in a blue/green upgrade.
+        """The manifest (list of tables and topics) of the newer of the two versions.
 
-        This manifest decides how state is transferred, both in an upgrade and in a rollback.
+        The newer version is the standby in an upgrade, and the active version in a rollback. In
+        both cases, its manifest decides how state is transferred.
         """
         return self.active if self.is_rollback else self.standby
 
@@ -132,10 +135,12 @@ def match_tables_across_versions(pairing: UpgradeVersionPair) -> dict[str, Stand
 
 
 def _resolve_source_table_names(pairing: UpgradeVersionPair) -> dict[str, str]:
-    """Map the standby's table names to the active version's names, in a blue/green upgrade.
+    """Map each of the standby's tables to its name in the active version.
 
-    Example: ``renamed=`` says that table ``b`` used to be ``a``. Then ``b`` maps to ``a``. If the
-    standby also has a new table ``a``, that table maps to "".
+    In a blue/green upgrade, a table keeps its name unless ``renamed=`` says otherwise. For
+    example, if table ``a`` was renamed to ``b``, then ``b`` maps to ``a``. If the standby also
+    declares a new table ``a``, that table maps to "", because the old ``a`` now belongs to
+    ``b``.
     """
     tables = pairing.standby.tables
     sources = {
@@ -181,12 +186,12 @@ def _build_rebuild_error(
 def plan_standby(pairing: UpgradeVersionPair, flow: StandbyDataflow, period: int) -> StandbyPlan:
     """Plan how the standby (inactive) version of a blue/green upgrade builds its state.
 
-    Cutovers are numbered. ``period`` is the cutover at which the standby last became inactive, or 0
-    if it was never active.
+    Cutovers are numbered. ``period`` is the number of the cutover at which the standby last
+    became inactive, or 0 if it was never active.
 
     Raises:
-        ConfigError: A table of a new version must be computed from the input, but is missing from
-            ``rebuild=``.
+        ConfigError: The new version has to compute a table from the input, but ``rebuild=``
+            does not list that table.
     """
     tables = match_tables_across_versions(pairing)
     running = list(flow.processors)
@@ -229,8 +234,9 @@ def _mark_dormant_tables(
 ) -> dict[str, StandbyTablePlan]:
     """Return the table plans, with ``DORMANT`` set on tables that stay empty until cutover.
 
-    In a blue/green upgrade, a join or table may be copied from the active version. If it has gained
-    a new internal table, that internal table is dormant.
+    In a blue/green upgrade, the standby version may copy a join or table from the active
+    version. The new code may add an internal table to that join or table. The active version
+    has no such table to copy, so the added table is marked as dormant.
     """
     carried = {name for name, table in tables.items() if table.treatment is TableTreatment.CARRIED}
     joined = _union_names(each.driven_by for each in flow.processors if each.driven_by & carried)
@@ -249,11 +255,16 @@ def _mark_required_tables_computed(
 ) -> tuple[dict[str, StandbyTablePlan], list[DataflowProcessor]]:
     """Decide which code the standby of a blue/green upgrade runs, and which tables it computes.
 
-    ``tables`` is updated in place. Raise `ConfigError` if an upgrade must recompute a table that is
-    missing from ``rebuild=``.
+    The standby either copies a table from the active version, or computes the table from the
+    input. A copied table triggers no callbacks or joins. So if a computed table depends on such
+    a callback or join, the table that triggers it must be computed too. This function applies
+    that rule until nothing changes, and updates ``tables`` in place.
+
+    Computing a table that would have been copied discards its old state. Raise `ConfigError` if
+    the user has not allowed that with ``rebuild=``. A rollback needs no such permission.
 
     Returns:
-        The table plans, and the agents, callbacks and joins that run.
+        A pair: ``tables``, and a list of the agents, callbacks and joins that run.
     """
     replaced: dict[str, StandbyTablePlan] = {}
     while True:
@@ -312,8 +323,11 @@ def _add_upstream_processors(
 ) -> list[DataflowProcessor]:
     """Return the processors in ``found``, plus all ``candidates`` that are upstream of them.
 
-    A processor is an agent, callback or join. The search stops at topics that both versions of a
-    blue/green upgrade read.
+    A processor is an agent, callback or join. It is upstream of another processor if it sends
+    to a topic that the other reads, directly or through further candidates. Topics that both
+    versions of a blue/green upgrade read are not followed.
+
+    If an agent reads an in-memory channel, all candidate agents count as upstream of it.
     """
     while True:
         topics = _union_names(each.reads for each in found) - flow.shared
@@ -358,7 +372,7 @@ def _is_read_before_cutover(
 ) -> bool:
     """Return whether the standby in a blue/green upgrade reads ``topic`` before the cutover.
 
-    The active version must not be a reader of ``topic``.
+    Call this function only for a topic that the active version does not read.
     """
     readers = [each for each in flow.processors if topic in each.reads]
     used = _union_names(each.uses for each in readers)
@@ -373,10 +387,15 @@ def _is_read_before_cutover(
 
 
 def find_invalidated_tables(published: StandbyPlan, plan: StandbyPlan) -> list[str]:
-    """Return the tables whose state would be wrong if ``plan`` replaced ``published``.
+    """Return the tables whose state would be wrong if the standby switched to a new plan.
 
-    Both plans say how the standby version in a blue/green upgrade builds its state. The standby has
-    followed ``published`` so far.
+    In a blue/green upgrade, a plan says how the standby version fills each table. The standby has
+    used ``published`` so far, and ``plan`` is the new plan. A table's state would be wrong in two
+    cases:
+
+    - The table changes from being copied to being computed, or the reverse.
+    - The table is computed from input that the standby has skipped so far. This case applies
+      only to a standby that has never been active.
     """
     has_skipped = bool(published.skipped or published.idle_agents)
 

@@ -145,9 +145,9 @@ class StandbyTablePlan(Struct, frozen=True):
 class StandbyPlan(Struct, frozen=True):
     """The plan by which the standby version of a blue/green upgrade builds its state.
 
-    The standby copies some tables from the active version, and computes the other tables from the
-    input. It runs only the agents that the computed tables need. Its output is discarded until it
-    becomes active.
+    The standby copies some tables from the active version, and computes the other tables from
+    the input. It runs only the agents that the computed tables need. Its output is discarded
+    until it becomes active.
 
     Attributes:
         period: The number of the cutover at which the standby last became inactive
@@ -156,15 +156,16 @@ class StandbyPlan(Struct, frozen=True):
         dropped: The tables that only the active version has.
         idle_agents: The standby's agents that receive no records.
         shared_reads: The copied tables that are used by running agents or callbacks.
-        skipped: The input topics that the standby does not fetch. It commits the active version's
-            offsets for them.
-        deferred: The topics that the standby starts to read only when it becomes active. The active
-            version does not read them.
-        consumed: The topics that only the standby reads, and whose output is discarded. It reads
-            them before the cutover because an event-time table needs them.
-        unfed: Topics between two running agents that get no records from the standby. The code does
-            not name such a topic directly as an output. So it is treated as external, and sends to
-            it are discarded.
+        skipped: The input topics that the standby does not fetch. It commits the active
+            version's offsets for them.
+        deferred: Topics that the active version does not read, and that the standby starts
+            to read only when it becomes active.
+        consumed: Topics that the active version does not read, but that the standby must
+            read before the cutover because an event-time table needs them. The output that
+            agents produce for these records is discarded.
+        unfed: Topics through which one running agent sends to another, but where the records
+            do not arrive. The code does not name such a topic directly as an output. The
+            topic therefore counts as external, and the standby discards all sends to it.
     """
 
     period: int = 0
@@ -179,9 +180,10 @@ class StandbyPlan(Struct, frozen=True):
 
     @property
     def expendable_topics(self) -> frozenset[str]:
-        """The topics whose records the standby version in a blue/green upgrade does not need.
+        """The topics whose records Kafka may delete before the standby has read them.
 
-        Kafka may delete these records without harming the standby.
+        These are the ``skipped`` topics. If the standby was never active, the ``deferred`` topics
+        are included too.
         """
         return self.skipped if self.period else self.skipped | self.deferred
 
@@ -200,7 +202,8 @@ class ActiveVersionPosition(NamedTuple):
     Attributes:
         offset: The active version's committed offset.
         clock_ms: The stream time of the partition, or None if it is not known.
-        delay_ms: How late the partition's records arrive. See `decisions.event_time.watermarks`.
+        delay_ms: How far the partition's event times usually lag behind the wall clock, or
+            None if that is not known. See `decisions.event_time.watermarks`.
     """
 
     offset: Offset
@@ -231,14 +234,15 @@ class ChangelogCopyPosition(Struct, frozen=True):
 
 
 class Deactivation(Struct, frozen=True):
-    """Describes the blue/green cutover at which an application version last became inactive.
+    """Records the most recent blue/green cutover that made this version inactive.
 
     The upgrade command stores this value.
 
     Attributes:
-        period: The number of the cutover: the value of `UpgradeRole.number` at that time.
-        allows_calls: Whether the version's agents may call external services while it catches up
-            for a rollback (``--with-calls``).
+        period: Identifies the cutover. It is the value of `UpgradeRole.number` at that time.
+        allows_calls: Whether ``--with-calls`` was given. Before a rollback, this version must
+            catch up with the input. The flag lets its agents call external services during
+            that time.
     """
 
     period: int

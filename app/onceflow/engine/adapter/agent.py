@@ -202,10 +202,11 @@ class Agent(faust.Agent):
         declare_state(self, find_deduplicate_call(fun))
 
     def declare_hidden_state(self) -> None:
-        """Declare the state table for the agent's ``deduplicate`` call, if it is still missing.
+        """Declare the table in which ``deduplicate`` keeps its state, if it is still missing.
 
-        The call is normally found earlier, by inspecting the agent's code when the agent is
-        declared. That inspection can miss it.
+        The table is normally declared together with the agent, by searching the agent's code
+        for a ``deduplicate`` call. That early search can miss the call. This method is the
+        second attempt, made after the whole app has been imported.
         """
         if self.deduplication is None:
             declare_state(self, self.referenced_objects.deduplication)
@@ -249,9 +250,10 @@ class Agent(faust.Agent):
 
     @property
     def join_tables(self) -> tuple[Any, ...]:
-        """The state table of a join that this agent runs itself, as a tuple; otherwise empty.
+        """The state table of the join that runs inside this agent, as a one-element tuple.
 
-        An agent runs a join itself if its input is ``app.join(...).at_once()``.
+        A join runs inside an agent whose input is ``app.join(...).at_once()``. For other agents,
+        the tuple is empty.
         """
         return self.channel.join_tables if isinstance(self.channel, Topic) else ()
 
@@ -418,9 +420,13 @@ class Agent(faust.Agent):
         await super().on_stop()
 
     async def _report_failure(self, aref: ActorRef, error: BaseException, aborts: int) -> None:
-        """Pass an agent's exception to its error policy, and then to the user's error callback.
+        """Pass an agent's exception to the failure handler, then to the user's error callback.
 
-        If the policy or the callback raises an exception, the worker exits.
+        The failure handler applies the agent's error policy. If the handler or the callback
+        raises an exception, the worker exits.
+
+        ``aborts`` is the number of aborts that the handler had counted when this instance of the
+        agent started. If there has been another abort since, no record is blamed for the error.
         """
         runtime, stream = get_runtime(self.app), cast("Stream", aref.stream.get_active_stream())
         _keep_subscriptions_for_new_actor(stream)
@@ -770,7 +776,12 @@ class Agent(faust.Agent):
         )
 
     def _check_request_would_not_deadlock(self, sender: OutputRecordSender) -> None:
-        """Raise `OutsideRecord` if an ``ask`` request to this agent would never get a reply."""
+        """Raise `OutsideRecord` if calling ``ask`` on this agent now would deadlock.
+
+        That happens if the caller is processing a record, and the open transaction has already
+        written to this agent's topic. The agent could not read the request until the transaction
+        commits. But the commit waits for the caller, who waits for the reply.
+        """
         if current_record() is None or not sender.produced.get(self._get_strtopic(self.channel)):
             return
         raise OutsideRecord(
@@ -808,9 +819,11 @@ def _check_ask_not_in_callback() -> None:
 
 
 def _keep_subscriptions_for_new_actor(stream: Stream) -> None:
-    """Mark a stream so that its topic subscriptions stay in place when it stops.
+    """Keep a stream's topic subscriptions in place when the stream stops.
 
-    The next instance (actor) of the agent takes them over.
+    Call this when an instance (actor) of an agent is about to be replaced, as after a
+    failure. The new instance takes over the subscriptions. The call also covers the streams
+    that are linked to ``stream`` by ``group_by`` or ``through``.
     """
     for each in cast("Stream", stream.get_root_stream()).chain():
         each.is_replaced = True

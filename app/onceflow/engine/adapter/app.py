@@ -82,10 +82,11 @@ The decorated function reads a stream of values of type ``V``.
 
 
 def attach_table_sinks(table: Table, sinks: Any) -> None:
-    """Connect a table's callback to ``sinks``, so that the rows it yields are written there.
+    """Set up a table's ``sink=``: write the rows that its callback yields to ``sinks``.
 
-    ``sinks`` is one sink or a list. The function declares an internal topic for the rows, and an
-    agent that writes them to the sinks.
+    The callback runs when a window closes, a timer fires or an entry expires. Its rows are
+    sent to an internal topic, and an agent writes them from there to the sinks. This function
+    declares that topic and that agent. ``sinks`` is one sink or a list of sinks.
     """
     callback, app, name = table.callback_function, table.app, f"{table.name}-rows"
     if callback is None or inspect.iscoroutinefunction(callback):
@@ -551,8 +552,9 @@ class App(faust.App):
             time_unit: The unit of numeric times. None infers the unit from the magnitude.
             time_zone: The time zone of times that do not specify one, such as `"Europe/Berlin"`.
             idle_after: The idle timeout in seconds. When a partition has received no record for
-                this long, its watermark advances with the wall clock. With None, the worker
-                estimates a timeout from the delay of the records, of at least `idle_after_ms`.
+                this long, its watermark advances with the wall clock. With None, the timeout is
+                twice the usual lag of the partition's event times behind the wall clock, but at
+                least the setting `idle_after_ms`.
             key_type: The type into which keys are decoded.
             value_type: The type into which values are decoded.
             key_serializer: The codec of the keys, such as `"json"`, `"raw"` or `"avro"`.
@@ -812,9 +814,12 @@ class App(faust.App):
     def is_shadow(self) -> bool:
         """Whether this application's output is suppressed or redirected.
 
-        The value is true while a version is not active in a blue/green upgrade, in a copy that was
-        started with `--into`, and in `onceflow replay` and `onceflow audit`. Check it before
-        external calls that must not be repeated.
+        Check this before an external call that must not be repeated, such as sending an email. The
+        value is true:
+
+        - in the standby version of a blue/green upgrade, whose output is suppressed;
+        - in a copy of the application that was started with `--into`;
+        - during `onceflow replay` and `onceflow audit`.
         """
         runtime = get_runtime(self)
         return (

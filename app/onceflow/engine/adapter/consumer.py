@@ -65,7 +65,7 @@ class Consumer(FaustConsumer):
         super().__init__(transport, *args, **options)
 
     def on_init_dependencies(self) -> Iterable[Any]:
-        """Return an empty list, because the app itself starts the producer."""
+        """Return no services to start with the consumer; the app itself starts the producer."""
         return []
 
     async def on_start(self) -> None:
@@ -191,7 +191,8 @@ class Consumer(FaustConsumer):
     async def on_task_error(self, exc: BaseException) -> None:
         """Do nothing when an agent fails.
 
-        Faust would commit here, which would make all agents wait because of the failed agent.
+        Faust's consumer commits at this point. In onceflow, a commit pauses all agents, so one
+        failed agent would hold up the others.
         """
 
     async def on_stop(self) -> None:
@@ -251,9 +252,10 @@ class Consumer(FaustConsumer):
 
     @Service.task
     async def _scan_branches(self) -> None:
-        """Periodically commit or roll back the prepared transactions left orphaned in sinks.
+        """Periodically commit or roll back the orphaned *branches* in two-phase sinks.
 
-        XA calls such a prepared transaction a *branch*.
+        A branch is XA's term for a sink's part of a distributed transaction. It is orphaned if
+        a worker prepared it but never finished it, for example because of a crash.
         """
         if self.runtime.inbox.is_running and self.runtime.participants.handles:
             with _exit_on_fatal_error(self.runtime):
@@ -374,10 +376,13 @@ class TableManager(FaustTableManager):
         self._tables_registered.set()
 
     async def add_leftover_outer_join_timers(self, admin: KafkaAdmin) -> None:
-        """Register the leftover timer table of each join that used to be an outer join.
+        """Register the timer tables that outer joins left behind when they became inner joins.
 
-        An outer join uses timers to emit its unmatched records. The table is registered only if its
-        changelog topic still exists.
+        An outer join keeps a table of timers, which emit its unmatched records. After a change
+        to an inner join, a record's timer must still be cancelled when the record finds a
+        match. Otherwise, changing back to an outer join would emit the record as unmatched.
+
+        A timer table is registered only if its changelog topic still exists.
         """
         joins = {
             f"{self.app.conf.id}-{each.name}-alone-changelog": each
@@ -465,10 +470,14 @@ class Conductor(FaustConductor):
             self._add_late_reader(cast("Topic", topic))
 
     def _add_late_reader(self, topic: Topic) -> None:
-        """Register a subscription to a topic whose partitions are already assigned.
+        """Register a new subscription to a topic whose partitions are already assigned.
 
-        The new subscription misses earlier records, except in partitions that had no other
-        subscription. Commits do not wait for this subscription until it has received a record.
+        Where the subscription starts depends on the partition:
+
+        - If the partition has other subscriptions, the new one misses the earlier records.
+        - Otherwise the records that arrived without a subscriber are fetched again.
+
+        Commits do not wait for the new subscription until it has received a record.
         """
         unread: set[Partition] = set()
         for tp in cast("Any", self.app)._assignment or ():  # noqa: SLF001 - Faust's record of it

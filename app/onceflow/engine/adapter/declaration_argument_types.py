@@ -94,7 +94,7 @@ class AgentOptions(FaustAgentOptions, total=False):
 
 
 class RareTableOptions(TypedDict, total=False):
-    """Faust's rarely used arguments of all kinds of table."""
+    """Rarely used Faust arguments that every kind of table accepts."""
 
     changelog_topic: SubscribedTopic | None
     extra_topic_configs: Mapping[str, Any] | None

@@ -77,10 +77,13 @@ def _get_table_name(agent: Any, name: str | None) -> str:
 
 
 def declare_state(agent: Any, call: DeduplicateCall | None) -> None:
-    """Declare the table and the topics of an agent's ``deduplicate`` call, unless they exist.
+    """Declare the table and any repartition topics for an agent's ``deduplicate`` call.
+
+    Do nothing if they are already declared, or if ``call`` is None.
 
     Raises:
-        ConfigError: another agent uses the same ``name=``.
+        ConfigError: the table's name is taken, for example because another agent uses the
+            same ``name=``.
     """
     if call is None or agent.deduplication is not None:
         return
@@ -186,10 +189,10 @@ def _find_agent(stream: Any) -> Any:
 
 
 def _find_table(agent: Any, options: DeduplicateOptions) -> DeduplicationTable:
-    """Return the state table of an agent's ``deduplicate`` call.
+    """Return the table in which an agent's ``deduplicate`` call keeps its state.
 
-    Raise `ConfigError` unless the table was declared for these ``options`` before the worker
-    started.
+    The table is declared before the worker starts, by finding the call in the agent's source
+    code. Raise `ConfigError` if no table was declared, or if it does not match ``options``.
     """
     if options.scope not in ("topic", "key"):
         raise _build_error(agent.name, f"got scope={options.scope!r}", "Use 'topic' or 'key'")
@@ -278,9 +281,10 @@ class _DeduplicationSteps:
         return value
 
     async def send_to_id(self, value: Any) -> Any:
-        """Forward the current record to the repartition topic that is keyed by deduplication id.
+        """Send the current record to the first repartition topic, keyed by its deduplication id.
 
-        A header keeps the record's original partition and key.
+        Duplicates then meet in one partition. A header holds the record's original partition and
+        key, so that both can be restored after the check for duplicates.
         """
         event, topics = _get_current_record(), self._get_topics()
         id_json = await _encode_id(self.get_id, value)
@@ -293,9 +297,10 @@ class _DeduplicationSteps:
         return value
 
     async def check_and_send_to_origin(self, value: Any) -> Any:
-        """Send a repartitioned record back to its original partition, unless it is a duplicate.
+        """Check a record for duplicates, and send it back to its original key and partition.
 
-        If there is a topic for late records, a late record is sent there instead.
+        The record was repartitioned by its deduplication id for this check. A duplicate is
+        not sent. A late record goes to the topic for late records instead, if there is one.
         """
         event = _get_current_record()
         verdict = self.table.check_record(event, b"", self.interval)
@@ -334,9 +339,11 @@ class _DeduplicationSteps:
 
 
 def check_value_unchanged(value: Any) -> Any:
-    """Return ``value``, after checking that it is still the current record's original value.
+    """Return ``value``, after checking that no stream processor has replaced it.
 
-    Raise `ConfigError` if a stream processor replaced the value before ``deduplicate``.
+    ``deduplicate()`` repartitions records with their original values. If a processor before
+    ``deduplicate()`` returned a different value, that value would be lost. This function raises
+    `ConfigError` in that case.
     """
     event = _get_current_record()
     if value is not event.value and not isinstance(event.value, ReqRepRequest):
@@ -360,8 +367,9 @@ def _get_headers(event: RecordEvent) -> list[Any]:
 def _readdress_key_header(event: RecordEvent, target: str) -> list[Any]:
     """Return a record's headers, adjusted for forwarding the record to the topic ``target``.
 
-    One header gives the key's type, and names the topic in which it is valid. That name is changed
-    to ``target``.
+    A repartitioned record may have a `KEY_HEADER`, from which its exact key is restored. The
+    header's value starts with a topic name, and is valid only in that topic. If the header
+    names the record's current topic, the name is replaced with ``target``.
     """
     # The header that gives the key's type starts with the name of the topic in which it is valid.
     own = f"{event.batch.run.topic} ".encode()

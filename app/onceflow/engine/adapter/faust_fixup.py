@@ -56,7 +56,11 @@ class Fixup(FaustFixup):
         signal.send = notify_and_install_engine
 
     def enabled(self) -> bool:
-        """Return True for every app, because the app's broker URL is not known yet."""
+        """Return True, so that Faust enables this fixup for every app.
+
+        The app's broker URL is not known yet when Faust calls this method. The fixup checks the
+        URL later, and installs the engine only for ``onceflow://``.
+        """
         return True
 
 
@@ -70,9 +74,10 @@ def _has_onceflow_broker(conf: Any) -> bool:
 
 
 def _watch_broker_setting(conf: Any) -> None:
-    """Install a hook that notices when an app's ``broker`` setting is assigned later.
+    """Install a hook that runs when ``broker`` is assigned after an app was configured.
 
-    The hook is installed once, and covers all apps in the process.
+    The hook installs the engine if the new broker URL starts with ``onceflow://``. One hook
+    covers all apps in the process, so further calls do nothing.
     """
     setting = conf.SETTINGS["broker"]
     if "on_set" in vars(setting):
@@ -96,9 +101,14 @@ def _normalize_broker_urls(app: Any, urls: Any) -> Any:
 
 
 def _on_broker_assigned(app: Any, conf: Any) -> None:
-    """Install the engine if a configured app's broker was changed to ``onceflow://``.
+    """Handle a change of the ``broker`` setting after the app was configured.
 
-    Raise `ConfigError` if parts of the app were already created for a different broker.
+    If the new broker is an ``onceflow://`` URL, install the engine. A change between two other
+    kinds of broker is ignored.
+
+    Raises:
+        ConfigError: parts of the app were already created for the previous broker, or the change
+            is from ``onceflow://`` to another kind of broker.
     """
     from onceflow.engine.adapter.faust_settings import CLASS_SETTINGS  # noqa: PLC0415 - only apps of ours load it
     from onceflow.engine.adapter.topic import Topic  # noqa: PLC0415

@@ -232,10 +232,11 @@ def translate_faust_settings(app: AppT) -> dict[str, object]:
 
 
 def format_setting_origins(app: AppT, message: str) -> str:
-    """Return a hint for the error ``message`` that says where its settings came from.
+    """Return a hint that names the Faust settings behind the error ``message``.
 
-    The message may mention onceflow settings that were translated from the user's Faust settings.
-    The hint names those Faust settings. Return "" if there are none.
+    Some onceflow settings get their values from the app's Faust settings. An error about such a
+    setting would then name an option that the user never set. The hint says which Faust setting
+    the value came from. Return "" if ``message`` mentions no such setting.
     """
     found = [
         f"{becomes.name} comes from the app's Faust setting {name}."

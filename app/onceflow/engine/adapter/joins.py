@@ -146,7 +146,10 @@ class PairCodec(Codec):
 
 
 class SchemaPairCodec(PairCodec, SchemaAwareCodec):
-    """The codec for a join's result pairs if an input topic uses the Schema Registry."""
+    """The codec for the (left, right) pairs of a join whose input uses Schema Registry.
+
+    It is used if at least one of the two input topics has a schema.
+    """
 
     def iter_schema_payloads(self, values: Sequence[bytes | None]) -> Iterable[bytes | None]:
         pairs = [unpack_joined_values(value) for value in values if value is not None]
@@ -214,12 +217,16 @@ class Pairs(Topic[K, V]):
         )
 
     def at_once(self) -> Topic[K, V]:
-        """Return an input that delivers the join's pairs to an agent with no topic in between.
+        """Return an input that hands the join's pairs directly to one agent.
 
-        This is faster, with three restrictions. Only one agent may read the join. That agent must
-        use `Stream.batches`. If the agent fails on a pair, the error policy applies to the pair's
-        input record that arrived last. If that record is dead-lettered or skipped, all its pairs
-        are lost.
+        Pairs normally pass through an internal topic. Bypassing that topic is faster, but has
+        three restrictions:
+
+        - Only one agent may read the join.
+        - That agent must use `Stream.batches`.
+        - If the agent fails on a pair, the error policy applies to whichever of the pair's two
+          input records arrived last. If that record is dead-lettered or skipped, all of its
+          pairs are lost.
         """
         # The agent that would send the pairs to their topic.
         self.app.agents.pop(f"{self.inputs.waiting.name}-join", None)
@@ -265,7 +272,10 @@ class DirectJoinInput(JoinInputTopics):
         return super().__aiter__()
 
     def reading(self) -> tuple[Callable[[Any], Any], Callable[[RecordRun], Any]]:
-        """Raise `ConfigError`, because a join with ``at_once()`` can only be read in batches."""
+        """Raise `ConfigError`, because a join with ``at_once()`` can only be read in batches.
+
+        Other topics return the functions that decode their values one at a time.
+        """
         raise ConfigError(
             f"The join {self.waiting.name} uses at_once(), so its results can only be read with "
             "`async for batch in stream.batches()`. No records were processed. Read them as "
@@ -273,10 +283,15 @@ class DirectJoinInput(JoinInputTopics):
         )
 
     def columns(self, event: RecordEvent, stop: int) -> tuple[int, RecordBatch]:
-        """Join a slice of a polled batch with the join's other input, and return the pairs.
+        """Join consecutive records of one input with the other input, and return the pairs.
 
-        The slice starts at ``event``, and ends before the batch index ``stop``. The result is
-        (index after the last processed record, batch of pairs). That batch may be empty.
+        The records belong to one polled batch. They start at ``event``, and end before the index
+        ``stop`` in that batch. Records from the join's result topic are already joined, so they
+        are only converted.
+
+        Returns:
+            The index after the last processed record, which may be less than ``stop``, and a
+            batch of the joined pairs, which may be empty.
         """
         run = event.batch.run
         if run.topic in self.pairs.topics:

@@ -1,4 +1,8 @@
-"""Rejects unknown keyword arguments of `App`'s methods, and lists the valid ones in `help`."""
+"""Makes the methods of `App` reject unknown keyword arguments.
+
+It also extends their signatures, so that Python's `help` shows the options that they take
+through ``**options``.
+"""
 
 from __future__ import annotations
 
@@ -78,11 +82,11 @@ def with_checked_arguments(
     Args:
         named: The ``TypedDict`` that describes the method's ``**options``. `help` and
             `inspect.signature` then show each of its keys as a parameter.
-        rare: A base class of ``named`` with rarely used options. Its keys are accepted, but are not
-            shown as parameters.
-        creates: The kind of object that the method creates, as the name of a Faust setting such as
-            ``"Table"``. That setting holds the object's class. Arguments that this class accepts
-            are not rejected.
+        rare: A base class of ``named`` with rarely used options. Its keys are accepted, but
+            are not shown as parameters.
+        creates: For a method that passes its options on to a new object: the name of the
+            Faust setting that holds the object's class. For example, with ``"Table"`` the
+            method also accepts the arguments of the class ``app.conf.Table``.
     """
 
     def decorate(method: Method) -> Method:
@@ -109,15 +113,18 @@ def _check_unknown_options(
 ) -> None:
     """Raise `UnknownArgumentError` if an `App` method was called with unknown options.
 
-    The method may pass its options on to an object that it creates, such as a table. Nothing is
-    raised if that object's class might accept them.
+    Some methods create an object, such as a table, and pass their extra options to its
+    constructor. The options of that constructor are valid too. If the application has
+    customized the constructor or the method, the valid options cannot be determined, and
+    nothing is raised.
 
     Args:
         app: The app on which the method was called.
         method: The called method.
         names: The passed options that are not in ``known``.
         known: The options that the method declares.
-        creates: The name of the Faust setting that holds that object's class, or None.
+        creates: The name of the Faust setting that holds the class of the created object,
+            such as ``"Agent"``. None if the method does not pass its options on.
     """
     call = f"onceflow.{method.__qualname__}"
     if creates is None:
@@ -153,10 +160,16 @@ def _list_keyword_names(function: Callable[..., Any]) -> list[str]:
 def _add_named_options(
     signature: inspect.Signature, method: str, named: Any, rare: Any
 ) -> inspect.Signature:
-    """Return an `App` method's ``signature`` with its ``**options`` listed as parameters.
+    """Return an `App` method's ``signature`` with its common options as explicit parameters.
 
-    ``named`` and ``rare`` are ``TypedDict`` classes. Each key of ``named`` becomes a parameter,
-    unless it is also in ``rare``.
+    The method accepts these options through ``**options``, so its own signature does not show
+    them. ``**options`` remains the last parameter.
+
+    Args:
+        signature: The method's own signature.
+        method: The method's name.
+        named: A ``TypedDict`` class whose keys are the options.
+        rare: A ``TypedDict`` class whose keys are the rarely used options. They are left out.
     """
     *own, options = signature.parameters.values()
     inherited = {

@@ -1,8 +1,7 @@
 """Implements ``group_by``, which repartitions records by a new key through a topic.
 
-Polled records are forwarded in bulk where possible. This requires that no code except the key
-function looks at the individual records. `serde.key_codecs` explains how the new keys are written
-and read.
+If only the key function needs to see the individual records, ``group_by`` forwards the
+polled records in bulk. `serde.key_codecs` explains how the new keys are written and read.
 """
 
 from __future__ import annotations
@@ -130,7 +129,12 @@ class _RepartitionKeyEncoder:
         )
 
     def _decodes_without_header(self, key: Any, raw: bytes) -> bool:
-        """Return whether ``raw`` decodes back to ``key`` without a header that gives its type."""
+        """Return whether a repartitioned key can be sent without a header that gives its type.
+
+        ``raw`` is the encoded ``key``. In general, the header is needed if decoding ``raw``
+        would give a different value or type. There are exceptions, for compatibility with
+        Faust and with state that earlier onceflow versions stored.
+        """
         if self._kind is None and (not self._is_raw or isinstance(key, str | ModelT)):
             return True  # As in Faust, a topic without a key type has bytes or JSON values.
         try:
@@ -168,9 +172,10 @@ class _RepartitionKeyEncoder:
             )
 
     def encode_without_header(self, key: Any) -> Any:
-        """Encode a new key for forwarding in bulk, where headers cannot be attached.
+        """Encode a repartition key for a bulk send, which cannot attach record headers.
 
-        Return `_NEEDS_HEADER` if the key can be decoded only with a header that gives its type.
+        Some keys can be decoded only with a header that gives their type. For such a key, return
+        `_NEEDS_HEADER` instead of the bytes.
         """
         raw, header = self.encode_key(key)
         return raw if header is None else _NEEDS_HEADER
@@ -302,10 +307,12 @@ class Repartitioner:
         return new_keys.encode_without_header, _EncodedKeyCache(new_keys.string_encoder)
 
     def _discard_key_result(self, key: Any) -> None:
-        """Discard ``key``, a result of the user's key function that will be computed again.
+        """Discard a result of the user's key function that bulk forwarding cannot use.
 
-        If ``key`` is awaitable, the function is async. From then on, records are forwarded one by
-        one instead of in bulk.
+        The key function will be called again when the record is forwarded on its own.
+
+        If ``key`` is awaitable, the key function is async. All further records are then forwarded
+        one by one.
         """
         if isawaitable(key):
             self._is_one_by_one = True
@@ -354,7 +361,10 @@ def build_key_function(key: Any, operation: str = "group_by") -> Callable[[Any],
 
 
 def _is_stock_field(key: Any) -> bool:
-    """Return whether ``key`` is a Faust model field that does not override ``getattr``."""
+    """Return whether ``key`` is a Faust model field with Faust's standard ``getattr``.
+
+    Such a field can be read with a plain `attrgetter`, which is faster.
+    """
     return isinstance(key, FieldDescriptor) and type(key).getattr is FieldDescriptor.getattr
 
 

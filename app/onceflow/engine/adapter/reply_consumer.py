@@ -130,7 +130,7 @@ class ReplyConsumer(FaustReplyConsumer):
 
 
 class ReplyReader:
-    """Polls the topics on which replies to ``ask`` arrive, and feeds the streams that read them."""
+    """Polls the reply topics of ``ask``, and passes the replies to the reading streams."""
 
     def __init__(self, runtime: EngineRuntime) -> None:
         self.runtime = runtime
@@ -146,7 +146,10 @@ class ReplyReader:
         return cast("Any", self.runtime.app)._reply_consumer  # noqa: SLF001 - Faust's own wiring
 
     def subscribe(self, topic: Topic) -> None:
-        """Start reading the reply topic ``topic``, provided that a stream iterates over it."""
+        """Start reading a reply topic, and deliver its records to the stream on ``topic``.
+
+        If no stream iterates over this `Topic` object, it is not subscribed.
+        """
         for name in topic.topics:
             readers = self.topics.setdefault(name, [])
             if topic.is_iterator and topic not in readers:

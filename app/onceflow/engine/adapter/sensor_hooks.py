@@ -54,7 +54,8 @@ class GuardedSensor:
 class GuardedSensors(SensorDelegate):
     """A replacement for ``app.sensors`` that logs the sensors' exceptions instead of raising.
 
-    The sensors stay in Faust's original collection, because user code may still refer to it.
+    User code may still hold a reference to the original ``app.sensors``. So this class has no
+    collection of its own: it reads and changes the original one.
     """
 
     def __init__(self, app: AppT) -> None:
@@ -101,7 +102,7 @@ class SensorHooks:
     def on_records_in(self, events: Sequence[RecordEvent]) -> None:
         """Notify the sensors that the agent receives ``events``, and begin a tracing span.
 
-        The previous records are first reported as finished.
+        If the events of the previous call were not yet reported as finished, that is done first.
         """
         self.on_records_out()
         self._begun = [

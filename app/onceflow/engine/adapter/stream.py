@@ -98,7 +98,8 @@ def _can_be_awaited(cls: type[Any]) -> bool:
 async def wait_until_cancelled() -> None:
     """Wait forever, until the current asyncio task is cancelled.
 
-    After a transaction abort, an old agent instance waits here until the engine cancels it.
+    After a transaction abort, the engine replaces each running agent instance with a new
+    one. The old instance waits here, so that it processes nothing more in the meantime.
     """
     await asyncio.get_running_loop().create_future()
 
@@ -502,7 +503,9 @@ class Stream(faust.Stream[V_co]):
         raise self._unsupported_join_error(type(join_strategy).__name__)
 
     def combine(self, *nodes: Any, **options: Any) -> StreamT:
-        """Not supported, like the operator `&` and the join methods of streams. Use `App.join`.
+        """Not supported. Use `App.join` instead.
+
+        The operator `&` and the join methods of streams are not supported either.
 
         Args:
             *nodes: Ignored.
@@ -526,7 +529,10 @@ class Stream(faust.Stream[V_co]):
         )
 
     def _missing_events_error(self, operation: str) -> ConfigError:
-        """Return the error for using ``operation`` on a stream of plain values without events."""
+        """Return the error for calling ``operation``, which needs events, on this stream.
+
+        A stream that reads another stream, a generator or a list has only plain values.
+        """
         return ConfigError(
             f"{operation} cannot be used on {self}: it reads another stream, a generator or a "
             "list, so it has plain values instead of events. No records were processed. Call "
@@ -691,14 +697,18 @@ class Stream(faust.Stream[V_co]):
     ) -> Stream[V_co]:
         """Repartition the stream by a new key, and return the repartitioned stream.
 
-        Records pass through a repartition topic and keep their headers and timestamps. Use this
-        before you update a table whose key is not the record key. It cannot be combined with
-        `ahead=` or with a `concurrency` above 1; use `App.group_by` in those cases.
+        Use this method before you update a table whose key is not the record key. The records
+        pass through a repartition topic, and keep their headers and timestamps.
+
+        An agent with `ahead=` or with a `concurrency` above 1 cannot use this method. Use
+        `App.group_by` in those cases.
 
         Args:
-            key: A field of the topic's model, such as `Order.customer`, a field's name, or a
-                function that takes a value and returns the new key. The function may be `async`.
-            name: A part of the repartition topic's name. Only a model's field needs none.
+            key: The new key. Pass a field of the topic's model (such as `Order.customer`), the
+                name of a field, or a function that takes a value and returns the new key. The
+                function may be `async`.
+            name: A name that becomes part of the repartition topic's name. It is required unless
+                `key` is a model's field, such as `Order.customer`.
             topic: A topic to use instead of the internal repartition topic.
             partitions: The partition count of the internal repartition topic.
 
@@ -739,25 +749,27 @@ class Stream(faust.Stream[V_co]):
         late: Topic | str | None = None,
         name: str | None = None,
     ) -> Stream[V_co]:
-        """Return a stream without the records whose id has already occurred.
+        """Return a stream that drops each record whose id has already occurred.
 
-        A record is dropped if a record with the same id was passed on, and that record's timestamp
-        is later, or less than `within` earlier. Duplicates do not extend the interval. Call this
-        method once per agent, in the agent's function, and before any `group_by`.
+        The first record with an id is passed on. Further records with that id are dropped, unless
+        their timestamp is at least `within` after the first record's. So a duplicate with an
+        earlier timestamp is dropped too. Dropped records do not extend the interval.
+
+        Call this method once per agent, in the agent's function, and before any `group_by`.
 
         Args:
             key: The id: a field of the topic's model, a field's name, or a function that takes a
                 value. The function may be `async`. With None, the record key is the id.
             within: How long after a record its id counts as a duplicate, in event time.
             grace: How far a record may lag behind stream time. None means `within`. A record that
-                lags more and is not a known duplicate is late.
-            scope: Where `key` looks for duplicates. `"topic"` compares all partitions. It
-                repartitions the records by id and back, so they keep their keys and partitions but
-                not their order. `"key"` compares only records with the same key, and keeps the
-                order.
+                lags further is late, unless it is recognized as a duplicate.
+            scope: Where to look for duplicates of the id that `key` selects. `"topic"` looks in
+                all partitions, by repartitioning the records by id and back. The records keep
+                their keys and partitions, but not their order. `"key"` compares only records with
+                the same record key, and keeps the order.
             late: The topic for late records. With None, they are counted and passed on.
-            name: A part of the names of the state and the internal topics. None uses the agent's
-                name.
+            name: The name from which the names of the state and the internal topics are derived.
+                None uses the agent's name.
 
         Example:
             ```python
@@ -776,9 +788,11 @@ class Stream(faust.Stream[V_co]):
         return deduplicate_stream(self, DeduplicateOptions(key, within, grace, scope, late, name))
 
     def pin_processors(self) -> None:
-        """Make the processors added so far run before any later ``group_by`` or ``through``.
+        """Keep the processors that were added so far on this stream.
 
-        Faust would otherwise move these processors to the derived stream.
+        ``group_by`` and ``through`` derive a new stream, and Faust moves the existing processors
+        to it. They would then run after the record is forwarded. A pinned processor runs before
+        the record is forwarded, as `deduplicate` requires.
         """
         self.pinned_processors = len(self._processors)
 
@@ -791,9 +805,10 @@ class Stream(faust.Stream[V_co]):
         return self
 
     def _build_repartition_step(self, target: Any, key: Any) -> Any:
-        """Set up repartitioning to ``target``, and return a processor that forwards one record.
+        """Set up repartitioning to ``target``, and return its record-by-record fallback.
 
-        The processor handles the records that cannot be forwarded in bulk.
+        Records are forwarded in bulk where possible. The result is a stream processor for the
+        remaining records, which forwards one record per call.
         """
         repartitioner = self._repartitioner = Repartitioner(self, key, target)
 
@@ -854,13 +869,14 @@ class Stream(faust.Stream[V_co]):
         return derive_repartition_topic(source.channel, name, partitions, source.prefix)
 
     def chain_through_topic(self, target: Any, operation: str) -> tuple[Stream, Any]:
-        """Derive a stream that reads the intermediate topic ``target``, as in ``group_by``.
+        """Create a stream that reads this stream's records back from the topic ``target``.
 
-        ``operation`` names the method that the user called, for error messages.
+        ``group_by``, for example, uses this to pass records through its repartition topic.
+        ``operation`` is the name of the method that the user called, for error messages.
 
         Returns:
-            ``(derived stream, start_forwarding)``. Nothing is sent to ``target`` until
-            ``start_forwarding`` is called with a function that forwards one record.
+            ``(new stream, start_forwarding)``. The caller must call ``start_forwarding`` with a
+            function that sends one record to ``target``. Nothing is sent until then.
         """
         if self.concurrency_index is not None:
             message = f"Agent with concurrency>1 cannot use stream.{operation}!"

@@ -1,7 +1,9 @@
 """Collects records into lists for ``Stream.take()`` and its variants.
 
-Each list holds records of only one partition, so the agent's table writes for that list belong to
-that partition. Until the agent receives the list, its records count as unread and are not decoded.
+Each list holds records of only one partition. So if the agent writes to a table while it
+processes a list, it is clear which partition of the table to write to.
+
+Until the agent receives a list, its records count as unread and are not decoded.
 """
 
 from __future__ import annotations
@@ -33,10 +35,12 @@ if TYPE_CHECKING:
 class TakeBuffer:
     """Collects the records for one stream's ``take()``, in one list per partition.
 
+    Each list is also registered with the subscription's cursor, in ``self.cursor.collected``.
+    An abort or the loss of the partition removes the list only from the cursor.
+
     Fields:
-        held: Maps each partition to its list of collected records. A list is valid only while it is
-            also in ``self.cursor.collected``. (The cursor is the subscription's read position.) The
-            list is removed from there if its transaction is aborted, or its partition is lost.
+        held: Maps each partition to its list of collected records. A list that is no longer
+            registered with the cursor is stale, and must not be delivered.
     """
 
     stream: faust.Stream
@@ -54,10 +58,12 @@ class TakeBuffer:
         self.attempt_id: AttemptId = self.gate.attempt_id
 
     async def iterate_event_lists(self) -> AsyncGenerator[list[RecordEvent], None]:
-        """Yield lists of events for ``take()``.
+        """Yield the lists of events that ``take()`` delivers to the agent.
 
-        The caller must acknowledge each list with `ack_events`. If the agent acknowledges the
-        events itself, the caller must pass the list to `defer_acks` instead.
+        The caller must pass each list to one of two methods:
+
+        - `defer_acks`, if the agent acknowledges its events manually.
+        - `ack_events` otherwise.
         """
         punctuator = get_punctuator(self.stream.app)
         while not self.stream.should_stop:
@@ -94,9 +100,13 @@ class TakeBuffer:
         self.attempt_id = self.gate.attempt_id
 
     def _count_deliverable_records(self, partition: Partition) -> int:
-        """Return how many of the records collected from ``partition`` the agent may receive now.
+        """Return how many buffered records of ``partition`` the agent may receive now.
 
-        While a commit is pending, only the records that belong to that commit count.
+        Normally the agent may receive all of them. There are two exceptions:
+
+        - While processing is paused for a commit, only the records that belong to that commit
+          count.
+        - While reading is restricted to other partitions, the result is 0.
         """
         held = self.held[partition].records
         if not self.gate.closed:
@@ -125,10 +135,10 @@ class TakeBuffer:
         return None
 
     async def _collect_records(self) -> None:
-        """Move unread records into the per-partition lists.
+        """Move unread records into the lists that ``take()`` will yield, one per partition.
 
-        If no record can be collected, wait until records arrive, a list times out, or processing
-        resumes after a commit.
+        If no record can be collected now, wait until one of these happens: records arrive, a
+        list reaches its ``within`` timeout, or processing resumes after a commit.
         """
         batch = self.cursor.get_readable_batch()
         if batch is not None and batch.attempt_id is not self.gate.attempt_id:
@@ -170,10 +180,11 @@ class TakeBuffer:
             return
 
     async def _take_due_events(self, partition: Partition) -> list[RecordEvent]:
-        """Remove the next records of ``partition`` from the buffer, and return them as events.
+        """Remove records of ``partition`` from the buffer, to form the next list of ``take()``.
 
-        The result is one list for ``take()``. Each record is decoded and passed through the
-        stream's processors. Records that are filtered out or cannot be decoded are omitted.
+        At most ``max_size`` records are removed. Each record is decoded, passed through the
+        stream's processors, and returned as an event. Records that are filtered out or cannot be
+        decoded are omitted, so the list may be empty.
         """
         collected = self.held[partition]
         count = min(self._count_deliverable_records(partition), self.max_size)

@@ -314,10 +314,10 @@ class Topic(SubscribedTopic[K, V]):
         return cast("FutureMessage", loop.relay_future(send)) if loop.is_other_thread else send()
 
     def columns(self, event: RecordEvent, stop: int) -> tuple[int, RecordBatch]:
-        """Copy a slice of the polled records into a `RecordBatch`.
+        """Copy a slice of one polled batch into a `RecordBatch`.
 
-        The slice starts at ``event``, and ends before the index ``stop`` of the polled batch.
-        Return ``(stop, new batch)``, as `Stream.parts` expects.
+        This is a callback for `Stream.parts`. ``event`` is the first record of the slice, and
+        ``stop`` is the index after its last record. Return ``(stop, the RecordBatch)``.
         """
         run, start = event.batch.run, event.index
         columns = build_record_batch(
@@ -342,7 +342,11 @@ class Topic(SubscribedTopic[K, V]):
 
     @property
     def accepts_encoded_records(self) -> bool:
-        """Whether records can be sent to this topic as raw bytes, with no preparation."""
+        """Whether already encoded records can be sent to this topic unchanged.
+
+        If so, ``group_by`` can forward a batch in bulk, and skip the steps that `send` takes for
+        each record.
+        """
         return (
             self.is_stock
             and not (self._has_named_keys or self._is_quoting_unknown)
@@ -400,10 +404,11 @@ class Topic(SubscribedTopic[K, V]):
             raise TransactionAborted(str(error)) from error
 
     def _get_calling_app_sender(self, error: Exception) -> OutputRecordSender:
-        """Return the record sender of the calling agent's app, if that is not this topic's app.
+        """Return the record sender to use when an agent of another app sends to this topic.
 
-        An agent may send to a topic that another app declared. The send must then join the
-        transaction of the agent's own app. In all other cases, raise ``error``.
+        Such a send must join the transaction of the agent's own app, so it first fails with
+        ``error`` in this topic's app. If the caller is not an agent of another app, re-raise
+        ``error``.
         """
         record = current_record()
         if record is None or record.app is self.app:
@@ -434,9 +439,12 @@ class Topic(SubscribedTopic[K, V]):
         return key_bytes, value_bytes, opened
 
     async def resolve_key_quoting(self) -> None:
-        """Find out whether this topic's keys are written with JSON quotes, and cache the result.
+        """Find out whether this topic's keys must be written with JSON quotes.
 
-        This matters only for keys with a declared type, such as `UUID`, and no explicit serializer.
+        A key with a declared type, such as `UUID`, can be written as ``"3f2a..."`` or as
+        ``3f2a...``. The two forms may hash to different partitions. The result is cached.
+
+        Do nothing if the topic has an explicit key serializer, or no such key type.
         """
         if self._is_quoting_unknown:
             await get_key_quoting(self.app).resolve_format(str(self))
@@ -445,9 +453,11 @@ class Topic(SubscribedTopic[K, V]):
     def prepare_key(
         self, key: Any, key_serializer: Any, schema: Any = None, headers: Any = None
     ) -> tuple[Any, Any]:
-        """Encode a key as Faust does, falling back to the codec for the topic's key type.
+        """Encode a key, and return ``(encoded key, headers)``.
 
-        The fallback applies if Faust returns the key unencoded.
+        Faust encodes the key first. If Faust returns the key unchanged, the codec for the topic's
+        key type is used instead. There is no such fallback if the caller passes a
+        ``key_serializer`` or a ``schema``, or if the topic's schema overrides Faust's methods.
         """
         encoded, headers = super().prepare_key(key, key_serializer, schema, headers)
         if encoded is key and self.is_stock and schema is key_serializer is None:
@@ -494,8 +504,8 @@ class Topic(SubscribedTopic[K, V]):
         """Create the topic if it does not exist. This is the same as `declare`.
 
         Internal:
-            Faust's version lets all callers wait on one shared call. If one caller were cancelled,
-            the other callers would fail too.
+            In Faust's implementation, all callers wait on one shared call, so cancelling one
+            caller makes the others fail too. This override makes a separate call for each caller.
         """
         await self.declare()
 

@@ -72,7 +72,11 @@ class Producer(FaustProducer):
         *,
         transactional_id: str | None = None,
     ) -> Awaitable[RecordMetadata]:
-        """Send an already encoded record in the open transaction, or with the next commit."""
+        """Send an already encoded record, creating its topic first if necessary.
+
+        If an input record is being processed, the send joins the open transaction. Otherwise, for
+        example in a timer, the send is queued for the next commit.
+        """
         del transactional_id
         loop = self.runtime.gate.loop
         if loop.is_other_thread:
@@ -105,9 +109,9 @@ class Producer(FaustProducer):
         self.runtime.sender.send_message(name, fut)
 
     async def flush(self) -> None:
-        """Flush the non-transactional producers, unless the app is running as a worker.
+        """Flush the non-transactional producers, or do nothing in a running worker.
 
-        A worker's transactional sends are flushed by each commit.
+        A worker sends in transactions, and each commit flushes those sends.
         """
         if not self.runtime.inbox.is_running:
             for producer in self.runtime.clients.plain_producers:

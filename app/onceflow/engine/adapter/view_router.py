@@ -61,9 +61,9 @@ class Router(FaustRouter):
     """
 
     def key_store(self, table_name: str, key: Any) -> URL:
-        """Return this worker's URL if this worker is responsible for a key of a table.
+        """Return this worker's URL if this worker can look up a table key by itself.
 
-        That is the case if the worker has an entry for the key, or holds the whole table.
+        The worker can do so if it has an entry for the key, or if it holds the whole table.
 
         Raises:
             KeyOwnerUnknown: Another worker may have the key.
@@ -112,7 +112,8 @@ class Router(FaustRouter):
     async def _find_key_partition(self, table: Any, key: Any) -> int | None:
         """Return the partition that stores the table entry for a key.
 
-        Return None if the table is not partitioned by its keys.
+        Return None if the key does not determine a single partition. That can happen if agents
+        write the table under keys other than the keys of their input records.
         """
         queries, count = get_runtime(self.app).queries, table.partition_count
         text = UnwindowedTableCodec(table).store_key(key)
@@ -130,7 +131,10 @@ class Router(FaustRouter):
         return None if len(found) > 1 else next(iter(found), chosen)
 
     def _has_json_keyed_inputs(self, table: Any, key: Any, text: bytes) -> bool:
-        """Return whether all input topics of a table encode ``key`` as a quoted JSON string.
+        """Return whether all input topics of a table keep the JSON quotes around ``key``.
+
+        For example, such a topic writes the key ``alice`` as ``"alice"``. The quotes change the
+        key's hash, and can therefore change its partition.
 
         ``text`` is the key's JSON encoding, as the table stores it.
         """

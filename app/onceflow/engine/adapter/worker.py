@@ -180,11 +180,12 @@ async def wait_for_other_tasks() -> None:
 def import_app(path: str) -> Any:
     """Import and return the app that ``path`` names as ``module:attribute``.
 
-    The module is searched in the working directory. The attribute defaults to ``app``.
+    The module is looked up in the working directory. The attribute defaults to ``app``.
 
     Raises:
         ConfigError: The path is wrong, or the module has a bug.
-        OnceflowError: The module raised an error that may not recur at the next start.
+        OnceflowError: The import failed, but may succeed at the next start. For example, the
+            module queries a database that is down.
     """
     if has_name_suffix() and INPUT_TOPICS_VARIABLE not in os.environ:
         os.environ[INPUT_TOPICS_VARIABLE] = _inspect_input_topics(path)
@@ -243,10 +244,12 @@ def print_inputs(path: str) -> None:
 
 
 def _inspect_input_topics(path: str) -> str:
-    """Find the app's input topics by importing the app in a subprocess.
+    """Return the app's input topics, separated by commas.
 
-    The option ``--into`` adds a suffix to all topics except the inputs. That happens while the app
-    is imported, so the inputs must be known beforehand.
+    The command-line option ``--into`` adds a suffix to the names of all topics except the
+    inputs. The names are changed while the app is imported, so the inputs must be known
+    before that import. To find them, this function imports the app in a subprocess, without
+    the suffix.
     """
     code = f"from {__name__} import print_inputs; print_inputs({path!r})"
     environ = {name: value for name, value in os.environ.items() if name != SUFFIX_VARIABLE}
@@ -362,11 +365,11 @@ def _warn_engine_not_enabled(app_id: str, scheme: str, until: WorkerExitConditio
 def resolve_repartition_topic_names(
     app: Any, broker: str | None = None, command: Sequence[str] = ()
 ) -> None:
-    """Adopt the existing names of the app's repartition topics, restarting if necessary.
+    """Restart this process if Kafka has the app's repartition topics under other names.
 
-    The names depend on whether the application was first started with ``after=`` (as a blue/green
-    upgrade). If Kafka has the topics under other names than expected, this process restarts to use
-    those names.
+    The topics have one of two naming schemes, depending on whether the application was first
+    started with ``after=`` (as a blue/green upgrade). The scheme is chosen when the app is
+    imported. So switching to the names of the existing topics requires a new process.
 
     Args:
         app: The app.

@@ -83,8 +83,11 @@ class DeadLetterLocation(Struct, frozen=True, array_like=True):
 class VersionLineage:
     """Tracks the other versions of this application that are active or have been active.
 
+    A blue/green upgrade may rename agents. So to replay another version's dead-letter record, this
+    version has to find out which of its own agents corresponds to the agent that failed.
+
     Attributes:
-        former: The agent names of these versions, as ``{application id: {agent name in that
+        former: The agent names of the other versions, as ``{application id: {agent name in that
             version: agent name in this version}}``.
         repair_id: The id that marks a replayed dead-letter record as meant only for this version.
             It is used while this version is the standby of a blue/green upgrade (shadow mode).
@@ -99,21 +102,25 @@ class VersionLineage:
     def set_identity(self, app_id: str, agents: Iterable[str], metadata: MetadataRecords) -> None:
         """Store this application version's id and agent names, and compute its ``repair_id``.
 
-        ``repair_id`` marks a replayed dead-letter record as meant only for this version.
-        ``metadata`` holds the contents of this version's offset backup topic.
+        A record that is replayed from the dead-letter queue can be addressed to ``repair_id``, so
+        that only this version processes it. The id changes whenever this version is reset. The
+        number of resets comes from ``metadata``, the contents of this version's offset backup
+        topic.
         """
         self._app_id, self._agents = app_id, frozenset(agents)
         self.repair_id = get_shadow_replay_id(app_id, metadata)
 
     def add_former_versions(self, versions: Mapping[str, AgentNames]) -> None:
-        """Remember other application versions and their agent names, in ``self.former``.
+        """Add earlier application versions to ``self.former``.
 
-        If ``versions`` includes this version itself, that entry is ignored.
+        ``versions`` maps each version's application id to
+        ``{agent name in that version: agent name in this version}``. An entry for this version
+        itself is ignored.
         """
         self.former |= {name: each for name, each in versions.items() if name != self._app_id}
 
     def build_records(self) -> Iterator[MetadataRecord]:
-        """Yield one metadata record for each other application version that is or was active."""
+        """Yield the metadata records that persist ``former``, one per application version."""
         return (build_former_version_record(*each) for each in self.former.items())
 
     def find_successor_agents(self, version: str | None, agents: Collection[str]) -> frozenset[str]:
@@ -151,19 +158,23 @@ def find_former_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
 
 
 def get_shadow_replay_id(app_id: str, metadata: MetadataRecords) -> str:
-    """Return the id that addresses a replayed dead-letter record to one application version.
+    """Return the id that addresses a replayed dead letter to a version in shadow mode.
 
-    That version, ``app_id``, is the standby in a blue/green upgrade. The id changes whenever the
-    standby is reset, so that it ignores records that were replayed earlier.
+    In a blue/green upgrade, both versions read the topic to which the record is replayed. The
+    id marks the record as meant only for the standby, ``app_id``.
+
+    The id includes the number of times that the standby has been reset. After a reset, the
+    standby therefore ignores the records that were replayed before.
     """
     return f"{app_id} in shadow mode {_get_reset_count(metadata)}"
 
 
 def build_standby_reset_record(metadata: MetadataRecords) -> MetadataRecord:
-    """Return the metadata record that adds one to the reset count of an application version.
+    """Return the metadata record that counts one more reset of a blue/green standby.
 
-    The version is the standby in a blue/green upgrade. After the reset, it ignores dead-letter
-    records that were replayed earlier (`get_shadow_replay_id`).
+    The reset count is part of the id that addresses replayed dead-letter records to the
+    standby (`get_shadow_replay_id`). A new count gives a new id, so the standby ignores the
+    records that were addressed to it before the reset.
     """
     return build_json_record(_RESETS, _get_reset_count(metadata) + 1)
 
@@ -195,10 +206,10 @@ def find_retired_versions(metadata: MetadataRecords) -> dict[str, str]:
 def build_dead_letter_records(
     version: str, failures: Sequence[DeadLetterLocation]
 ) -> Iterator[MetadataRecord]:
-    """Yield metadata records that preserve the dead-letter references in ``failures``.
+    """Yield metadata records that list which input records ``version`` has dead-lettered.
 
-    `upgrade finish` deletes the old application version and its dead-letter queue. The metadata
-    records still show which input records that version dead-lettered.
+    `upgrade finish` deletes the old application version together with its dead-letter queue. These
+    metadata records preserve the list, ``failures``, after the queue is gone.
     """
     for number, first in enumerate(range(0, len(failures), _FAILURES_PER_RECORD)):
         part = failures[first : first + _FAILURES_PER_RECORD]
@@ -206,7 +217,11 @@ def build_dead_letter_records(
 
 
 def iter_retired_dead_letters(metadata: MetadataRecords) -> Iterator[DeadLetterLocation]:
-    """Yield references to the dead-letter records of versions that `upgrade finish` deleted."""
+    """Yield the locations of the records that deleted application versions dead-lettered.
+
+    `upgrade finish` saves these locations in ``metadata`` when it deletes an old version
+    together with its dead-letter queue.
+    """
     for key in metadata:
         if key.topic.startswith(_FAILURES):
             yield from read_json_record(metadata, key, list[DeadLetterLocation]) or ()
@@ -215,7 +230,11 @@ def iter_retired_dead_letters(metadata: MetadataRecords) -> Iterator[DeadLetterL
 def select_records_kept_after_retirement(
     metadata: MetadataRecords,
 ) -> dict[Partition, OffsetBackupRecord]:
-    """Return the metadata records that must be kept when `upgrade finish` deletes a version."""
+    """Return the metadata records that must survive when `upgrade finish` deletes a version.
+
+    These records are needed to replay dead letters correctly later, so the command moves them to
+    the active version.
+    """
     # The versions deleted earlier, the input records that they dead-lettered, and the obsolete
     # dead-letter records.
     prefixes = _RETIRED, _FAILURES, _OBSOLETE
@@ -225,11 +244,14 @@ def select_records_kept_after_retirement(
 def build_obsolete_dead_letter_records(
     failures: Iterable[DeadLetterLocation], obsolete: Collection[DeadLetterLocation]
 ) -> Iterator[MetadataRecord]:
-    """Yield metadata records that mark the ``obsolete`` dead-letter records as such.
+    """Yield metadata records that mark the dead-letter records in ``obsolete`` as obsolete.
 
-    A dead-letter record is obsolete once a reset makes the application read the original again. One
-    metadata record covers a range of consecutive obsolete records. ``failures`` must list all
-    dead-letter records in queue order.
+    A reset can make the application read a failed input record again. The dead-letter record
+    of the earlier failure is then obsolete.
+
+    Each metadata record covers a range of consecutive obsolete records in the dead-letter
+    queue. To find these ranges, ``failures`` must list all dead-letter records in queue order,
+    whether obsolete or not.
     """
     ranges = groupby(failures, lambda f: (f.version, f.queue_id, f.place[0], f in obsolete))
     for (version, queue_id, number, is_obsolete), members in ranges:
@@ -240,7 +262,11 @@ def build_obsolete_dead_letter_records(
 
 
 class ObsoleteDeadLetters:
-    """The set of dead-letter records whose originals were processed again after a reset."""
+    """The set of dead-letter records that a reset of the application has made obsolete.
+
+    A reset can rewind the input to before a record that was dead-lettered. The application then
+    reads that input record again, so its copy in the dead-letter queue is obsolete.
+    """
 
     def __init__(self, metadata: MetadataRecords) -> None:
         self._ranges: dict[tuple[str, str, int], list[tuple[int, int]]] = {}
@@ -253,9 +279,13 @@ class ObsoleteDeadLetters:
             ranges.sort()
 
     def is_obsolete(self, version: str, queue_id: str, position: tuple[int, int]) -> bool:
-        """Return whether a dead-letter record's original was processed again after a reset.
+        """Return whether a reset has made a dead-letter record obsolete.
 
-        ``position`` is the record's (partition number, offset) in the dead-letter queue.
+        A reset can make the application read the failed input record again. Replaying the
+        dead-letter record as well would then process that input twice.
+
+        ``version`` and ``queue_id`` identify the dead-letter queue. ``position`` is the record's
+        (partition number, offset) in that queue.
         """
         number, offset = position
         ranges = self._ranges.get((version, queue_id, number), [])

@@ -1,7 +1,9 @@
 """Decides when a worker looks for hanging transactions and repairs them.
 
-A transaction *hangs* if Kafka has committed or aborted it, but has left it open in a partition.
-`kafka.hanging_transactions` describes the repair itself.
+Kafka ends a transaction by writing a commit or abort marker into each of its partitions.
+A Kafka bug can make it skip a partition. The transaction then *hangs*: its outcome is
+decided, but it stays open in that partition. `kafka.hanging_transactions` describes the
+repair itself.
 """
 
 from __future__ import annotations
@@ -68,10 +70,14 @@ class HangingTxnRepairer:
         self._due_s: dict[Partition | frozenset[Partition], float] = {}
 
     async def repair_own_transactions(self, transactional_ids: Iterable[str]) -> None:
-        """End any hanging transactions of this worker's producers before they are used again.
+        """End the hanging transactions of this worker's transactional ids, before their reuse.
 
-        Otherwise a producer's next commit or abort would also apply to the hanging records. If a
-        confirmed hanging transaction cannot be ended, wait until it is repaired from outside.
+        A transaction hangs if Kafka has committed or aborted it, but has left it open in a
+        partition. The producer's next commit or abort would then also apply to the records of
+        that old transaction.
+
+        If a transaction is known to hang and this worker cannot end it, the call waits until the
+        transaction has been repaired, for example by an operator.
         """
         ids = re.compile("|".join(map(re.escape, transactional_ids)))
         for attempt in count(1):

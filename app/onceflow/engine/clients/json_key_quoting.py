@@ -63,10 +63,14 @@ _SETTING_ADVICE: Final = (
 class KeyQuotingResolver:
     """Decides for each topic whether typed keys, such as UUIDs, are written with JSON quotes.
 
+    Quotes change a key's bytes, and so its partition. A topic must therefore keep the format
+    that it already has.
+
     Attributes:
-        app_format: The application's key format. It is None until the offset backup topic has been
-            read.
-        is_quoted: Maps each topic whose format has been determined to whether its keys have quotes.
+        app_format: The application-wide format, used for topics that are not in
+            ``is_quoted``. It is None until the offset backup topic has been read.
+        is_quoted: Whether keys have quotes, by topic. A topic is added once its format is
+            known.
     """
 
     def __init__(
@@ -87,13 +91,16 @@ class KeyQuotingResolver:
 
     @property
     def is_resolving_format(self) -> bool:
-        """Whether a send is waiting to learn whether its topic's keys need JSON quotes."""
+        """Whether a send is waiting for this resolver to determine a topic's key format.
+
+        The format says whether typed keys, such as UUIDs, are written with JSON quotes.
+        """
         return bool(self._resolving)
 
     def has_quoted_keys(self, topic: str) -> bool:
         """Return whether a topic's typed keys, such as UUIDs, are written with JSON quotes.
 
-        If this is not yet determined for the topic, return the application-wide format.
+        If no format has been determined for this topic, the application's format applies.
         """
         found = self.is_quoted.get(topic)
         if found is not None:
@@ -127,9 +134,11 @@ class KeyQuotingResolver:
         self._check_format_conflict(self.is_quoted)
 
     def inherit_format(self, other_metadata: Mapping[Partition, OffsetBackupRecord]) -> None:
-        """Adopt the previous application version's choice of quoted or unquoted keys.
+        """Write typed keys with or without JSON quotes, as the previous application version does.
 
-        Call this method at the first start of a new version in a blue/green upgrade.
+        A key's bytes determine its partition, so both versions must use the same format. Call
+        this method at the first start of a new version in a blue/green upgrade.
+        ``other_metadata`` holds the previous version's metadata records.
         """
         worker = find_last_partition_owner(other_metadata)
         was_quoting = worker is not None and worker.writes_quotes
@@ -139,10 +148,11 @@ class KeyQuotingResolver:
         )
 
     def _adopt_format(self, key_format: KeyFormatRecord) -> KeyFormatRecord:
-        """Set and return the application's key format: with or without JSON quotes.
+        """Set the application's key format (with or without JSON quotes), and return it.
 
-        The ``typed_keys`` setting takes precedence over ``key_format``. The format is saved in
-        Kafka when the worker next takes ownership of partitions.
+        The quoting in ``key_format`` applies only if the ``typed_keys`` setting is ``"auto"``.
+        Otherwise that setting decides. The format is saved in Kafka when the worker next takes
+        ownership of partitions.
         """
         setting = self._context.settings.typed_keys
         self.app_format = (
@@ -171,8 +181,9 @@ class KeyQuotingResolver:
         raise error
 
     async def resolve_format(self, topic: str) -> None:
-        """Determine whether a topic's keys get JSON quotes. Call this before the first send.
+        """Find out whether a topic's typed keys, such as UUIDs, are written with JSON quotes.
 
+        Call this before the first send to the topic. The answer is stored in ``is_quoted``.
         Concurrent callers share one lookup, and resume in the order in which they called.
 
         Raises:
@@ -239,7 +250,11 @@ class KeyQuotingResolver:
         return forms == {True} and not (is_own and self._has_metadata)
 
     def _read_keys(self, starts: Mapping[Partition, int]) -> list[bytes]:
-        """Read the record keys starting at these offsets. Blocks; run it in a thread."""
+        """Return a sample of record keys, to check whether they have JSON quotes.
+
+        Each partition is read from its offset in ``starts`` to its end. Reading stops early
+        after ``_SAMPLING_S``. This call blocks, so run it in a thread.
+        """
         keys: list[bytes] = []
         until_s = env.monotonic() + _SAMPLING_S
         with closing(self._clients.open_reader(starts)) as reader:
@@ -250,5 +265,8 @@ class KeyQuotingResolver:
 
 
 def get_key_quoting(app: AppT) -> KeyQuotingResolver:
-    """Return the `KeyQuotingResolver` of an app whose broker is ``onceflow://``."""
+    """Return the app's resolver, which decides whether typed keys get JSON quotes.
+
+    The app's broker must be ``onceflow://``.
+    """
     return get_component_registry(app)[KeyQuotingResolver]

@@ -171,10 +171,10 @@ class KafkaClients(AdminClientProvider):
         return self._offsets
 
     def limit_batch_size(self, most_bytes: int) -> None:
-        """Limit the size of producer batches to a topic's ``max.message.bytes``.
+        """Limit the size of producer batches to ``most_bytes``, a topic's ``max.message.bytes``.
 
-        A producer's batch size is fixed, so a producer that exceeds the limit is replaced before
-        its next transaction.
+        The batch size of an existing producer cannot be changed. If it is above the new limit,
+        the producer is replaced before its next transaction.
         """
         self.batch_bytes = min(self.batch_bytes, max(1, most_bytes - _OVERHEAD_BYTES))
 
@@ -294,7 +294,10 @@ class KafkaClients(AdminClientProvider):
         return producer
 
     async def _destroy_producer(self, producer: TransactionalProducer) -> None:
-        """Destroy a producer, replacing the transaction thread if a call is stuck."""
+        """Destroy a producer, on the thread that runs the producer's blocking calls.
+
+        If that thread is stuck in a call, before or afterwards, a new thread replaces it.
+        """
         self._batch_bytes_of.pop(producer, None)
         self._replace_stuck_thread()
         with suppress(CallTimedOut):
@@ -320,9 +323,11 @@ class KafkaClients(AdminClientProvider):
         self.transaction_thread = BlockingCallThread()
 
     def alternate_producer(self) -> None:
-        """Switch to the other of the two transactional producers for the next transaction.
+        """Switch to the worker's other transactional producer for the next transaction.
 
-        The next transaction may begin only when the outcome of the previous one is known.
+        After a commit, a producer cannot send until Kafka has written the transaction markers.
+        Alternating between two producers avoids that wait. The next transaction must still not
+        begin until the outcome of the previous transaction is known.
         """
         self._producer_index = (self._producer_index + 1) % len(self._txn_producers)
         self.select_producer_for_role()
@@ -330,8 +335,9 @@ class KafkaClients(AdminClientProvider):
     def select_producer_for_role(self) -> None:
         """Set ``self.transaction`` to the producer that the next sends must use.
 
-        In a blue/green upgrade, this version's role may be shadow mode. The producer is then
-        wrapped, so that it drops external output.
+        While this version is in shadow mode during a blue/green upgrade, it must emit no output.
+        The producer is then wrapped, so that it drops all records except those for the version's
+        own topics.
         """
         if not self._txn_producers:
             return  # It is applied when the producers are ready.
@@ -345,8 +351,8 @@ class KafkaClients(AdminClientProvider):
     async def begin_transaction(self) -> None:
         """Begin a Kafka transaction.
 
-        If the producer's batch size exceeds the limit of an output topic, the producer is replaced
-        first.
+        An output topic may limit the size of a batch to less than the producer's
+        ``batch.size``. The producer is then first replaced by one with smaller batches.
         """
         await self.wait_for_producers()
         if self._has_oversized_batches(unwrap_producer(self.transaction)):
@@ -468,7 +474,9 @@ async def read_offsets_by_owner(
 ) -> dict[Partition, CommittedOffset]:
     """Read stable committed offsets, with a separate request for each worker's partitions.
 
-    With dozens of workers, a single request would always be blocked by some open transaction.
+    A stable read waits until no open transaction can change any of the requested offsets.
+    With dozens of workers, some transaction is always open, so a single request for all
+    partitions would never finish.
     """
     requested = frozenset(partitions)
     latest = await clients.retry_transient_errors(

@@ -2,27 +2,30 @@
 
 The backup of one partition's offset is called a *position*. A position is written in the same
 transaction that commits the offset, so the two always agree.
-`decisions.commit.offset_metadata_codec` says when a position is written and what it proves. If the
-topic cannot be created or written, the worker logs a warning and runs without the backup.
+`decisions.commit.offset_metadata_codec` says when a position is written and what it proves. If
+the topic cannot be created or written, the worker logs a warning and runs without the backup.
 
-Positions are read when a committed offset is missing: at the application's first start, for a new
-partition, or after Kafka deleted offsets. They are also read when a worker takes over a partition
-that has a watermark, feeds a materialized table, or was last committed by another program.
+Positions are read in two situations:
 
-A position also stores how far the partition's event time lags behind the wall clock. That value
-does not fit in the committed offset's metadata. Without it, a worker that starts an hour later
-would mistake a live topic for historical data.
+- A committed offset is missing. This happens at the application's first start, for a new
+  partition, or after Kafka deleted offsets.
+- A worker takes over a partition that has a watermark, feeds a materialized table, or was
+  last committed by another program.
+
+A position also stores how far the partition's event time lags behind the wall clock, because
+the committed offset's metadata has no room for that value. Without it, a worker that starts
+after an hour of downtime would mistake a live topic for historical data.
 
 The topic also holds *metadata records*, which store:
 
-- Each worker's addresses, for routing queries. A worker writes them whenever it takes ownership of
-  partitions.
+- Each worker's addresses, for routing queries. A worker writes them whenever it takes
+  ownership of partitions.
 - The names of the tables that are not partitioned by their keys, also for routing queries.
 - The topics that the application has used (see `decisions.recreated_topic_detection`).
 - The paused agents, and the format of typed keys.
 
-A metadata record is encoded as a position in a topic that cannot exist, so that earlier onceflow
-releases ignore it.
+A metadata record is encoded like a position, but with a topic name that cannot exist. Earlier
+onceflow releases therefore ignore it.
 """
 
 from __future__ import annotations
@@ -206,10 +209,11 @@ def encode_worker_record(endpoint: WorkerEndpoint) -> BackupRecord:
 
 
 class LastPartitionOwner(NamedTuple):
-    """The worker that most recently took ownership of partitions.
+    """The worker that most recently took ownership of any of the application's partitions.
 
-    The field ``writes_quotes`` is true if that worker's onceflow release puts JSON quotes around
-    typed keys, such as UUIDs.
+    ``writes_quotes`` is true if that worker ran the onceflow release that puts JSON quotes
+    around typed keys, such as UUIDs. `json_key_quoting` uses this flag to find the format of
+    the application's existing keys.
     """
 
     name: str
@@ -244,25 +248,30 @@ class KeyFormatRecord(NamedTuple):
 
 
 def encode_key_format(key_format: KeyFormatRecord) -> BackupRecord:
-    """Return the metadata record that says whether typed keys are written with JSON quotes."""
+    """Encode the application's key format as a record for the offset backup topic.
+
+    The format says whether typed keys, such as UUIDs, are written with JSON quotes. It is
+    stored because a key's bytes determine its partition, so the format must not change.
+    """
     form = "quoted" if key_format.is_quoted else "plain"
     at = OffsetBackupRecord(form, int(key_format.is_inherited), "", is_last=False)
     return encode_backup_record(Partition(_KEYS, 0), at)
 
 
 def find_key_format(metadata: Mapping[Partition, OffsetBackupRecord]) -> KeyFormatRecord | None:
-    """Return the stored `KeyFormatRecord`, or None if there is none.
+    """Return the key format stored in an app's metadata records, or None if there is none.
 
-    It says whether the app writes typed keys, such as UUIDs, with JSON quotes.
+    The key format says whether the app writes typed keys, such as UUIDs, with JSON quotes.
     """
     at = metadata.get(Partition(_KEYS, 0))
     return None if at is None else KeyFormatRecord(at.topic_id == "quoted", bool(at.offset))
 
 
 def encode_not_key_partitioned_record(name: str) -> BackupRecord:
-    """Return the metadata record that says that a table is not partitioned by its keys.
+    """Return the metadata record that marks the table ``name`` as not partitioned by key.
 
-    A query for a key of such a table has to search all partitions.
+    In such a table, a key's hash does not show which partition holds the key. So an
+    interactive query has to search all partitions.
     """
     return encode_backup_record(
         Partition(_TABLE + name, 0), OffsetBackupRecord("", 0, "", is_last=False)
@@ -303,19 +312,21 @@ def find_known_topics(
 
 
 def encode_topic_tombstone(name: str) -> tuple[bytes, None]:
-    """Return the tombstone that deletes the stored id and partition count of a topic.
+    """Return the offset backup tombstone that deletes a topic's saved id and partition count.
 
-    A worker stores the values again the next time that it takes ownership of partitions.
+    A reset writes this tombstone, so that the next worker accepts the topic as it now is.
+    That worker saves the current id and count when it takes over partitions.
     """
     return encode_topic_record(name, RecordedTopicIdentity("", 0)).key, None
 
 
 class QueryRoutingDirectory(NamedTuple):
-    """The information that is needed to route interactive queries.
+    """The information that is needed to send an interactive query to the right worker.
 
     Fields:
-        workers: the addresses of each worker instance.
-        scattered: the names of the tables that are not partitioned by their keys.
+        workers: maps the id of each worker instance (incarnation) to its addresses.
+        scattered: the names of the tables in which a key's partition cannot be computed from
+            the key.
     """
 
     workers: Mapping[str, WorkerEndpoint]
@@ -521,8 +532,9 @@ class OffsetBackup:
 
         Args:
             scattered: The names of the tables that are not partitioned by their keys.
-            endpoint: The worker's addresses to publish, or None. If they are given, any changes to
-                the key format and the topic ids are published too.
+            endpoint: The worker's addresses, if the transaction claims new partitions; otherwise
+                None. A transaction that claims partitions publishes these addresses. It also
+                publishes any changes to the application's key format and to the topic ids.
         """
         if not self.is_enabled:
             return
@@ -539,7 +551,7 @@ class OffsetBackup:
         yield from sorted(self._pending_records)
 
     def mark_metadata_committed(self) -> None:
-        """Note that the last transaction committed, so that its metadata is not written again."""
+        """Mark the pending metadata records as committed, so that they are not written again."""
         self._committed_records |= self._pending_records
 
     async def recover_offsets(
@@ -547,8 +559,12 @@ class OffsetBackup:
     ) -> dict[Partition, CommittedOffset]:
         """Return the backed-up offsets of partitions whose committed offsets Kafka has deleted.
 
-        Partitions that no worker has ever owned are left out. The backup of a partition may be
-        incomplete; `decisions.commit.offset_metadata_codec` explains which data may be missing.
+        ``missing`` holds the partitions that have no committed offset. Those without a backup,
+        such as partitions that no worker has ever owned, are left out of the result.
+
+        A backup may be outdated, for example if the last worker was killed. The result for that
+        partition then has a commit marker, but ``offset=None``. See
+        `decisions.commit.offset_metadata_codec`.
 
         Raises:
             OffsetsPending: an open transaction blocks the read.
@@ -621,9 +637,10 @@ class OffsetBackup:
                 return contents
 
     async def read_worker_directory(self) -> QueryRoutingDirectory:
-        """Read the information for routing queries, such as the workers' addresses.
+        """Read the workers' addresses, and other data for routing interactive queries.
 
-        Raise `OffsetsPending` if an open transaction blocks the read of the backup topic.
+        The data is stored in the offset backup topic. Raise `OffsetsPending` if an open
+        transaction blocks the read of that topic.
         """
         return QueryRoutingDirectory.from_metadata(
             await self.read_metadata() if self.is_enabled else self._last_read[1]
@@ -650,15 +667,17 @@ class OffsetBackup:
     ) -> tuple[int, dict[Partition, OffsetBackupRecord], bool]:
         """Read the backup topic from offset ``position`` to its end. Run this in a thread.
 
-        ``known`` holds the contents before ``position``, and is not modified. ``missing`` is the
-        set of partitions whose backups the caller needs.
+        ``known`` holds the topic's contents before ``position``, and is not modified.
+
+        An open transaction can block the read. ``missing`` decides what happens then. If it is
+        None, the method returns what it has read after a short wait. Otherwise it is the set of
+        partitions whose backups the caller needs, and the method raises after a timeout.
 
         Returns:
             The next offset to read, the topic's contents, and whether the end was reached.
 
         Raises:
-            OffsetsPending: An open transaction blocks the read. If ``missing`` is None, the method
-                returns early instead.
+            OffsetsPending: The read stayed blocked, and ``missing`` is not None.
         """
         partition, contents = Partition(self.topic, 0), dict(known)
         reader = self._clients.open_reader({partition: position})

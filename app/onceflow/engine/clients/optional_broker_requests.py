@@ -1,6 +1,7 @@
 """Lets a worker continue when its brokers do not support or allow an optional request.
 
-The worker finds out when it first sends such a request. It sends no test requests at startup.
+Examples are describing topic configs and deleting records. The worker does not probe for
+support at startup. It learns that a request is unavailable when the request first fails.
 """
 
 from __future__ import annotations

@@ -95,10 +95,12 @@ def find_corrections(metadata: MetadataRecords, table: str) -> list[StateCorrect
 def iter_inherited_corrections(
     active: MetadataRecords, plan: StandbyPlan
 ) -> Iterator[MetadataRecord]:
-    """Yield metadata records that pass manual table edits on in a blue/green upgrade.
+    """Yield the records of manual table edits that the standby inherits at a cutover.
 
-    The standby version copies some tables from the active version. At the cutover, it also inherits
-    the records of manual edits to those tables.
+    In a blue/green upgrade, the standby version copies some tables from the active version.
+    The active version's metadata records, ``active``, list the manual edits to its tables.
+    For each edit to a copied table, yield a metadata record with the standby's name for that
+    table.
     """
     for name, table in plan.carried.items():
         for correction in find_corrections(active, table.source):

@@ -94,8 +94,8 @@ at a tenth of the topic's retention.
 class TopicCreationPlan(NamedTuple):
     """The settings with which a topic is created if it is missing.
 
-    A field that is None uses the app's default. The field ``like`` can hold the name of another
-    topic. The two topics must then have the same partition count.
+    If ``partitions`` or ``replicas`` is None, the app's default applies. If ``like`` names
+    another topic, this topic must have the same partition count as that topic.
     """
 
     partitions: int | None
@@ -115,13 +115,16 @@ def get_topic_plans(app: AppT) -> dict[str, TopicCreationPlan]:
 
 
 def clear_declared_partition_counts(app: AppT, names: Iterable[Any], like: str = "") -> None:
-    """Forget the partition counts with which some topics were declared.
+    """Remove the requirement that some topics have their declared partition counts.
+
+    This is for internal topics whose count the user did not choose. For example, a join's
+    internal topic needs as many partitions as the changelog of the joined table.
 
     Args:
         app: The app that declared the topics.
         names: The names of the topics.
-        like: The name of another topic, whose partition count these topics get instead. May be
-            empty.
+        like: The name of another topic, whose partition count these topics must match. If
+            it is empty, an existing topic may keep the count that it has.
     """
     plans = get_topic_plans(app)
     for name in map(str, names):
@@ -153,10 +156,11 @@ def has_finite_retention(config: Mapping[str, str]) -> bool:
 
 
 def get_retention_ms(config: Mapping[str, str]) -> int:
-    """Return the age at which a topic deletes a record, measured from the record's timestamp.
+    """Return a topic's retention time, counted from the timestamp that the producer sets.
 
-    Return the largest int64 if the topic does not delete by age, or if the broker overwrites the
-    producer's timestamps.
+    Return the largest int64 if that timestamp cannot cause a record's deletion. That is the
+    case if the topic does not delete by age, or if the broker overwrites the timestamp
+    (``LogAppendTime``).
     """
     if config.get("message.timestamp.type") == "LogAppendTime":
         return _NO_LIMIT
@@ -184,29 +188,29 @@ def max_safe_record_age_ms(config: Mapping[str, str]) -> int | None:
 class TopicCreator:
     """Creates missing topics, and caches which topics exist and which records they accept.
 
-    Methods that call Kafka raise `Unreachable` if Kafka does not respond. The exception is
-    `refresh_topic_limits`.
+    All methods that call Kafka, except `refresh_topic_limits`, raise `Unreachable` if Kafka
+    does not respond.
 
     Fields:
-        replication_factor: A function that turns a declared replication factor into the factor for
-            creating the topic.
+        replication_factor: A function that takes a topic's declared replication factor, and
+            returns the factor with which to create the topic.
         existing: The topics that are known to exist. Every send checks this set.
-        creation_errors: Maps each topic that could not be created to the error. The next send to
-            the topic raises the error, once. It must be raised, because the first send may have
-            gone into a transaction that can never commit.
+        creation_errors: Maps each topic that could not be created to the error. A send does
+            not wait for its topic to be created, so it may leave the transaction unable to
+            commit. The next send to the topic therefore raises the error, once.
         invalid_names: Maps each declared topic whose name Kafka rejects to the error.
         compacted: The compacted topics, which reject records without a key.
         ahead_max_ms: Maps each topic to how far a record's timestamp may be ahead of the wall
             clock.
-        behind_max_ms: Maps each topic to how far a record's timestamp may be behind the wall clock.
-            Topics without such a limit are omitted.
-        retention_ms: Maps each topic to its retention time. Only topics that delete records by the
-            producer's timestamp are listed.
-        oldest_ms: Maps each topic to its `max_safe_record_age_ms`. Topics without such a limit are
-            omitted.
-        safe_age_ms: Maps each topic to half of the age at which it deletes or rejects records. A
-            younger record is certain to be read in time. The value is 0 if the broker sets the
-            timestamps.
+        behind_max_ms: Maps each topic to how far a record's timestamp may be behind the wall
+            clock. Topics without such a limit are omitted.
+        retention_ms: Maps each topic to its retention time. Only topics that delete records
+            by the producer's timestamp are listed.
+        oldest_ms: Maps each topic to the maximum age of a record that can safely be sent to
+            it; see `max_safe_record_age_ms`. Topics without such a limit are omitted.
+        safe_age_ms: Maps each topic to half of the age at which it deletes or rejects
+            records. The sender skips its timestamp checks for younger records. The value is 0
+            if the broker sets the timestamps.
     """
 
     def __init__(
@@ -427,10 +431,13 @@ class TopicCreator:
     def infer_partition_counts(
         self, tables: Iterable[Any], sources: Mapping[str, Collection[str]]
     ) -> None:
-        """Choose a partition count for each table and topic that does not declare a count.
+        """Choose partition counts for the tables and topics that do not declare a count.
 
-        A new table gets the count of its input topics, which ``sources`` lists by table name. A
-        missing topic gets the count of the tables that it feeds.
+        A table must be co-partitioned with its input topics. So a new table gets the partition
+        count of those topics, or ``topic_partitions`` if their counts differ. An input topic that
+        does not exist yet gets a count that matches the tables that it feeds.
+
+        ``sources`` maps each table's name to its input topics.
         """
         plans, known = self.plans, self.partition_counts
         default = self._app.conf.topic_partitions
@@ -451,7 +458,12 @@ class TopicCreator:
         self._needed |= {name: each.partition_count for each in listed for name in each.alike}
 
     def _has_inferred_partition_count(self, name: str) -> bool:
-        """Return whether a topic's partition count was inferred rather than configured."""
+        """Return whether a topic's partition count was inferred rather than configured.
+
+        This is the case if the app declares no count for the topic, and the planned count differs
+        from the default, ``topic_partitions``. The count then comes from elsewhere, such as the
+        existing topic in Kafka.
+        """
         plan = self.plans[name]
         return (
             plan.partitions is None

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class UnreadOffsetRange(NamedTuple):
-    """The range from a read position to the end offset of its partition."""
+    """The unread part of a partition: from the read position to the end offset."""
 
     position: int
     end: int
@@ -30,14 +30,15 @@ class UnreadOffsetRange(NamedTuple):
 
 @dataclass(slots=True)
 class _UnreadRangeHistory:
-    """The results of recent checks for unread records in one partition.
+    """Remembers what recent checks found in the unread part of one partition.
 
-    Each field is a range from the read position to the end offset.
+    The unread range runs from the read position to the end offset. It may hold no records at
+    all, for example if it consists of transaction markers.
 
     Fields:
-        last: The range at the most recent check.
-        empty: The most recent range that was found to contain no records.
-        full: The most recent range that was found to contain records.
+        last: The unread range at the most recent check.
+        empty: The most recent unread range that turned out to hold no records.
+        full: The most recent unread range that turned out to hold records.
     """
 
     last: UnreadOffsetRange | None = None
@@ -46,10 +47,12 @@ class _UnreadRangeHistory:
 
 
 class EndOffsetTracker:
-    """Fetches partitions' end offsets, and detects unread ranges that contain no records.
+    """Fetches end offsets, and detects when a partition has no records left before its end.
 
-    The end offsets include the records of open transactions. A range without records consists, for
-    example, of transaction markers.
+    A partition may end with offsets that are never delivered, such as transaction markers. A
+    consumer's position then stays below the end offset, although it has read every record.
+
+    The end offsets include the records of open transactions.
     """
 
     def __init__(self, clients: KafkaClients) -> None:

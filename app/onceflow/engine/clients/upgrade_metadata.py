@@ -35,9 +35,10 @@ _COPY: Final = "copy "
 
 
 def build_json_record(key: Partition, content: object) -> MetadataRecord:
-    """Return a record for the offset backup topic that stores ``content`` as JSON.
+    """Return a metadata record that stores ``content`` as JSON in the offset backup topic.
 
-    The topic name in ``key`` must contain a space, so that it cannot be the name of a real topic.
+    The records of that topic are keyed by partition, so ``key`` is a made-up partition. Its
+    topic name must contain a space, which rules out a collision with a real topic.
     """
     text = msgspec.json.encode(content, order="deterministic").decode()
     return key, OffsetBackupRecord("", 0, text, is_last=False)
@@ -84,8 +85,8 @@ def build_standby_plan_record(plan: StandbyPlan) -> MetadataRecord:
 def find_standby_plan(metadata: MetadataRecords) -> StandbyPlan | None:
     """Return the plan for building the standby version's state in a blue/green upgrade.
 
-    Return None if there is no plan, or if the plan was published before the version last became
-    inactive.
+    Return None if there is no plan, or if the plan is outdated. A plan is outdated if, since
+    its publication, a cutover has made this version inactive.
     """
     plan = read_json_record(metadata, _PLAN, StandbyPlan)
     return plan if plan is not None and plan.period == find_deactivation(metadata).period else None
@@ -104,10 +105,11 @@ def build_copy_position_record(
 def find_copy_position(
     metadata: MetadataRecords, source: Partition, period: int
 ) -> ChangelogCopyPosition | None:
-    """Return how far a blue/green upgrade has copied the changelog partition ``source``.
+    """Return how far a standby version has copied the changelog partition ``source``.
 
-    ``period`` identifies the last cutover that made the copying version inactive. Return None if
-    copying has not begun since that cutover.
+    In a blue/green upgrade, the standby copies tables from the active version's changelogs.
+    ``period`` is the number of the cutover at which the standby last became inactive, or 0 if
+    it was never active. Return None if no position was saved for that period.
     """
     key = Partition(_COPY + source.topic, source.number)
     position = read_json_record(metadata, key, ChangelogCopyPosition)
@@ -115,10 +117,11 @@ def find_copy_position(
 
 
 def iter_standby_metadata_keys(metadata: MetadataRecords) -> Iterator[Partition]:
-    """Yield the keys of the metadata records for a blue/green upgrade's standby version.
+    """Yield the keys of the metadata records that a version keeps for its role as standby.
 
-    The records hold its plan and its progress in building state. A reset of the application must
-    delete them.
+    The standby is the inactive version in a blue/green upgrade. The records hold the standby's
+    plan, its last deactivation, and its progress in copying tables. A reset of the application must
+    delete these records.
     """
     for key in metadata:
         if key in {_PLAN, _DEACTIVATION} or key.topic.startswith(_COPY):

@@ -87,15 +87,20 @@ def build_role_record(role: UpgradeRole) -> tuple[Partition, OffsetBackupRecord]
 def build_version_info_record(info: AppVersionInfo) -> tuple[Partition, OffsetBackupRecord]:
     """Return the metadata record that describes one version in a blue/green upgrade.
 
-    Workers rewrite this record whenever they take over partitions. So it omits the version's role
-    (such as active); otherwise a worker could overwrite a role that a command has just changed.
+    The record deliberately omits the version's role, such as active. Workers rewrite this
+    record whenever they take over partitions, so they could otherwise overwrite a role
+    that an upgrade command has just changed.
     """
     text = orjson.dumps([sorted(info.sends), info.renamed]).decode()
     return _VERSION_INFO, OffsetBackupRecord(info.after, 0, text, is_last=False)
 
 
 def find_version_info(metadata: Mapping[Partition, OffsetBackupRecord]) -> AppVersionInfo:
-    """Return the `AppVersionInfo` stored in a version's metadata, or an empty description."""
+    """Return the `AppVersionInfo` that an application version has published.
+
+    ``metadata`` holds the records of that version's offset backup topic. If the version has
+    published no info, the result has only default values.
+    """
     if _VERSION_INFO not in metadata:
         return AppVersionInfo()
     sends, renamed = orjson.loads(metadata[_VERSION_INFO].metadata or "[[],{}]")
@@ -166,7 +171,8 @@ def merge_closed_windows(
 ) -> dict[str, WindowClosingProgress]:
     """Combine the workers' reports on how far each table's windows have closed.
 
-    ``names`` maps the table names in the reports to the names that the result uses.
+    The result is keyed by table name. ``names`` renames tables, as ``{name in the reports: name
+    in the result}``. Tables that are not in ``names`` keep their names.
     """
     together: dict[str, WindowClosingProgress] = {}
     for own_name, closed in [each for report in reports for each in report.closed.items()]:
@@ -275,9 +281,11 @@ class UpgradeState:
 
     @property
     def predecessor_app_ids(self) -> tuple[str, ...]:
-        """The application ids of the other versions from blue/green upgrades.
+        """The ids under which this version accepts replayed dead letters, besides its own.
 
-        If one of their dead-letter records is replayed, this version accepts it.
+        A replayed dead letter names the application that should process it. After a
+        blue/green upgrade, that name may be the id of an earlier version, so these ids are
+        included. A standby also accepts the active version's id, and its own ``repair_id``.
         """
         # Release c43723ae records no lineage, only the version that it began after.
         former = *self.lineage.former, self.version_info.after
@@ -316,10 +324,11 @@ class UpgradeState:
                 notify()
 
     def is_report_due(self, *, is_done: bool) -> bool:
-        """Return whether a blue/green upgrade needs this worker to commit.
+        """Return whether this worker must commit so that a blue/green upgrade can proceed.
 
-        A commit is needed to adopt a new role or to report progress. ``is_done`` says whether the
-        worker has completed the work for its current role.
+        A worker adopts a new role and reports its progress only in a commit. So a commit is due
+        if the role has changed, or if the last report is out of date. ``is_done`` says whether
+        the worker has completed the work for its current role.
         """
         return self.latest_role is not self.role or (
             bool(self.role.other) and self.reported != (self.role.number, is_done)
@@ -343,9 +352,14 @@ class UpgradeState:
         return stage is not UpgradeStage.INACTIVE and self._is_intermediate_topic(topic)
 
     def count_processable_records(self, run: RecordRun) -> int:
-        """Return how many records may be processed now, counted from the start of ``run``.
+        """Return how many records from the start of the polled batch ``run`` may be processed now.
 
-        ``run`` is a polled batch. The limit depends on this version's role in a blue/green upgrade.
+        During a blue/green upgrade, a version in the shadow or ready role may process a partition
+        only up to an offset limit. The result is 0 if:
+
+        - the version does not consume the topic in its current role;
+        - a new role has been read, but has not taken effect yet; or
+        - the role has not been read again since this worker took over its partitions.
         """
         if (
             self.latest_role is not self.role
@@ -357,7 +371,11 @@ class UpgradeState:
         return len(run) if limit is None else bisect_left(run.offsets, limit)
 
     def can_process(self, partition: Partition, position: int) -> bool:
-        """Return whether this version may read ``position`` in its blue/green upgrade role."""
+        """Return whether this version may currently process the record at ``position``.
+
+        In a blue/green upgrade, a version's role limits which topics it reads, and up to
+        which offset. The active version has no such limits.
+        """
         limit = self._get_offset_limit(partition)
         return self.should_consume_topic(partition.topic) and (limit is None or position < limit)
 
@@ -404,8 +422,9 @@ class UpgradeState:
 class ShadowProducer:
     """Wraps a transactional producer, and drops all records except those to internal topics.
 
-    The standby version of a blue/green upgrade uses this wrapper. The set of internal topics may
-    still grow after the transaction has begun.
+    The standby version of a blue/green upgrade uses this wrapper, so that it can build its state
+    without emitting output. Each send checks anew whether its topic is internal, because more
+    topics may become internal after the transaction has begun.
     """
 
     def __init__(
@@ -451,7 +470,10 @@ class ShadowPlainProducer:
 def wrap_for_shadow_mode(
     producer: TransactionalProducer, own: Collection[str], upgrade: UpgradeState
 ) -> TransactionalProducer:
-    """Wrap a producer so that it drops all records except those to the topics in ``own``."""
+    """Wrap a producer so that it suppresses the output of a version in shadow mode.
+
+    ``own`` holds the version's internal topics. Records to all other topics are dropped.
+    """
     return cast("TransactionalProducer", ShadowProducer(producer, own, upgrade))
 
 

@@ -1,8 +1,9 @@
 """Changes the roles of both versions of a blue/green upgrade in one Kafka transaction.
 
-The transaction's producer derives its transactional id from the active version's id. So a new
-producer fences all earlier producers. This also holds with more than two versions, because every
-role change involves the active version.
+Two commands must not change the roles at the same time. So they use the same
+transactional id, which is derived from the active version's id. A new command's
+producer thus fences the producers of all earlier commands. This also works with more
+than two versions, because every role change involves the active version.
 """
 
 from __future__ import annotations
@@ -38,10 +39,13 @@ def role_writer_txn_id(version: str) -> str:
 def acquire_role_writer(
     config: ClientConfig, active: str, standby: str, manifest: Manifest | None
 ) -> CliTransactionWriter:
-    """Return a transactional writer for changing upgrade roles, and fence all earlier writers.
+    """Return a transactional writer that can change the roles in a blue/green upgrade.
 
-    This call blocks. Read the current roles only after it has returned. ``active`` and ``standby``
-    are application ids.
+    All earlier writers are fenced. Read the current roles only after this call has
+    returned, because an earlier writer can change them until then. This call blocks.
+
+    ``active`` and ``standby`` are the application ids of the two versions. ``manifest`` is
+    the active version's manifest, if it has one.
     """
     # Release c43723ae derives its transactional id from the application id that sorts first.
     former = min(active, standby)

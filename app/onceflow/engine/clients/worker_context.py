@@ -93,10 +93,12 @@ class TransientErrorTracker:
         self._first_denial_s = self._last_denial_s = float("-inf")
 
     def is_transient(self, error: BaseException) -> bool:
-        """Return whether a Kafka error should be retried.
+        """Return whether the request that failed with ``error`` should be retried.
 
-        After the worker's first commit, a missing ACL or topic is retried for `DENIAL_S_MAX`. Call
-        this method for every error, so that it can measure that time.
+        `Unreachable` is always retried. A missing ACL or topic may be temporary too, while
+        metadata spreads among the brokers. Once the worker has made its first commit, such errors
+        are retried for up to `DENIAL_S_MAX` seconds. Call this method for every error, so that it
+        can measure how long they have lasted.
         """
         if not isinstance(error, ConfigError) or error.is_lasting or not self.has_committed:
             return isinstance(error, Unreachable)
@@ -107,7 +109,10 @@ class TransientErrorTracker:
         return now_s - self._first_denial_s <= DENIAL_S_MAX
 
     def record_or_raise(self, error: OnceflowError) -> None:
-        """Record a transient error so that the caller can retry; raise any other error."""
+        """Record ``error`` if it is transient, and raise it otherwise.
+
+        If this method returns, the caller can retry.
+        """
         if not self.is_transient(error):
             raise error
         self.record(error)
@@ -310,10 +315,10 @@ class WorkerContext:
         return frozenset(Partition(topic, number) for topic, n in counts for number in range(n))
 
     def exclude_read_only_tables(self, sources: list[_NamedT]) -> list[_NamedT]:
-        """Return the tables, aggregates and joins in ``sources`` that are not read-only.
+        """Return the tables, aggregates and joins in ``sources`` that this worker may write to.
 
-        State is read-only in the standby version of a blue/green upgrade, in two cases: it is
-        copied from the active version, or it stays empty until the cutover.
+        Only the standby version of a blue/green upgrade has read-only state. That state is either
+        copied from the active version, or kept empty until the cutover.
         """
         frozen = self.upgrade.frozen
         return [each for each in sources if each.name not in frozen] if frozen else sources
@@ -325,10 +330,11 @@ class WorkerContext:
 
     @property
     def accepted_app_ids(self) -> tuple[str, ...]:
-        """The application ids under which this application accepts records.
+        """The application ids that a record may be addressed to, for this application to accept it.
 
-        A record's header can name the one application that should process it. Replayed dead-letter
-        records have such a header.
+        A record's header can address the record to one application, as in a replayed dead-letter
+        record. This application accepts its own id, and the ids that it has from blue/green
+        upgrades; see `UpgradeState.predecessor_app_ids`.
         """
         return (str(self.app.conf.id), *self.upgrade.predecessor_app_ids, "")
 
@@ -393,7 +399,8 @@ class WorkerContext:
     def crash_if_configured(self, point: CrashPoint) -> None:
         """Kill this process if a test has configured a crash at ``point``.
 
-        The ``crash_point`` setting also says how many times the point must be reached first.
+        The ``crash_point`` setting names a point and a count. With a count of 3, the process dies
+        the third time that it reaches the point.
         """
         env.reach(point)
         wanted = self.settings.crash_at

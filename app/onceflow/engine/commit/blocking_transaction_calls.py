@@ -3,13 +3,14 @@
 The calls run on a dedicated transaction thread. Each result is posted as an event to the commit
 state machine. `epoch_driver` starts at most one such operation at a time.
 
-If a call times out, its producer is unusable, and both are abandoned. The call may still return
-later. So each call is bound to its own producer, and shares no results with later transactions.
+If a call times out, the worker abandons both the call and its producer. The abandoned call may
+still return later, and must not affect a later transaction. So each call keeps using the producer
+that it started with, and stores its results separately.
 
-The offsets are sent while the transaction's last records are still being delivered. librdkafka
-sends one request per partition, with at most five in flight to each broker. A broker handles the
-requests of one connection one at a time. So a transaction with many partitions takes longer.
-app/docs/speed.md has the formula.
+A commit sends the consumer offsets while the transaction's last records are still being delivered.
+The delivery takes longer the more partitions the transaction writes to. librdkafka sends one
+request per partition, with at most five in flight to each broker, and the broker handles a
+connection's requests one at a time. app/docs/speed.md has the formula.
 """
 
 from __future__ import annotations
@@ -68,11 +69,14 @@ _COMMIT_S = SEND_OFFSETS_S_MAX + FLUSH_S_MAX + COMMIT_S_MAX
 class KafkaCommitCallState:
     """Carries errors from one step of a Kafka commit to the next step.
 
-    All steps run on the transaction thread.
+    A commit first sends the offsets, and then flushes and commits the transaction. Both steps
+    run on the transaction thread.
 
     Fields:
-        unsent: The event that reports why the offsets could not be sent, or None if they were sent.
-        rejection: The error with which the brokers rejected a part of the transaction, or None.
+        unsent: If sending the offsets failed, the event that reports the failure. The next
+            step returns this event instead of committing. None if the offsets were sent.
+        rejection: The error with which the brokers rejected a part of the transaction, such
+            as an output record. None if there is no such error.
     """
 
     commit_epoch: CommitEpoch

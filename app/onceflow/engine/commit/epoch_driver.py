@@ -83,10 +83,10 @@ class EpochDriver:
 
     Fields:
         paused: The partitions that are paused because a sink does not accept their rows.
-        replace_incarnation: A function that gives the worker a new instance id, so that it can
-            continue.
-        ready: An event that is set when record processing starts, and cleared when new partitions
-            are assigned.
+        replace_incarnation: A function that gives the worker a new instance id. This lets the
+            worker continue after its old id has been fenced.
+        ready: An event that is set when record processing starts, and cleared when new
+            partitions are assigned.
     """
 
     context: WorkerContext
@@ -333,10 +333,11 @@ class EpochDriver:
         )
 
     def _has_only_windows_or_timers_due(self) -> bool:
-        """Return whether more windows or timers are due, while no input records are waiting.
+        """Return whether windows or timers are still due, and the agents have no records.
 
-        Each transaction closes only a limited number of windows. So in this case, the worker
-        commits again immediately.
+        Each transaction closes only a limited number of windows, so some may be left over. If
+        this returns True, the worker commits again immediately to close the next windows. The
+        result is always False if early commits are disabled.
         """
         return (
             self.pacer.allows_early_commits
@@ -360,7 +361,11 @@ class EpochDriver:
         )
 
     def _has_record_backlog(self) -> bool:
-        """Return whether any agent has had unread records ever since the transaction began."""
+        """Return whether any agent is failing to keep up with its input.
+
+        Such an agent has unread records now, and has not run out of records at any time during
+        this transaction.
+        """
         cursors = self.gate.cursors
         return any((each.batch or each.batches) and not each.was_idle for each in cursors)
 
@@ -375,7 +380,11 @@ class EpochDriver:
     def on_send_rejected(self, error: BaseException) -> None:
         """Abort the current transaction, because one of its sends failed with ``error``.
 
-        Depending on the error, the producer is also reported as unusable.
+        The type of error decides whether the producer can still be used:
+
+        - `ProducerFull` or `StaleAttempt`: the producer is kept.
+        - `TransactionAborted`: the cause is unknown, and is first diagnosed in the background.
+        - Any other error: the producer is reported as unusable.
         """
         commit_epoch, txn_errors = self.machine.commit_epoch, self.txn_errors
         if isinstance(error, (ProducerFull, StaleAttempt)):
@@ -389,7 +398,13 @@ class EpochDriver:
             self.inbox.spawn(txn_errors.diagnose_failure(commit_epoch))
 
     def back_off_partition(self, partition: Partition) -> None:
-        """Pause a partition for a while if its records cause transaction aborts too often."""
+        """Pause a partition after one of its records has caused an abort, if that is frequent.
+
+        The pause keeps failing records from taking most of the worker's time. It lasts
+        `BACKOFF_FACTOR` times as long as the aborted transaction, minus the time between the
+        previous such abort and the start of this transaction. So a rare abort causes no pause.
+        The longest pause is `RETRY_BACKOFF_S_MAX`.
+        """
         before_s, self._lost_at_s = self._lost_at_s, env.monotonic()
         for_s = BACKOFF_FACTOR * (self._lost_at_s - self.opened_s) - (self.opened_s - before_s)
         if for_s > 0:
@@ -562,7 +577,10 @@ class EpochDriver:
         )
 
     def refetch_unread_records(self, partitions: Iterable[Partition]) -> None:
-        """Refetch records of ``partitions`` that arrived while no agent was subscribed."""
+        """Fetch ``partitions`` again, now that they have a subscriber.
+
+        Records that arrived while the partitions had no subscriber were not read by anyone.
+        """
         committed, left = self.machine.committed_offsets, self.gate.closed_cursor_offsets
         # Skip partitions that are not being fetched: the consumer seeks before it starts on them.
         mine = frozenset(partitions) & committed.keys() & self.intake.progress.fetched_partitions

@@ -207,7 +207,12 @@ class GroupMembership:
             self.failures.on_client_error(error)
 
     async def _handle_offset_out_of_range(self, error: OffsetOutOfRange) -> None:
-        """Stop the worker if records were deleted before any worker had processed them."""
+        """Handle an "offset out of range" error, and stop the worker unless it is harmless.
+
+        The error usually means that records were deleted before they were processed. It is
+        harmless if another worker has taken over the partition and has committed a later offset.
+        The deleted records were then processed by that worker.
+        """
         clients, partition = self.clients, error.partition
         found = await clients.retry_transient_errors(
             lambda: clients.read_offsets([partition], OffsetReadConsistency.LATEST)
@@ -242,7 +247,9 @@ class GroupMembership:
     async def stop(self) -> None:
         """Stop polling, and leave the consumer group.
 
-        The worker stays in the group if a restarted process is meant to keep its partitions.
+        If `Settings.keeps_place` is true, the worker stays in the group, so that it gets the
+        same partitions back after a restart. A bounded run ignores that setting. The worker
+        also does not try to leave while Kafka is unreachable.
         """
         intake = self.intake
         if self._connected is not None:
@@ -377,10 +384,10 @@ class GroupMembership:
             await revoked.wait()
 
     def unblock_handled_revocations(self, unhandled: Collection[object]) -> None:
-        """Let waiting `revoke` calls return once their events have been handled.
+        """Unblock each `revoke` call whose event the commit state machine has handled.
 
-        Each call has posted an event to the commit state machine. ``unhandled`` holds the events
-        that are still queued.
+        A `revoke` call posts an event to the state machine, and then waits. ``unhandled`` holds
+        the events that are still queued. The calls that posted these events keep waiting.
         """
         waiting = {id(event) for event in unhandled}
         for requested, revoked in self._revokes:
@@ -405,7 +412,11 @@ class GroupMembership:
         self.context.metrics.record_rebalance(RebalanceKind.LOST, 0.0)
 
     def on_revoke_overdue(self, partitions: frozenset[Partition]) -> None:
-        """Treat partitions as lost because their revocation exceeded the poll thread's timeout."""
+        """Treat partitions as lost, because the worker did not give them up in time.
+
+        The poll thread waits only a limited time for a revocation to finish. After that, it
+        releases the partitions anyway and calls this method.
+        """
         self.inbox.post(
             ev.PartitionsLost(
                 self._remove_from_assignment(self._omit_pending_rescale_partitions(partitions))
@@ -415,8 +426,11 @@ class GroupMembership:
     def _remove_from_assignment(self, partitions: frozenset[Partition]) -> frozenset[Partition]:
         """Remove partitions from `assigned`, and return the partitions to stop reading.
 
-        Call this only from rebalance callbacks. The commit protocol must not call it, because the
-        group may have assigned a partition again by the time the protocol has dropped it.
+        The result also includes any assigned partition whose co-partitioned partitions are not
+        all assigned to this worker.
+
+        Call this only from rebalance callbacks, never from the commit protocol. The protocol
+        drops a partition later, and by then the group may have assigned it to this worker again.
         """
         self.assigned -= partitions
         self.is_member = bool(self.assigned)
@@ -440,10 +454,13 @@ def _filter_by_topics(
 
 @contextmanager
 def enforce_revocation_timeouts(inbox: CommitEventInbox, timeout_s: float) -> Generator[None]:
-    """Limit how long a ``with`` block waits for a partition revocation or a shutdown.
+    """Set two deadlines for a ``with`` block that waits for a revocation or a shutdown.
 
-    After ``timeout_s``, the open transaction is aborted. If the block is still running a little
-    later, the worker drops its partitions without recording their release in Kafka.
+    1. After ``timeout_s``, the worker aborts the open transaction.
+    2. A little later, the worker drops its partitions without recording their release in
+       Kafka.
+
+    Leaving the block cancels the deadlines that have not passed yet.
     """
     loop = asyncio.get_running_loop()
     release_s = min(timeout_s * _RELEASE_SHARE, RELEASE_S_MAX)

@@ -91,7 +91,10 @@ class OpenEpoch:
         )
 
     def _get_writable_tables_and_aggregates(self) -> list[StoredTable | WindowedAggregate]:
-        """Return the tables and aggregates that this application version may update."""
+        """Return the tables and aggregates that this application version may update.
+
+        Normally that is all of them. In the standby of a blue/green upgrade, some are read-only.
+        """
         return self.context.exclude_read_only_tables(self.state_registry.list_state_sources())
 
     def has_due_work(self) -> bool:
@@ -165,9 +168,10 @@ class OpenEpoch:
         return self.sealed.records
 
     def apply(self, held: frozenset[Partition]) -> int:
-        """Write the committed table changes of the partitions in ``held`` to the state stores.
+        """After the commit, write the transaction's table changes to the state stores.
 
-        Return the number of table entries that agents changed in the transaction.
+        ``held`` contains the partitions that this worker still owns. Only their stores are
+        written. Return the number of table entries that agents changed in the transaction.
         """
         sealed, self.sealed = self.sealed, None
         if sealed is not None:
@@ -218,8 +222,8 @@ class OpenEpoch:
     ) -> dict[Partition, Offset]:
         """Reset the read positions of all agents to ``offsets``.
 
-        Return the offsets from which to fetch again. The partitions in ``held`` are paused, and are
-        left out of the result.
+        ``held`` lists the paused partitions, which must not be fetched yet. Return the
+        offsets of all other partitions, from which the caller fetches again.
         """
         for partition, offset in offsets.items():
             for cursor in self.intake.get_cursors(partition):

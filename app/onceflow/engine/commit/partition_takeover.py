@@ -232,7 +232,9 @@ class PartitionTakeoverDriver:
     ) -> DataAtRisk | None:
         """Return an error if another tool has moved the committed offsets backwards.
 
-        Processing those records again would apply them to the tables twice.
+        Such a move shows as a start offset that is lower than the offset in the backup. The
+        tables already include the records between the two offsets, so resuming would apply those
+        records twice. An application without state is not checked.
         """
         for partition, at in sorted(backups.items()):
             start = starts[partition]
@@ -261,10 +263,12 @@ class PartitionTakeoverDriver:
         starts: Mapping[Partition, ev.PartitionStartPosition],
         backups: Mapping[Partition, OffsetBackupRecord],
     ) -> None:
-        """Fill new tables with the earlier records of the topics that they materialize.
+        """Fill newly added tables with the input records that they missed.
 
-        The app consumed these records before the table was added. Log a warning if a table cannot
-        be filled, for example because it missed too many records.
+        A table that is materialized from a topic may be added after the app has already consumed
+        part of that topic. This method reads those earlier records again and writes them to the
+        table. If a table cannot be filled, for example because it missed too many records, a
+        warning is logged.
         """
         materialized = sorted(
             [each for each in starts if each.topic in self.state_registry.materialized_topics]
@@ -351,7 +355,8 @@ class PartitionTakeoverDriver:
     async def _check_offsets_not_expired(self) -> None:
         """Raise an error if the app has run before, but Kafka has expired its committed offsets.
 
-        A non-empty changelog shows that the app has run, even if it has no offset backup.
+        An app with expired offsets and no offset backup looks like a new app. The changelogs tell
+        the two apart: if any changelog has records, the app has run before.
         """
         context, clients = self.context, self.clients
         topics = {

@@ -1,13 +1,15 @@
 """Writes the checkpoints for point-in-time replay, if ``keep_past`` is set.
 
-`decisions.replay_checkpoints` defines what a checkpoint contains. A checkpoint describes the state
-after one transaction, but is written in the next transaction. Only then are the changelogs' end
-offsets known. A worker also writes a checkpoint as soon as its partitions change, so that a
-rebalance leaves only a small gap.
+`decisions.replay_checkpoints` defines what a checkpoint contains. A checkpoint describes the
+state after one transaction, including the end offsets of the changelogs. These offsets are
+known only after the commit, so the checkpoint is written in the next transaction.
+
+Checkpoints are written periodically, and also as soon as the worker's partitions change. A
+rebalance therefore leaves only a small gap in the history.
 
 This module also makes Kafka retain the data that a replay needs. Changelog records are not
-compacted until they are older than ``keep_past``. Records of repartition topics are deleted only up
-to the oldest checkpoint.
+compacted until they are older than ``keep_past``. Records of repartition topics are deleted
+only up to the oldest checkpoint.
 """
 
 from __future__ import annotations
@@ -141,7 +143,10 @@ _SITE_DIRECTORIES: Final = ("site-packages", "dist-packages")
 
 
 def _get_import_root(file: Path) -> Path:
-    """Return the directory that contains a module or package."""
+    """Return the directory from which a top-level module or package is imported.
+
+    For both ``src/shop.py`` and ``src/shop/__init__.py``, the result is ``src``.
+    """
     return file.parents[1] if file.stem == "__init__" else file.parent
 
 
@@ -227,7 +232,10 @@ class ReplayCheckpointer(EpochListener):
             await set_topic_configs(admin, wanted)
 
     def check_compaction_lags(self, configs: Mapping[str, Mapping[str, str]]) -> None:
-        """Warn if a changelog's ``min.compaction.lag.ms`` was lowered below ``keep_past``."""
+        """Warn if a changelog's ``min.compaction.lag.ms`` was lowered below ``keep_past``.
+
+        Kafka could then compact away state history that a point-in-time replay needs.
+        """
         if not self._is_enabled or env.monotonic() < self._raised_s + TOPICS_CHECK_INTERVAL_S:
             return  # The settings may be those from before this worker raised them.
         problem = describe_compaction_lag_problem(configs, self._context.settings.keep_past_ms)
@@ -246,8 +254,10 @@ class ReplayCheckpointer(EpochListener):
     def take_checkpoint_if_due(self, *, is_last: bool) -> bytes | None:
         """Return an encoded replay checkpoint for the last commit, or None if none is due.
 
-        This runs outside the event loop. ``is_last`` forces a checkpoint before a partition
-        handover.
+        ``is_last`` means that the worker is about to hand its partitions over. A checkpoint is
+        then due, however recent the previous checkpoint is.
+
+        This method runs outside the event loop.
         """
         if not self._is_enabled:
             return None
@@ -286,7 +296,11 @@ class ReplayCheckpointer(EpochListener):
         self._taken = None
 
     def _add_epoch_steps(self, at_ms: int, ended: EpochEnded) -> None:
-        """Record a committed transaction's offsets and watermarks for the next checkpoint."""
+        """Remember how far a committed transaction advanced the offsets and watermarks.
+
+        The progress is kept as `ReplayStep` entries, which go into the next replay checkpoint.
+        ``at_ms`` is the time of the commit.
+        """
         before: dict[TaskId, Mapping[frozenset[str], int]] = {}
         after: dict[TaskId, Mapping[frozenset[str], int]] = {}
         for task in self._tasks.open.values():
@@ -307,8 +321,8 @@ class ReplayCheckpointer(EpochListener):
     def _encode_checkpoint(self, at_ms: int, committed: Mapping[Partition, int]) -> bytes:
         """Encode this worker's offsets and watermarks as a point-in-time replay checkpoint.
 
-        Co-partitioned topics are handled together. Their partition N is included only if
-        ``committed`` has an offset for partition N of every such topic.
+        Each task is included completely or not at all. A task is left out if ``committed`` lacks an
+        offset for any of the task's input partitions.
         """
         open_tasks = [*self._tasks.open.values()]  # the event loop may open others meanwhile
         tasks = [each for each in open_tasks if each.partitions <= committed.keys()]

@@ -1,8 +1,9 @@
 """Commits records that are sent outside agents while the worker has no partitions.
 
-Timers, tasks and web views can send such records. Their transactions contain no offsets, and bypass
-the commit state machine. `epoch_driver` runs them between two events of the state machine, so that
-no regular transaction can begin meanwhile.
+Timers, tasks and web views can send records at any time. A worker without partitions has no
+offsets to commit, so it commits these records in separate transactions that bypass the commit
+state machine. `epoch_driver` runs each such transaction between two events of the state machine,
+so that no regular transaction can begin meanwhile.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ log = EventLogger(__name__)
 
 
 class UnassignedSendCommitter:
-    """Commits records that are sent outside agents while the worker has no partitions."""
+    """Commits the records that a worker sends while it has no partitions.
+
+    Such records come from code outside agents, such as timers and web views.
+    """
 
     def __init__(
         self,
@@ -91,7 +95,10 @@ class UnassignedSendCommitter:
         asyncio.get_running_loop().call_later(REFUSED_BACKOFF_S, self.inbox.awake.set)
 
     def _flush_and_commit(self, transaction: TransactionalProducer) -> TxnEndResult | None:
-        """Flush and commit. Return the result, or None if the commit was not attempted."""
+        """Flush the pending sends, commit the transaction, and return the commit's result.
+
+        Return None without committing if the flush fails, or if the application has ended.
+        """
         try:
             transaction.flush(FLUSH_S_MAX)
         except OnceflowError as error:

@@ -73,9 +73,10 @@ class StandbyEpochListener(EpochListener):
 
     @property
     def frozen(self) -> frozenset[str]:
-        """The names of the tables, aggregates and joins that are read-only for this version.
+        """The names of the tables, aggregates and joins that this version must not write to.
 
-        Only the standby version of a blue/green upgrade has such state.
+        The set is empty except in the standby version of a blue/green upgrade. There, it names
+        the state that is copied from the active version, or that stays empty until the cutover.
         """
         return self._upgrade.frozen
 
@@ -94,10 +95,11 @@ class StandbyEpochListener(EpochListener):
                     await table.call_recover_callbacks()
 
     def take_rewind_request(self) -> bool:
-        """Return whether a blue/green cutover has asked to drop the queued input records.
+        """Return whether the agents must drop their queued input, and clear that request.
 
-        The call clears the request. If it returns True, the caller must abort the new transaction,
-        so that the cutover does not wait for those records.
+        The request is made when this version starts draining in a blue/green cutover. The
+        other version will process the queued records, so the cutover need not wait for them.
+        If the result is True, the caller must abort the transaction that has just begun.
         """
         is_requested, self._upgrade.must_return_input = self._upgrade.must_return_input, False
         return is_requested
@@ -105,10 +107,11 @@ class StandbyEpochListener(EpochListener):
     def adapt_fetching_to_role(
         self, committed: Mapping[Partition, Offset]
     ) -> dict[Partition, Offset]:
-        """Stop or resume fetching topics, to match the app's role in a blue/green upgrade.
+        """Stop fetching the topics that this version must not read in its current upgrade role.
 
-        Return the partitions that were stopped earlier and may now be read again. The caller must
-        resume fetching them at the returned offsets.
+        After the role in a blue/green upgrade has changed, stopped partitions may become readable
+        again. Return those partitions, each with its offset from ``committed``. The caller must
+        resume fetching them at these offsets.
         """
         upgrade, suspended = self._upgrade, self.intake.suspended
         if upgrade.role.stage is UpgradeStage.ACTIVE and not suspended:
@@ -134,10 +137,13 @@ class StandbyEpochListener(EpochListener):
         }
 
     def on_drained(self, offsets: MutableMapping[Partition, Offset]) -> None:
-        """Prepare a commit's offsets and watermarks, once agents have finished their records.
+        """Prepare the offsets and watermarks of a commit, after the agents finish their records.
 
-        ``offsets`` is updated in place. The call also decides whether the commit includes a
-        progress report for a blue/green upgrade.
+        In a blue/green upgrade, the standby version skips input that it does not need. For that
+        input, the active version's offsets are written into ``offsets``, so that the standby can
+        continue from there after the cutover.
+
+        This method also decides whether the commit reports this worker's progress in the upgrade.
         """
         upgrade = self._upgrade
         # A standby skips the input that it does not need for its state. It commits the active
@@ -163,9 +169,10 @@ class StandbyEpochListener(EpochListener):
         self.requires_commit = self._is_reporting = upgrade.is_report_due(is_done=is_done)
 
     def request_progress_report(self) -> None:
-        """Make the next commit include an upgrade progress report, if the app uses event time.
+        """Make the next commit report which windows this application version has closed.
 
-        The report shows the other version of a blue/green upgrade which windows have closed.
+        The other version of a blue/green upgrade reads this progress report. The call does
+        nothing if the app does not use event time.
         """
         self._is_reporting = self._is_reporting or self.context.has_event_time
 
@@ -214,13 +221,24 @@ class StandbyEpochListener(EpochListener):
         return self._upgrade.is_shadow and self.copier.has_backlog()
 
     def has_effects(self) -> bool:
-        """Return whether the standby version of a blue/green upgrade has upgrade work to commit."""
+        """Return whether a blue/green upgrade gives the current transaction work to commit.
+
+        A standby version has three kinds of such work:
+
+        - watermarks that it has adopted from the active version;
+        - its plan for building state, if that plan is not published yet;
+        - table entries that it has copied from the active version, and the progress of the copy.
+        """
         return (
             self._has_adopted_watermarks or self._is_plan_unpublished() or self.copier.has_effects()
         )
 
     def is_idle(self, committed: Mapping[Partition, Offset]) -> bool:
-        """Return whether this worker has nothing to do or commit for a blue/green upgrade."""
+        """Return False if a blue/green upgrade needs this worker to commit, even without input.
+
+        That is the case during a role change. In shadow mode, it is also the case if the
+        worker has a plan to publish, copied state to commit, or input offsets to skip.
+        """
         if self._upgrade.is_changing:
             return False
         if not self._upgrade.is_shadow:
@@ -246,10 +264,14 @@ class StandbyEpochListener(EpochListener):
         return [self._encoded[1], *self._upgrade.lineage.build_records()]
 
     async def seal(self, transaction: TransactionalProducer) -> list[CopiedChangelogRecords]:
-        """Add a blue/green upgrade's metadata records to the transaction, before the commit.
+        """Add the progress of a blue/green upgrade's standby to the transaction, before the commit.
 
-        Return the table entries that the standby version has copied from the active version. The
-        caller must write them to the standby's changelogs.
+        The standby version copies tables from the active version. This method produces metadata
+        records that say how far copying has got. It also produces the standby's plan, if that is
+        not published yet.
+
+        Return the copied table entries, which the caller must write to the standby's changelogs.
+        If this version is not in shadow mode, do nothing and return an empty list.
         """
         self._copied, self._publishing = [], []
         if not self._upgrade.is_shadow:
@@ -274,10 +296,13 @@ class StandbyEpochListener(EpochListener):
             )
 
     def before_table_changes_cleared(self) -> None:
-        """After a commit, discard writes to tables that a blue/green upgrade made read-only.
+        """Do the bookkeeping of a blue/green upgrade after a commit.
 
-        Before a cutover, the outgoing version drains its remaining work. If it has just committed
-        output, also note that the sinks have not received that output yet.
+        If this version is draining for a cutover and the commit had output, note that the
+        sinks have not received that output yet.
+
+        In shadow mode, some tables may change only by being copied from the active version.
+        Discard what agents wrote to these tables.
         """
         upgrade = self._upgrade
         if upgrade.role.stage is UpgradeStage.DRAINING and self._has_output():
@@ -290,8 +315,8 @@ class StandbyEpochListener(EpochListener):
     def on_commit(self, ended: EpochEnded) -> None:
         """Note that the transaction's upgrade progress report and metadata are committed.
 
-        Also make the table entries that were copied from the active version visible to running
-        agents.
+        The transaction may also have copied table entries from the active version. If a running
+        agent uses such a table, discard the table's cache, so that the agent sees the new entries.
         """
         if self._report is not None:
             self._upgrade.reported = self._report.number, self._report.is_done

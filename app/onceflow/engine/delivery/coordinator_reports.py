@@ -115,12 +115,14 @@ class CoordinatorEpochReporter(EpochListener):
                 self.reporter.report_ended(branch)
 
     def report_all_worker_txns_ended(self, owners: Mapping[Incarnation, CommitEpoch]) -> None:
-        """Report to the coordinator that all transactions of the given workers have ended.
+        """Report to the coordinator that every transaction of some worker instances has ended.
 
-        This includes transactions that were never prepared, or not reported yet. ``owners`` maps
-        each worker instance to the number (epoch) of its last committed transaction.
+        ``owners`` maps each instance to the number (epoch) of its last committed transaction. The
+        report also covers transactions that were never prepared, and transactions that the
+        coordinator does not know of yet.
 
-        The instances must already be fenced in the sinks. If they are not, use `report_ended`.
+        The instances must already be fenced in the sinks, so that they cannot prepare another
+        transaction. For an instance that is not fenced, use `report_ended`.
         """
         if self.reporter is not None:
             for incarnation, commit_epoch in owners.items():

@@ -134,14 +134,16 @@ class OutboxState:
 
 
 class OutboxDeadLetterSender:
-    """Sends the outbox messages that a sink's database rejected to the dead-letter topic.
+    """Copies outbox messages to the dead-letter topic if the sink's database rejected them.
 
-    The database stores each rejected message exactly once, in the table ``onceflow_refused``. A
-    copy is sent in the next Kafka transaction, and the message is then marked as sent. A crash
-    between these steps may duplicate the copy.
+    1. The database stores each rejected message exactly once, in table ``onceflow_refused``.
+    2. This class sends a copy to the dead-letter topic, in the next Kafka transaction.
+    3. After the commit, it marks the stored message as sent.
 
-    The copy has the original key and value. To retry it, send it to the topic and partition in its
-    headers.
+    A crash between steps 2 and 3 may cause the copy to be sent twice.
+
+    The copy has the original key and value. To retry the message, send the copy to the topic
+    and partition that its headers specify.
     """
 
     def __init__(
@@ -160,14 +162,19 @@ class OutboxDeadLetterSender:
         """
 
     def request_rescan(self) -> None:
-        """Make the next `copy_rejected_messages` call look for rejected messages again."""
+        """Make the next `copy_rejected_messages` call query the database for rejected messages.
+
+        Call this method when there may be new rejected messages. Otherwise the query is skipped.
+        """
         self._needs_rescan = True
 
     async def copy_rejected_messages(self) -> None:
         """Copy outbox messages that the sink rejected to the dead-letter topic.
 
-        Messages that were already copied are skipped. First, note in the sink's database which
-        earlier copies Kafka has committed.
+        The sink's database keeps the rejected messages. This method takes two steps:
+
+        1. Mark a message as sent in the database if Kafka has committed its earlier copy.
+        2. Send copies of the unmarked messages, except those whose copy is awaiting its commit.
 
         Raises:
             ParticipantUnavailable: the database did not respond; try again.
@@ -194,7 +201,12 @@ class OutboxDeadLetterSender:
             self._needs_rescan = False
 
     async def _mark_committed_copies(self) -> None:
-        """Record in the sink's database which dead letters Kafka has committed."""
+        """Mark rejected messages as copied, once Kafka has committed their dead-letter records.
+
+        The mark is stored in the sink's database, so that the message is not copied again. If a
+        send failed, the error is logged and the message stays unmarked. A later scan for rejected
+        messages then finds it again.
+        """
         done = {place: each for place, each in self._sent.items() if each[1].done()}
         committed: list[RefusedMessage] = []
         for message, future in done.values():
@@ -234,8 +246,8 @@ class OutboxDeadLetterSender:
 class OutboxMonitor:
     """Measures the lag of an outbox topic, and deletes messages that the sink has stored.
 
-    It also detects a deleted or recreated topic. It runs in its own asyncio task, so it keeps
-    working while the sink's database is down.
+    The monitor also detects if the topic was deleted or recreated. It runs in its own asyncio
+    task, so it keeps working while the sink's database is down.
     """
 
     def __init__(self, context: WorkerContext, clients: KafkaClients, outbox: OutboxState) -> None:
@@ -388,9 +400,11 @@ class OutboxSinkWriter(OutboxState):
         return self._has_applied_up_to(await self.clients.admin.fetch_end_offsets(self.partitions))
 
     def _owned_partition_numbers(self) -> frozenset[int]:
-        """Return the numbers of the outbox partitions that this worker must write to the sink.
+        """Return the numbers of the outbox partitions whose rows this worker writes to the sink.
 
-        The result no longer changes once the worker is shutting down.
+        A worker handles outbox partition N if it owns partition N of the topic ``_source``.
+        During a shutdown, it keeps its current outbox partitions even after it has released
+        its input partitions.
         """
         if self.context.is_stopping:
             return self.partition_numbers
@@ -452,8 +466,10 @@ class OutboxSinkWriter(OutboxState):
     async def _poll_outbox(self, reader: ChangelogReader) -> list[RecordRun]:
         """Return the next messages of the outbox topic.
 
-        Raise `Unreachable` if they were deleted, because another worker may have delivered them.
-        The caller then rereads the offsets that the sink has stored.
+        The messages at the reader's position may be gone, because another worker has delivered
+        and deleted them. In that case, raise `Unreachable`, so that the caller rereads the
+        delivered offsets from the sink. If this happens more than `SEEK_RETRIES_MAX` times in
+        a row, raise `DataAtRisk` instead.
         """
         reading = self.thread.run(
             reader.poll, OUTBOX_POLL_RECORDS, OUTBOX_POLL_S, timeout_s=ADMIN_S_MAX
@@ -475,10 +491,12 @@ class OutboxSinkWriter(OutboxState):
             await self.thread.run(reader.close, timeout_s=ADMIN_S_MAX)
 
     async def _seek_to_sink_offsets(self, numbers: frozenset[int]) -> None:
-        """Start reading the outbox topic at the offsets that the sink has stored.
+        """Start reading the outbox partitions ``numbers`` where the sink left off.
+
+        The sink stores the next offset of each partition in its target.
 
         Raises:
-            ParticipantUnavailable, Unreachable: try again.
+            ParticipantUnavailable, Unreachable: the sink or Kafka is unavailable; try again.
         """
         await self._close_reader()
         self.partition_numbers, self.progress, self.read_to = numbers, {}, {}
@@ -515,9 +533,13 @@ class OutboxSinkWriter(OutboxState):
         self._dead_letters.request_rescan()
 
     async def _find_progress_mismatch(self, found: object) -> str | None:
-        """Describe how the sink's stored offsets contradict the outbox topic, or return None.
+        """Check the sink's stored progress against the outbox topic in Kafka.
 
-        ``found`` has the stored offsets, by partition number.
+        The sink stores how far it has applied each partition of the topic. ``found`` maps each
+        partition number to that `Progress`.
+
+        Return a description of the first mismatch, such as a deleted topic, or None if there is
+        no mismatch.
         """
         progress = cast("dict[int, Progress]", found)
         admin = self.clients.admin

@@ -114,9 +114,11 @@ class OutboxSinks:
         return names
 
     def _choose_source_topic(self, name: str) -> _OutboxAssignmentTopic:
-        """Return the input topic of the sink ``name`` that has the most partitions.
+        """Choose the input topic whose assignment decides which worker delivers to a sink.
 
-        The input topics of a sink are the topics that its agents read.
+        The worker that owns partition N of that topic delivers partition N of the sink's
+        outbox. The candidates are the topics read by the agents that write to the sink
+        ``name``. The topic with the most partitions is chosen.
         """
         counts = self.context.partition_counts
         known = [

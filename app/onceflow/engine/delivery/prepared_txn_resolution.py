@@ -104,9 +104,10 @@ class InDoubtTransactionResolver:
                 assert_never(effect)
 
     def start_early_fencing(self, dead: Iterable[Incarnation]) -> None:
-        """Begin to fence dead workers in the background, while this worker is starting.
+        """Start fencing dead workers in the background, while this worker is still starting.
 
-        Fencing an open transaction takes half a second, which would otherwise delay the takeover.
+        This worker must fence them before it takes over their partitions. Fencing a producer
+        with an open transaction takes half a second, so an early start speeds up the takeover.
         """
         fencing = self._early_fencing = asyncio.ensure_future(self._fence_transactional_ids(dead))
         fencing.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
@@ -114,7 +115,7 @@ class InDoubtTransactionResolver:
     async def fence(self, incarnations: Iterable[Incarnation]) -> None:
         """Fence these worker instances in Kafka, so that they can no longer commit.
 
-        Each instance has two transactional ids, and both ids are fenced.
+        Each instance has two transactional producers. The ids of both are fenced.
         """
         if self._early_fencing is not None:
             await asyncio.wait({self._early_fencing})
@@ -233,8 +234,11 @@ async def close_abandoned_transactions(
 ) -> frozenset[Incarnation]:
     """Mark the transactions of dead workers as ended in the coordinator's transaction log.
 
-    A partition takeover normally does this. It leaves entries open if the new owner dies too, or if
-    the coordinator has no majority. Return the instance ids of the dead workers.
+    Normally, the worker that takes over a dead worker's partitions does this. But the
+    transactions stay open in the log if that worker dies too, or if the coordinator has no
+    majority at the time.
+
+    Return the ids of the worker instances whose transactions were marked as ended.
     """
     reports = resolver.reports
     if reports.reporter is None:

@@ -1,21 +1,26 @@
 """Prepares, commits and rolls back this worker's transactions in two-phase sinks.
 
-All sinks prepare concurrently, before the Kafka transaction commits. The commit or rollback in the
-sinks runs in the background while later records are processed, and is retried until it succeeds.
-Each result is posted as an event to the commit state machine.
+All sinks prepare concurrently, before the Kafka transaction commits. The commit or rollback
+in the sinks then runs in the background, while later records are processed. It is retried
+until it succeeds. Each result is posted as an event to the commit state machine.
 
-If a sink is down, only the partitions with rows for two-phase sinks are paused. A worker that
-releases a partition does not wait for the sink. The next owner can finish the prepared transaction,
-using the metadata of the committed offset (the commit marker). A worker that shuts down does wait,
-up to its timeout, because there may be no next owner for a while.
+If a sink is down:
 
-A worker with sinks may lose a partition without an orderly release. The worker then continues under
-a new instance id (incarnation), for two reasons:
+- Only the partitions with rows for two-phase sinks are paused.
+- A worker that releases a partition does not wait for the sink. The next owner can finish the
+  prepared transaction, using the metadata of the committed offset (the commit marker).
+- A worker that shuts down does wait, up to its timeout, because there may be no next owner
+  for a while.
 
-- The next owner fences the old id in the sinks' marker rows, so the old id cannot prepare any more.
-- The partition's commit marker names the old id's last transaction with rows. If the old id
-  committed more rows, the sink would be ahead of that marker. A sink that is ahead of Kafka could
-  then no longer be treated as inconsistent.
+A worker with sinks may lose a partition without an orderly release. The worker then continues
+under a new instance id (incarnation), for two reasons:
+
+- The partition's next owner fences the old id in the sinks' marker rows. After that, the old
+  id cannot prepare transactions.
+- The lost partition's commit marker still names the last transaction in which the old id
+  wrote rows. A sink that is ahead of a commit marker is treated as inconsistent with Kafka.
+  If the old id went on committing rows, a healthy sink would be ahead too, and that check
+  would be impossible.
 """
 
 from __future__ import annotations
@@ -82,12 +87,13 @@ If several sinks fail, the failure that comes first in this list is reported.
 class SinkPausedPartitions:
     """Tracks the input partitions that are paused because a sink cannot accept their rows.
 
-    Without the pause, their rows would abort every transaction and stall the other partitions. They
-    resume after all sinks have responded and a backoff delay has passed.
+    Without the pause, rows from these partitions would abort every transaction, and so stall
+    all other partitions too. Once all sinks respond again, a backoff delay starts. The paused
+    partitions resume after that delay.
 
     Fields:
-        is_due: whether the backoff delay has passed. The partitions then resume as soon as no abort
-            is in progress.
+        is_due: whether the backoff delay has passed. If it has, the partitions resume as soon
+            as no abort is in progress.
     """
 
     def __init__(self, inputs: InputPartitions, on_due: Callable[[], None]) -> None:
@@ -103,9 +109,10 @@ class SinkPausedPartitions:
 
     @property
     def partitions(self) -> frozenset[Partition]:
-        """The paused partitions.
+        """The partitions that are paused because a sink cannot accept their rows.
 
-        They are not fetched again after an abort, until `release` resumes them.
+        Fetching normally resumes after an abort. These partitions stay paused until `release` is
+        called.
         """
         return frozenset([each for each, at in self._inputs.items() if at.is_held_by_sink])
 
@@ -116,8 +123,9 @@ class SinkPausedPartitions:
     def pause_until_available(self, partitions: frozenset[Partition]) -> None:
         """Pause input partitions until the sinks respond again.
 
-        The pause begins with the next transaction abort, which drops the partitions' records. So
-        call this method only if the current transaction is about to be aborted.
+        This method only marks the partitions. The pause takes effect at the next transaction
+        abort, which discards their uncommitted records and leaves the partitions paused. So call
+        this method only if the current transaction is about to be aborted.
         """
         if not partitions:
             return
@@ -134,10 +142,14 @@ class SinkPausedPartitions:
         )
 
     def pause_for(self, partitions: frozenset[Partition], for_s: float) -> None:
-        """Pause partitions with failing records for ``for_s`` seconds.
+        """Pause ``partitions`` for ``for_s`` seconds, because their records keep failing.
 
-        Without the pause, repeated aborts would force the other partitions to reprocess their
-        records.
+        A failing record can abort the transaction, and the records of all other partitions in
+        that transaction must then be reprocessed too. The pause lets the other partitions make
+        progress.
+
+        If some partitions are already waiting for an unavailable sink, ``for_s`` is ignored,
+        and all paused partitions resume together.
         """
         is_sink_down = bool(self.partitions) and self._timer is None and not self.is_due
         self._mark_paused(partitions)
@@ -148,7 +160,11 @@ class SinkPausedPartitions:
             self._timer = asyncio.get_running_loop().call_later(for_s, self._on_backoff_elapsed)
 
     def start_backoff(self) -> None:
-        """Start the timer that resumes the paused partitions, now that all sinks respond."""
+        """Start the backoff timer after which the paused partitions are resumed.
+
+        Call this method once no sink transaction is in doubt any more, which shows that all
+        sinks respond. The delay doubles each time the timer starts, until `reset_backoff`.
+        """
         if self.partitions and self._timer is None and not self.is_due:
             self._timer = asyncio.get_running_loop().call_later(
                 self._wait_s, self._on_backoff_elapsed
@@ -156,7 +172,10 @@ class SinkPausedPartitions:
             self._wait_s = min(self._wait_s * 2, PARTICIPANT_RETRY_S_MAX)
 
     def reset_backoff(self) -> None:
-        """Reset the backoff delay to its minimum, because all sinks prepared a transaction."""
+        """Reset the backoff delay to its minimum.
+
+        Call this when all sinks have prepared a transaction, which shows that they work again.
+        """
         self._wait_s = PARTICIPANT_RETRY_S
 
     def _on_backoff_elapsed(self) -> None:
@@ -165,9 +184,10 @@ class SinkPausedPartitions:
         self._on_due()
 
     def release(self, committed: Mapping[Partition, Offset]) -> dict[Partition, Offset]:
-        """Resume all paused partitions.
+        """Resume all paused partitions, and return the offsets from which to fetch them again.
 
-        Return the committed offsets of the resumed partitions that this worker still owns.
+        ``committed`` holds the committed offsets of the partitions that this worker owns. A paused
+        partition that the worker no longer owns is left out of the result.
         """
         held, self.is_due = self.partitions, False
         for each in held:
@@ -262,8 +282,9 @@ class TwoPhaseCommitter:
         def prepare() -> bool:
             """Prepare the transaction in the sink, and return True.
 
-            Return False without preparing if this worker's previous transaction is not committed in
-            the sink.
+            First check that the sink still has this worker's previous commit. A database can lose
+            that commit, for example when it is restored from a backup. If the commit is missing,
+            prepare nothing and return False.
             """
             # Check and prepare in one call on the sink's thread, because agents are waiting.
             if last.commit_epoch and _read_marker_epoch(sink, last) < last.commit_epoch:
@@ -300,12 +321,17 @@ class TwoPhaseCommitter:
     ) -> BufferedRows | None:
         """Find out which agent yielded the rows that a sink rejected.
 
-        The search repeats the PREPARE, leaving out one more agent's rows each time. This may leave
-        a prepared transaction in the sink, which the following abort rolls back.
+        Several agents may yield rows for the same input record, and the sink's error may not show
+        whose rows are at fault. So this method repeats the PREPARE, and leaves out one more
+        agent's rows each time. When the PREPARE succeeds, the agent that was left out last is to
+        blame. If it never succeeds, the only remaining agent is to blame.
+
+        A successful PREPARE leaves a prepared transaction in the sink. The abort that follows
+        rolls it back.
 
         Returns:
-            Rows of that agent. The search needs ``rows`` that several agents yielded for the same
-            input record; otherwise the result is None.
+            An item of ``rows`` from the agent that is to blame. None if ``rows`` come from only
+            one agent, or from different input records.
         """
         by_agent = {each.agent: each for each in rows}
         if len(by_agent) < 2 or any(each.culprits != rows[0].culprits for each in rows):  # noqa: PLR2004
@@ -324,10 +350,14 @@ class TwoPhaseCommitter:
         rows: list[BufferedRows],
         rejected: list[tuple[BufferedRows, RowsRefused]],
     ) -> bool:
-        """Try to avoid a transaction abort by dropping the rows that a sink rejected.
+        """Try to drop the rows that the sink ``name`` rejected, to avoid a transaction abort.
 
-        The input records behind these rows are dead-lettered or skipped. That is possible only if
-        the records had no other effects in the transaction. Return True on success.
+        The input records that produced these rows must then be dead-lettered or skipped. That is
+        possible only if none of the records needs a retry, and none has sent a record, written to
+        a table or produced a row for another sink.
+
+        On success, remove all rows of these records from ``rows``, and return True. Otherwise
+        change nothing, and return False.
         """
         records = {each.record for each, _ in rejected}
         others = [each for each in self.participants.handles if each != name]
@@ -345,9 +375,15 @@ class TwoPhaseCommitter:
         return True
 
     async def _recommit_last_epoch(self, handle: TwoPhaseSinkCaller, last: BranchId) -> None:
-        """Retry committing this worker's previous transaction, because the sink lacks it.
+        """Commit this worker's previous transaction in a sink that does not show it as committed.
 
-        Raise `DataAtRisk` if the commit is still missing, as after a restore from a backup.
+        Before each prepare, the worker checks that the sink's marker row shows the previous
+        transaction, ``last``. This method is called if it does not. If ``last`` is still prepared
+        in the sink, it is committed now.
+
+        Raises:
+            DataAtRisk: the marker row still lacks the commit. The sink has lost rows, for example
+                because its database was restored from a backup.
         """
         sink = handle.participant
         if last in await handle.call(sink.branches, timeout_s=PREPARE_S_MAX):
@@ -374,10 +410,11 @@ class TwoPhaseCommitter:
         failed: dict[str, BaseException],
         rows: dict[str, list[BufferedRows]],
     ) -> None:
-        """Post one ``SinkPrepareFailed`` event for the sinks in which PREPARE failed.
+        """Post one ``SinkPrepareFailed`` event after PREPARE has failed in one or more sinks.
 
-        The order of `_PREPARE_FAILURE_KINDS` selects the error to report. Unlisted errors are
-        raised.
+        ``failed`` maps the names of these sinks to their errors. The event reports the error whose
+        type comes first in `_PREPARE_FAILURE_KINDS`. If any error has a type that is not listed
+        there, that error is raised instead.
         """
         for error in failed.values():
             if not isinstance(error, tuple(kind for kind, _ in _PREPARE_FAILURE_KINDS)):
@@ -407,9 +444,11 @@ class TwoPhaseCommitter:
     def _attribute_rejections_to_records(
         self, name: str, rows: list[BufferedRows], error: RowsRefused
     ) -> None:
-        """Blame input records for the rows that the sink ``name`` rejected.
+        """Report the input records whose rows the sink ``name`` rejected to the failure handler.
 
-        The partitions of these records may then be paused for a while.
+        If each rejected row can be traced to a single record, that record is counted as failed or
+        is retried alone. Otherwise the suspected records are retried in smaller groups, to find
+        the bad record. The partitions of these records may then be paused for a while.
         """
         rejected = error.rejected if isinstance(error, _RejectedRowsError) else []
         if not (rejected and all(each.culprits.records == 1 for each, _ in rejected)):
@@ -433,9 +472,13 @@ class TwoPhaseCommitter:
             tasks.add(task)
 
     def _pause_epoch_partitions(self, commit_epoch: CommitEpoch, state: EpochState) -> None:
-        """Pause the input partitions that produced sink rows in a failing transaction.
+        """Pause the input partitions whose rows cannot be prepared because a sink is down.
 
-        Do nothing unless the commit state machine is still at ``commit_epoch`` and ``state``.
+        These are all partitions that produced sink rows in the current transaction.
+
+        The caller has been waiting for a sink, and the transaction may have been aborted for
+        another reason in the meantime. So nothing is paused unless the commit state machine is
+        still at ``commit_epoch`` and in ``state``.
         """
         machine = self.inbox.machine
         if machine.commit_epoch != commit_epoch or machine.state is not state:
@@ -447,10 +490,15 @@ class TwoPhaseCommitter:
         )
 
     async def wait_for_earlier_transactions(self, effect: fx.AwaitEarlierSinkTxns) -> None:
-        """Run the timeout for earlier sink transactions to commit or roll back.
+        """Limit how long the current transaction waits for earlier sink transactions.
 
-        After `AWAIT_BRANCHES_S_MAX` seconds, post ``EarlierSinkTxnsTimedOut``. If the transactions
-        are still unfinished then, also pause the partitions that have sink rows.
+        The current transaction cannot be prepared until the earlier ones have been committed or
+        rolled back. This method sleeps for `AWAIT_BRANCHES_S_MAX` seconds, and then posts
+        ``EarlierSinkTxnsTimedOut``.
+
+        If an earlier transaction is still unfinished by then, an error is logged. If the current
+        transaction is also still waiting, the input partitions that produced its sink rows are
+        paused.
         """
         await asyncio.sleep(AWAIT_BRANCHES_S_MAX)
         if effect.branches & self.in_doubt.keys():
@@ -502,8 +550,12 @@ class TwoPhaseCommitter:
     async def roll_back(self, effect: fx.RollBackSinkTxn) -> None:
         """Roll back a prepared transaction in every sink, then post ``SinkTxnRolledBack``.
 
-        The PREPARE of an earlier aborted transaction may have reached a sink late. Such leftover
-        transactions are rolled back too.
+        This also resolves two kinds of leftover prepared transactions of this worker:
+
+        - The PREPARE of an earlier aborted transaction may have reached a sink late. That
+          transaction is rolled back.
+        - A sink that reverted to an earlier state may show the last committed transaction as
+          prepared again. That transaction is committed.
         """
         own, participants = self.context.incarnation, self.participants
         branch = self._build_sink_transaction_id(effect.commit_epoch)
@@ -543,9 +595,10 @@ class TwoPhaseCommitter:
             self.paused.start_backoff()
 
     def log_in_doubt_transactions(self) -> None:
-        """Log the sink transactions that are still prepared when this worker exits.
+        """Log an error if this worker is exiting with prepared transactions in its sinks.
 
-        A worker with such transactions exits without releasing its partitions.
+        Such a worker does not release its partitions. Their next owner commits or rolls back
+        the prepared transactions.
         """
         if self.in_doubt:
             log.error(
@@ -588,18 +641,20 @@ class _RejectedRowsError(RowsRefused):
 def _find_rejected_rows(
     rows: list[BufferedRows], error: RowsRefused
 ) -> list[tuple[BufferedRows, RowsRefused]]:
-    """Return the entries of ``rows`` that a sink's ``error`` identifies as rejected.
+    """Return an ``(item, error)`` pair for each item of ``rows`` that a sink rejected.
 
-    Each entry is paired with the error for that entry.
+    One ``error`` can report several rejections: its own, and those in ``error.further``.
+    A rejection that does not say which item caused it is left out.
     """
     every = (error, *error.further)
     return [(rows[each.culprit], each) for each in every if each.culprit is not None]
 
 
 def _read_marker_epoch(sink: Participant, last: BranchId) -> int:
-    """Return the number (epoch) of a worker's last committed transaction in a sink, or 0.
+    """Return the number (epoch) of the last transaction that a worker committed in a sink.
 
-    ``last`` serves only to identify the worker instance.
+    The number comes from the marker row of the worker instance ``last.incarnation``. Return
+    0 if the sink has no such row.
     """
     row = sink.marker_row(last.incarnation)
     return 0 if row is None else row.commit_epoch

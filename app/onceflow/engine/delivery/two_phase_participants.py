@@ -88,7 +88,10 @@ class BufferedRows(NamedTuple):
 
     @property
     def failure_suspects(self) -> SuspectedFailureRecords:
-        """The agent and input records that count as failed if the sink rejects these rows."""
+        """The agent and input records that produced these rows.
+
+        They are blamed for the failure if the sink rejects the rows.
+        """
         return SuspectedFailureRecords(self.agent, self.batch.attempt_id, self.culprits)
 
 
@@ -243,10 +246,13 @@ class TwoPhaseSinkCaller:
         return self.participant.name
 
     async def call(self, operation: Callable[..., T], *arguments: object, timeout_s: float) -> T:
-        """Call the sink once, propagating any error.
+        """Run one blocking sink operation on the sink's thread, without retries.
+
+        Any exception from the operation is propagated.
 
         Raises:
-            OutcomeUnknown: the call is stuck; the worker must exit.
+            OutcomeUnknown: the operation has not returned after `STUCK_FACTOR` times
+                ``timeout_s``. The worker must exit.
         """
         async with self._lock:
             return await self._thread.run(operation, *arguments, timeout_s=timeout_s * STUCK_FACTOR)
@@ -420,8 +426,9 @@ class TwoPhaseSinkSet:
         Failed calls are not retried.
 
         Raises:
-            ParticipantUnavailable: a sink did not respond. List its prepared transactions before
-                you try again.
+            ParticipantUnavailable: a sink did not respond. An instance may still be unfenced
+                there, and may have prepared another transaction. So list the sink's prepared
+                transactions before you try again.
         """
         calls = [
             handle.call(handle.participant.raise_marker, incarnation, timeout_s=FINISH_S_MAX)

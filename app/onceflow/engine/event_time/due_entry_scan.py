@@ -57,7 +57,11 @@ class DueEntryCollector:
         )
 
     def read_due_rows(self) -> dict[bytes, bytes]:
-        """Read the store's entries that are due at the watermark, up to a limit per transaction."""
+        """Read the stored windows, timers or sessions that the watermark has reached.
+
+        Return them as ``{store key: stored value}``. The number per transaction is limited, so
+        further due entries may remain in the store.
+        """
         return dict(self.part.expiry.scan_expired(self.horizon))
 
     def _get_due_ms(self, row_key: bytes) -> int | None:
@@ -94,15 +98,21 @@ class DueEntryCollector:
 
     @abstractmethod
     def requeue_written_rows(self, watermark_ms: int) -> None:
-        """Queue table entries for firing, after a window or timer callback has written them.
+        """Queue the table entries that a window or timer callback has just written.
 
-        Due entries fire in time order. An entry is not queued if its turn has already passed.
+        A callback may write an entry that is itself due, for example by setting another timer.
+        Queueing lets that entry fire in time order with the other due entries.
+
+        ``watermark_ms`` is how far firing has advanced. A window or TTL entry that was due by then
+        is not queued. A timer or session is queued even if it is overdue.
         """
 
     def set_overdue_timer_firing_time(self, watermark_ms: int) -> None:
-        """Set the event time at which overdue timers fire.
+        """Set the watermark at which overdue timers fire.
 
-        A timer is overdue if a callback schedules it for a time that has already passed.
+        A timer is overdue if a window or timer callback sets it for a time that has already
+        passed. Such a timer is moved forward, so that it is not due before the windows and timers
+        that have already fired. This default implementation does nothing.
         """
 
     @abstractmethod
@@ -145,9 +155,10 @@ class ClosedWindowCollector(DueEntryCollector):
         return {*self.stored, *self.iter_written_keys()}
 
     def iter_written_keys(self) -> Iterator[bytes]:
-        """Iterate over the store keys of closed windows that this transaction changed.
+        """Iterate over the store keys of the closed windows that have uncommitted changes.
 
-        A change is a write or a deletion.
+        The current transaction wrote or deleted these windows. Its changes are not in the
+        state store yet, so a scan of the store may miss the windows.
         """
         return (cell.store_key for cell in self.part.dirty if cell.store_key < self.horizon)
 
@@ -192,7 +203,8 @@ class ClosedWindowCollector(DueEntryCollector):
     def requeue_written_rows(self, watermark_ms: int) -> None:
         """Add the windows that a callback has just written to the queue of windows to close.
 
-        Only windows that close later than ``watermark_ms`` are added.
+        Windows close in time order, and this table's windows have had their turn up to
+        ``watermark_ms``. So only windows that close after that time are added.
         """
         dirty = self.part.dirty
         for cell in dirty[self._seen :]:
@@ -201,9 +213,10 @@ class ClosedWindowCollector(DueEntryCollector):
         self._seen = len(dirty)
 
     def finish(self, *, is_left: bool) -> None:
-        """Schedule the windows that were closed for deletion from the store.
+        """Schedule the closed windows for deletion from the store.
 
-        ``is_left`` is true if due windows remain. They are closed in the next transaction.
+        ``is_left`` is true if this transaction did not get to all due windows and timers. The
+        next transaction then continues with the remaining windows.
         """
         part = self.part
         candidates = (
@@ -225,8 +238,8 @@ def build_window_close_arguments(
 ) -> WindowOrTimerCallbackArgs:
     """Return the arguments for a closed window's ``on_window_close`` callback.
 
-    ``row`` is the stored form of ``value``, and may include a hint about the key's Python type.
-    Only that hint is read, so ``row`` may consist of just the hint.
+    ``row`` is needed only to restore the Python type of the key. A stored value may end with
+    a hint that records this type. Pass either the stored form of ``value``, or just its hint.
     """
     codec = part.codec
     key, text = codec.decode_key(store_key, row), codec.changelog_key(store_key)

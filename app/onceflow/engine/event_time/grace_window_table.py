@@ -52,9 +52,10 @@ if TYPE_CHECKING:
 def configure_grace_period(
     table: StoredTable, grace: Any, *, has_key_index: bool
 ) -> GraceWindowWrapper:
-    """Make a table's windows close permanently once the grace period has passed.
+    """Apply ``grace=`` to a windowed table, and return the table's window wrapper.
 
-    Return the window wrapper through which the program accesses the table.
+    Each window then closes permanently when the grace period after its end has passed. The
+    application reads and writes the table through the wrapper.
     """
     is_plain = table.WindowWrapper is WindowWrapper and not table.is_global
     if table.expires or has_key_index or not is_plain:
@@ -82,9 +83,10 @@ class GraceWindowPartition(TablePartition, is_undoable=True):
 
     Fields:
         late: The current cutoff times that decide whether a record is late.
-        checked_batch: The last polled batch that passed `check_write_has_single_record`. The check
-            runs only once per batch.
-        late_records: The records that have been reported as late in the current transaction.
+        checked_batch: The last polled batch that passed `check_write_has_single_record`.
+            Further writes for that batch skip the check.
+        late_records: The (batch, index) of each record that was reported as late in the
+            current transaction. The set keeps a record from being reported twice.
     """
 
     __slots__ = ("checked_batch", "late", "late_records")
@@ -137,16 +139,19 @@ class GraceWindowSet(WindowSet):
 class MergedWindowSet(WindowSet):
     """The result of ``table[key]`` for a table with session or sliding windows.
 
-    In such a table, a key's value is merged from several stored values. The table's `WindowWrapper`
-    does the work, and must provide two methods:
+    In such a table, a key's value is merged from several stored values. This class leaves the
+    merging to the table's `WindowWrapper`, which must provide two methods:
 
-    - ``at`` returns the value at a given time, or ABSENT.
-    - ``change`` updates the value for a record by calling a function. That function gets a getter
-      for the current value, and returns the new value.
+    - ``at(key, timestamp)`` returns the key's value at that time, or ABSENT.
+    - ``change(key, event, update)`` writes the result of ``update(get_value)`` at the record's
+      event time. ``update`` can call ``get_value()`` to read the old value.
     """
 
     def apply(self, op: Callable[[Any, Any], Any], value: Any, event: Any = None) -> Any:
-        """Replace the key's value at the record's event time with ``op(old value, value)``."""
+        """Replace the key's value with ``op(old value, value)``.
+
+        The timestamp of the record that is being processed selects the window to update.
+        """
         wrapper: Any = self.wrapper
         wrapper.change(self.key, event or self.event, lambda present: op(present(), value))
         return self
@@ -163,7 +168,10 @@ class GraceWindowWrapper(WindowWrapper):
     ValueType = GraceWindowSet
 
     def select_open_cells(self, part: Any, key: Any, event: Any) -> Iterable[TableCacheEntry]:
-        """Return the cache entries of ``key`` in the open windows that contain ``event``."""
+        """Return the cache entries of ``key`` that a write for the record ``event`` changes.
+
+        There is one entry for each open window that contains the record's event time.
+        """
         if (
             self.is_tumbling
             and key.__class__ is str
@@ -258,7 +266,11 @@ def divert_late_record(
 
 
 def is_part_of_batch(event: RecordEvent) -> bool:
-    """Return whether the agent received this record as part of a list or batch."""
+    """Return whether the agent received this record in a batch, as from ``take()``.
+
+    The records of a batch have different timestamps. An operation that needs the timestamp of
+    "the current record" is then ambiguous.
+    """
     channel = event.channel
     return channel.is_read and any(
         each.delivered_range is not None for each in channel.cursor.readers
@@ -266,9 +278,10 @@ def is_part_of_batch(event: RecordEvent) -> bool:
 
 
 def check_write_has_single_record(table: StoredTable, event: RecordEvent) -> None:
-    """Raise `ConfigError` if an agent writes to ``table`` while processing a list or batch.
+    """Raise `ConfigError` if the agent received ``event`` as part of a list or batch.
 
-    A write to a table with a grace period needs the timestamp of one specific record.
+    Call this before a write to a table with a grace period. The record's timestamp decides
+    whether such a write is late, and a list or batch has no single timestamp.
     """
     if is_part_of_batch(event):
         raise ConfigError(

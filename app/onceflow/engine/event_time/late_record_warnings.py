@@ -1,7 +1,8 @@
-"""Warns about records that are late because their partition was idle.
+"""Warns when records are late only because their partition had been idle.
 
-The watermark advanced while the partition was idle; otherwise the records would have been on time.
-The metric and the topic for late records do not show this cause, so it is logged.
+An idle partition does not hold back the watermark. So windows may close while the
+partition is idle, and its next records then arrive too late. Neither the late-records
+metric nor the topic for late records shows this cause, so this module logs it.
 """
 
 from __future__ import annotations
@@ -21,7 +22,11 @@ log = EventLogger(__name__)
 
 
 class LateRecordWarner:
-    """Warns once per table about late records caused by an idle partition."""
+    """Warns once per table if records are late after an input partition was idle.
+
+    While a partition is idle, the watermark can advance without it and close windows. When
+    the partition's records arrive after all, they may be late for those windows.
+    """
 
     def __init__(self, context: WorkerContext, state: EventTimeStateView) -> None:
         self._context = context
@@ -31,10 +36,13 @@ class LateRecordWarner:
     def warn_if_late_due_to_idleness(
         self, watermarks: Iterable[WatermarkState], feeds: Callable[[Any], FeedingTopics]
     ) -> None:
-        """Log a warning if a table had late records after an input partition was idle.
+        """Warn, once per table, about late records that an idle partition may have caused.
 
-        This method also resets the counts of late records. ``feeds`` returns a table's input
-        topics.
+        While an input partition is idle, the watermark advances without it and closes
+        windows. Records that arrive on the partition afterwards may then be late.
+
+        ``feeds`` returns a table's input topics. The call also resets the counts of late
+        records.
         """
         late = self._context.pop_late_record_counts()
         for source in self._state.list_state_sources() if late else ():

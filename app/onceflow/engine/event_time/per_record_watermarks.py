@@ -1,11 +1,13 @@
 """Computes a table's watermark between two records, in the middle of a transaction.
 
-`punctuation` uses this watermark to fire timers between records. It is computed in the same way as
-at a commit (see `decisions.event_time.watermarks`).
+`punctuation` uses this watermark to fire timers between records. The rules are the same
+as at a commit (see `decisions.event_time.watermarks`).
 
-The only difference is that two inputs are not refreshed until the transaction ends, because they
-need a request to Kafka. One is the set of idle partitions. The other is the progress of the source
-topics that feed internal topics.
+However, two facts that these rules use can be refreshed only by a request to Kafka. They
+keep their old values until the transaction ends:
+
+- which partitions are idle;
+- the progress of the source topics that feed internal topics, such as repartition topics.
 """
 
 from __future__ import annotations
@@ -32,13 +34,13 @@ The value is so low that no timer or window is due at this time.
 class ReaderWatermark:
     """The event time that one stream has reached in one partition.
 
-    A record counts only after the stream's agent has finished it.
+    A record advances this time only after the stream's agent has finished processing the record.
 
     Fields:
         latest: The scanner that finds the highest event time before the stream's position. None if
             the watermark does not come from the partition's own records.
-        is_idle: Whether the partition was idle when the transaction began. If so, it held back no
-            table's watermark.
+        is_idle: Whether the partition was idle when the transaction began, so that no table's
+            watermark had to wait for it.
     """
 
     input: InputPartition
@@ -54,9 +56,9 @@ class ReaderWatermark:
 
     @property
     def limits_table_watermark(self) -> bool:
-        """Whether this stream can hold back the watermarks of the tables that it feeds.
+        """Whether the tables that this stream updates must wait for the stream's watermark.
 
-        It cannot if its partition is idle and has no unfinished records.
+        This is False only if the stream's partition is idle and has no unfinished records.
         """
         return not self.is_idle or bool(self.input.unfinished)
 
@@ -80,7 +82,8 @@ def get_finished_offset(cursor: SubscriptionCursor, partition: Partition) -> int
 def min_reader_watermark_ms(readers: Sequence[ReaderWatermark]) -> int:
     """Return a table's watermark: the lowest watermark of the streams that feed the table.
 
-    If there are several streams, those on idle partitions are ignored.
+    A stream on an idle partition is ignored, unless it is the only stream or has unfinished
+    records. Return ``UNKNOWN_MS`` if all streams are ignored.
     """
     if len(readers) == 1:
         return readers[0].time_ms

@@ -107,8 +107,9 @@ class _TableCallbackSchedule:
 class _TaskCallbackSchedule:
     """Determines which timer or window callback runs next for one task, in one transaction.
 
-    A task is one partition number across co-partitioned topics. Its tables are sorted in callback
-    order; see `decisions.event_time.timer_firing_order`.
+    A task processes the partitions with the same number in co-partitioned topics. ``tables``
+    is sorted: if callbacks of two tables are due at the same time, the earlier table goes
+    first. See `decisions.event_time.timer_firing_order`.
     """
 
     task: Task
@@ -128,10 +129,11 @@ class _TaskCallbackSchedule:
         return first
 
     def waits_for_other_reader(self, cursor: SubscriptionCursor, partition: Partition) -> bool:
-        """Return whether a callback is delayed only by slower readers of ``partition``.
+        """Return whether a callback is waiting only for slower readers of ``partition``.
 
-        The slowest reader holds back the watermark. The result is True if a callback would be due
-        once the other readers catch up with the subscription ``cursor``.
+        Several subscriptions can read one partition, and the slowest of them holds back the
+        watermark. The result is True if a callback would be due once the other subscriptions
+        have caught up with ``cursor``.
         """
         for each in self.tables:
             rest = [
@@ -154,13 +156,14 @@ class DueCallbackPunctuator:
     """Pauses processing between two records to run due timer and window callbacks.
 
     A stream calls `must_pause` before it delivers a record. If the result is True, the stream
-    awaits `fire_callbacks_or_wait`. It must then look up its next record again, because the state
-    may have changed during the wait.
+    awaits `fire_callbacks_or_wait`. The stream must then look up its next record again,
+    because that record may no longer be the next one after the wait.
 
     Fields:
-        cursors: A function that returns the subscriptions that read a partition.
-        skipped: The timers and windows whose callbacks have failed, whether between records or just
-            before a commit.
+        cursors: A function that takes a partition, and returns the read position (cursor) of
+            each subscription to it.
+        skipped: Tracks the timer and window callbacks that have failed, so that a retry can
+            skip them. It also covers the callbacks that run just before a commit.
     """
 
     context: WorkerContext
@@ -205,13 +208,19 @@ class DueCallbackPunctuator:
     def partition_counts(self) -> frozenset[int]:
         """The partition counts of the tables whose callbacks must run between records.
 
-        Only topics with these partition counts are checked for due callbacks.
+        A topic can be co-partitioned with such a table only if it has the same partition count.
+        So the records of other topics need no check for due callbacks.
         """
         return frozenset([each.partition_count for each in self._order_sensitive_tables])
 
     @cached_property
     def _order_sensitive_tables(self) -> list[StoredTable]:
-        """The tables whose timer or window callbacks must run in order with input records."""
+        """The tables whose due callbacks must run before the next input record.
+
+        These are the tables with an event-time callback that either hold timers, or use
+        another table in the callback. The results may depend on whether such a callback
+        runs before or after a record.
+        """
         return [
             table
             for table in self.state.list_tables()
@@ -221,16 +230,17 @@ class DueCallbackPunctuator:
 
     @property
     def is_needed(self) -> bool:
-        """Whether the application has callbacks that must run between records.
+        """Whether the application has timer or window callbacks that must run between records.
 
-        If not, streams need not call `must_pause`.
+        If it has none, streams can skip their calls to `must_pause`.
         """
         return bool(self._order_sensitive_tables)
 
     def must_pause(self, cursor: SubscriptionCursor, batch: InFlightBatch, index: int) -> bool:
-        """Return whether a stream must pause before its next record, so that callbacks can run.
+        """Return whether a stream must pause so that window or timer callbacks can run first.
 
-        If so, the stream must await `fire_callbacks_or_wait`.
+        A stream asks before it delivers the record at ``index`` in ``batch``. If the result is
+        True, the stream must await `fire_callbacks_or_wait` instead of delivering the record.
         """
         gate = self.gate
         if gate.is_punctuating or (self._awaits_end and not gate.closed):
@@ -247,7 +257,17 @@ class DueCallbackPunctuator:
     def _is_callback_due_before_record(
         self, cursor: SubscriptionCursor, partition: Partition, offset: int, index: int
     ) -> bool:
-        """Advance the watermarks up to a record, and return whether a callback must run first."""
+        """Return whether a stream must pause for a callback before the record at ``offset``.
+
+        The watermarks are first advanced up to that record. The result is True in two cases:
+
+        - A timer or window callback is now due.
+        - A callback would be due, but slower readers of the partition hold back the watermark.
+          These readers are woken, so that they catch up.
+
+        While the agent is processing other records concurrently, the check runs only once per
+        `_CONCURRENT_EVERY` records.
+        """
         schedule = self._get_task_schedule(partition)
         if schedule is None or (cursor.in_progress and index % _CONCURRENT_EVERY):
             return False
@@ -261,9 +281,11 @@ class DueCallbackPunctuator:
         return False
 
     async def fire_callbacks_or_wait(self) -> None:
-        """Run due timer and window callbacks, or wait briefly if an agent is still on a record.
+        """Run the due timer and window callbacks if possible, or else wait briefly.
 
-        Call this method directly after `must_pause`, with no ``await`` between the two calls.
+        A stream calls this method when `must_pause` returns True, with no ``await`` between the
+        two calls. Callbacks cannot start while an agent is processing a record, or while other
+        callbacks are running. The stream must check `must_pause` again afterwards.
         """
         gate, schedule = self.gate, self._due
         is_idle = not (gate.is_punctuating or any(each.in_progress for each in gate.cursors))
@@ -279,7 +301,12 @@ class DueCallbackPunctuator:
     def _must_skip_pause(self, batch: InFlightBatch) -> bool:
         """Return whether a stream must deliver its next record even though callbacks are due.
 
-        For example, pausing could cause a deadlock, or make a commit time out.
+        Normally, a stream pauses until the due window and timer callbacks have run. It must not
+        pause in these cases:
+
+        - A record in flight is waiting for the next record, so a pause would deadlock.
+        - Callbacks have delayed a commit for so long that the commit could time out.
+        - A send or write was rejected, so the transaction cannot commit anyway.
         """
         gate, record, since_s = self.gate, current_record(), self._delaying_since_s
         delay_s_max = self.context.settings.record_bound_s * _COMMIT_DELAY_SHARE
@@ -297,7 +324,12 @@ class DueCallbackPunctuator:
         )
 
     def _should_yield_to_priority_readers(self, cursor: SubscriptionCursor) -> bool:
-        """Return whether this subscription must wait, because others currently have priority."""
+        """Return whether a subscription must wait, because other subscriptions have priority.
+
+        When a slow agent delays the timer or window callbacks of a partition, that partition's
+        subscriptions get priority for a while, to catch up. The priority ends early if they run
+        out of records, or if a commit begins.
+        """
         if self._priority is None:
             return False
         first, until_s = self._priority
@@ -314,9 +346,10 @@ class DueCallbackPunctuator:
         partition: Partition,
         offset: int,
     ) -> None:
-        """Advance the watermarks in ``schedule`` to just before the record at ``offset``.
+        """Advance the watermarks of a task's tables before a record is delivered.
 
-        ``cursor`` is about to deliver that record.
+        ``cursor`` is about to deliver the record at ``offset`` of ``partition``. That record
+        does not count toward the watermarks yet. ``schedule`` lists the task's tables.
         """
         is_simple = not (cursor.in_progress or cursor.collected)
         for reader in schedule.readers:
@@ -371,10 +404,11 @@ class DueCallbackPunctuator:
     ) -> None:
         """Delete the earliest due timer or window of ``schedule``, and run its callback.
 
-        ``rank`` is the index of its table in ``schedule``.
+        ``due_ms`` is its due time, and ``rank`` is the index of its table in ``schedule``.
 
-        If writes have replaced expired TTL entries, their pending ``on_expire`` callbacks run
-        first, and the timer or window waits for a later call.
+        An agent may have overwritten expired TTL entries before their ``on_expire`` callbacks
+        ran. In that case, this call runs those callbacks instead, and leaves the timer or
+        window for a later call.
         """
         # Expired entries that an agent has overwritten come first, as they do before a commit.
         replaced = [
@@ -409,6 +443,9 @@ class DueCallbackPunctuator:
     def _end_epoch_if_callback_skipped(self) -> bool:
         """End the transaction if a timer or window callback failed under ``on_error="skip"``.
 
+        If the callback failed in this attempt, request an abort to undo its effects. If this
+        attempt is the retry and has skipped the callback, request an immediate commit.
+
         Return whether an abort or a commit has been requested.
         """
         if self.skipped.has_new_failure:
@@ -434,7 +471,8 @@ class DueCallbackPunctuator:
     def _resume_record_processing(self, schedule: _TaskCallbackSchedule) -> None:
         """Let the paused streams continue, after the timer and window callbacks have run.
 
-        Each table's watermark stays at the value that made the callbacks due.
+        The watermark of each table was advanced to make the callbacks due. The table keeps that
+        watermark.
         """
         for each in schedule.tables:
             each.set_watermark(each.watermark_ms)
@@ -448,10 +486,10 @@ class DueCallbackPunctuator:
         self._fired.clear()
 
     def _get_task_schedule(self, partition: Partition) -> _TaskCallbackSchedule | None:
-        """Return the schedule of timer and window callbacks for an input partition.
+        """Return the schedule of timer and window callbacks for the task of ``partition``.
 
-        Co-partitioned partitions share one schedule. Return None if no callbacks need to run
-        between this partition's records.
+        All input partitions of a task share one schedule. Return None if no callback has to run
+        between the records of this partition.
         """
         if partition not in self._schedules:
             count = self.context.partition_counts.get(partition.topic, 0)
@@ -521,7 +559,9 @@ class DueCallbackPunctuator:
     def _shared_table_names(self) -> frozenset[str]:
         """The names of the windowed tables that have a callback and may be shared by agents.
 
-        A table counts as shared if two agents read the same topic, and both may use the table.
+        A table is shared if two agents read the same topic, and both may use the table. A record
+        must then be late for both agents or for neither. So in a task with such a table, the
+        watermarks of windowed tables advance only at commits.
         """
         agents = self.context.app.agents
         return frozenset(
@@ -546,7 +586,7 @@ def _has_event_time_callback(table: StoredTable) -> bool:
 def _is_timer_table(table: StoredTable) -> bool:
     """Return whether a table holds timers or has a TTL.
 
-    A TTL counts as a timer because, in both cases, an input record can cancel or postpone a
+    An entry with a TTL behaves like a timer: an input record can cancel or postpone its
     callback.
     """
     return table.callback == "on_due" or table.kind.ttl_ms is not None

@@ -250,10 +250,11 @@ class SessionTablePartition(TimerOrSessionPartition):
     def _replace_sessions_in_pages(
         self, cell: TableCacheEntry, removed: TouchedSessions, added: TimerOrSession | None
     ) -> None:
-        """Delete the sessions ``removed`` and store ``added``, for a key with many sessions.
+        """Do the work of `replace_sessions` for a key that has many session windows.
 
-        This is `replace_sessions` for sessions that may span several store entries, called pages.
-        Pages are split or dropped as needed. ``cell`` is the cache entry of the key's main page.
+        The sessions of such a key may be spread over several store entries, called pages. This
+        method deletes the sessions ``removed``, stores the session ``added``, and splits or drops
+        pages as needed. ``cell`` is the cache entry of the page with the key's newest sessions.
         """
         timed = self._read_page(cell, HEAD_PAGE)
         pages = self._build_session_pages(timed, partial(self._read_page, cell))
@@ -320,7 +321,10 @@ class SessionTablePartition(TimerOrSessionPartition):
         return self.codec.value_of(span.row or b"")
 
     def to_row_key(self, key: Any) -> Any:
-        """Return the plain key from a ``(key, window)`` pair."""
+        """Return the key of the row that stores a session, given its ``(key, window)`` pair.
+
+        A key's sessions are stored together, so the window is not part of the row's key.
+        """
         return key[0]
 
     def to_table_item(self, key: Any, span: TimerOrSession) -> tuple[Any, Any]:
@@ -364,8 +368,11 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
     def change(self, key: Any, event: Any, change: Callable[[Callable[[], Any]], Any]) -> None:
         """Update the value of the session window to which the record ``event`` belongs.
 
-        The function ``change`` receives a getter for the current value, and returns the new value.
-        A late record changes nothing, and is passed to `divert_late_record`.
+        The callback ``change`` returns the session's new value. Its argument is a function that
+        returns the current value.
+
+        If the record is late, the table stays unchanged, and the record goes to
+        `divert_late_record`.
         """
         table: Any = self.table
         try:
@@ -402,7 +409,8 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
     def at(self, key: Any, timestamp: float) -> Any:
         """Return the value of the session that a record of ``key`` at ``timestamp`` would join.
 
-        Return ABSENT if there is no such session.
+        If the record would connect several sessions, return their merged value. Return ABSENT if
+        it would start a new session. ``timestamp`` is in seconds.
         """
         table = cast("StoredTable", self.table)
         part = cast("SessionTablePartition | None", table.part_for_read())

@@ -1,12 +1,15 @@
 """Implements sliding windows, as declared with ``sliding(size, merge=)``.
 
-A sliding window ends at the time of the current record. Its value is computed by merging the key's
-values within the window.
+A sliding window ends at the time of the current record. Its value is computed by merging the
+key's values within the window.
 
-`decisions.event_time.sliding_windows` groups a key's values into *blocks*, each covering a range of
-time. Each block is one table entry, with the key ``[key,[start,end]]`` in the changelog. The
-entry's value is the JSON ``[[times],[values]]``. If the block has been split into smaller blocks,
-the value is ``[[first times],[last times],[merged values]]``.
+A key's values are stored in *blocks*, each covering a range of time; see
+`decisions.event_time.sliding_windows`. Each block is one table entry, with the key
+``[key,[start,end]]`` in the changelog. The entry's value is JSON, in one of two forms:
+
+- ``[[times],[values]]``: the block holds the individual values.
+- ``[[first times],[last times],[merged values]]``: the block had many values, and was split
+  into smaller blocks. It now holds only a summary of each smaller block.
 
 Old blocks are deleted in the same way as windows with a grace period, but without a callback.
 """
@@ -75,7 +78,10 @@ if TYPE_CHECKING:
 
 
 def configure_sliding_windows(table: StoredTable, merge: Any, grace: Any) -> SlidingWindowWrapper:
-    """Give a table sliding windows, which end at each record, and return its wrapper."""
+    """Set up ``table`` for sliding windows, and return the wrapper that the application uses.
+
+    Each record ends its own sliding window, which reaches back for a fixed length of time.
+    """
     is_plain = table.WindowWrapper is WindowWrapper and not table.is_global
     if not is_plain or table.closes_windows() or not is_json_serializer(table.value_serializer):
         raise ConfigError(
@@ -116,17 +122,19 @@ class SlidingWindowType(WindowType):
         return self.windows.size_ms
 
     def manifest_traits(self) -> dict[str, str]:
-        """Return the window size, for the table's description in a blue/green upgrade.
+        """Return the window size, for the manifest that describes this version's tables.
 
-        The new version can reuse the old version's table only if both have the same size.
+        In a blue/green upgrade, the two versions compare their manifests. The new version can
+        reuse the old version's table only if the window size is the same.
         """
         return {self.lookback_trait: f"{self.lookback_ms} ms"}
 
     def query_results(self, rows: Sequence[FoundRow], at_ms: int | None) -> Iterator[FoundRow]:
-        """Merge a key's stored values into one sliding window per partition, to answer a query.
+        """Compute a key's sliding window for a query, from the key's stored ``rows``.
 
-        The window ends at ``at_ms``. If ``at_ms`` is None, the window ends at the key's newest
-        record.
+        The window ends at ``at_ms``, or at the key's newest record if ``at_ms`` is None. The rows
+        may come from several partitions. Yield one merged result for each partition that has values
+        in the window.
         """
         windows = self.windows
         for partition in sorted({block.partition for block in rows}):
@@ -353,8 +361,9 @@ class SlidingWindowWrapper(GraceWindowWrapper):
     def change(self, key: Any, event: Any, change: Callable[[Callable[[], Any]], Any]) -> None:
         """Update the value that ``key`` has at the timestamp of the record ``event``.
 
-        The function ``change`` receives a getter for the current value, and returns the new value.
-        A late record changes nothing, and is passed to `divert_late_record`.
+        The new value is ``change(get_current)``, where ``get_current()`` returns the current value.
+        If the record is late, the table stays unchanged and the record is passed to
+        `divert_late_record`.
         """
         table = self.table
         try:

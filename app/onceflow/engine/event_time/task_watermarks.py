@@ -198,20 +198,24 @@ class TaskWatermarks(EpochListener):
         return self._table_watermark_ms(table, task, task.pending)
 
     def _table_watermark_ms(self, table: Any, task: Task, watermarks: WatermarkState) -> int | None:
-        """Return the watermark of the topics that feed a table, taken from ``watermarks``.
+        """Return a table's watermark, which is that of the topics that feed the table.
 
-        For the standby version of a blue/green upgrade, the result does not exceed the active
-        version's watermark.
+        ``watermarks`` holds the watermarks of these topics. In a blue/green upgrade, the standby
+        version's watermark is capped at that of the active version.
         """
         return self.limit_to_active_version(
             table, task, watermarks.table_watermark_ms(self.feeding_topics(table, task))
         )
 
     def limit_to_active_version(self, table: Any, task: Task, reached_ms: int | None) -> int | None:
-        """Cap the watermark ``reached_ms`` at the active version's watermark for ``table``.
+        """Limit a standby's watermark, so that it closes no window ahead of the active version.
 
-        The cap applies only to the standby version of a blue/green upgrade. Otherwise, return
-        ``reached_ms`` unchanged.
+        The standby is the version of a blue/green upgrade that is not active. Any other version
+        gets ``reached_ms`` back unchanged.
+
+        ``reached_ms`` is the watermark that ``table`` has reached in ``task``. A result of None
+        means that no window may close. A standby that is ready for the cutover gets the limit
+        itself, even if ``reached_ms`` is lower.
         """
         upgrade = self._context.upgrade
         if not upgrade.is_shadow:
@@ -220,9 +224,10 @@ class TaskWatermarks(EpochListener):
         return upgrade.cap_watermark_ms(table.name, place, get_window_timing(table), reached_ms)
 
     def find_blocking_partitions(self, task: Task, feeds: FeedingTopics) -> set[Partition]:
-        """Return the partitions of the topics ``feeds`` that can hold back a task's watermark.
+        """Return the task's input partitions that can hold back a table's watermark.
 
-        Partitions that were idle when the transaction began are left out.
+        ``feeds`` is the table's set of input topics. Partitions that were idle when the
+        transaction began are left out.
         """
         return task.watermarks.find_blocking_partitions(
             feeds, self.process_ms(), self._get_idle_timeout
@@ -231,8 +236,11 @@ class TaskWatermarks(EpochListener):
     def is_watermark_record_driven(self, at: InputPartition) -> bool:
         """Return whether a partition's watermark is simply the highest timestamp of its records.
 
-        That is not the case for an internal topic, or while watermarks are on hold, such as during
-        a rescale.
+        There are two exceptions:
+
+        - The application itself writes the topic, so the watermark depends on upstream topics.
+        - Watermarks are on hold: for a rescale, for an upgrade, or until the agents that may
+          repartition records have started.
         """
         topic, context = at.partition.topic, self._context
         is_own = topic in self._graph.origins or topic in self._graph.find_internal_topic_sources()
@@ -241,9 +249,11 @@ class TaskWatermarks(EpochListener):
     def get_stream_time_ms(self, record: RecordEvent) -> int:
         """Return the highest event time among the records before ``record`` in its partition.
 
-        The result does not depend on when commits happen. It is `UNKNOWN_MS` if there is no earlier
-        record. It is also `UNKNOWN_MS` if the watermark does not come from the partition's own
-        records, as in an internal topic.
+        The result does not depend on when commits happen. It is `UNKNOWN_MS` in two cases:
+
+        - There is no earlier record.
+        - The partition's own records do not drive its watermark, as in an internal topic. See
+          `is_watermark_record_driven`.
         """
         batch, cursor = record.batch, record.channel.cursor
         reader = self._stream_times.get((cursor, batch.partition))
@@ -263,17 +273,19 @@ class TaskWatermarks(EpochListener):
         return reader.time_ms
 
     def record_punctuation(self, table: Any, task: Task, watermark_ms: int) -> None:
-        """Note that a table's callbacks have run between records, up to ``watermark_ms``.
+        """Note that a table's window or timer callbacks have run up to ``watermark_ms``.
 
-        The current transaction will then commit a watermark that is at least as high.
+        The callbacks ran between two records of the open transaction (see `punctuation`). That
+        transaction will therefore commit a watermark of at least ``watermark_ms``.
         """
         feeds = self.feeding_topics(table, task)
         task.punctuated[feeds] = max(task.punctuated.get(feeds, watermark_ms), watermark_ms)
 
     def get_window_closing_progress(self) -> dict[str, WindowClosingProgress]:
-        """Return how far each table's windows are closed once the current transaction commits.
+        """Return, by table name, the watermarks up to which windows have been closed.
 
-        A blue/green upgrade reports this progress to the other application version.
+        The result includes the current transaction, so it is valid only once that transaction
+        commits. In a blue/green upgrade, it is reported to the other application version.
         """
         closed: dict[str, WindowClosingProgress] = {}
         for task in self.tasks_with_pending_watermarks():
@@ -341,8 +353,8 @@ class TaskWatermarks(EpochListener):
     def drop_partitions(self, partitions: frozenset[Partition]) -> None:
         """Forget the watermarks of revoked partitions.
 
-        This matters if a task (a set of co-partitioned partitions) loses only some of its
-        partitions.
+        A task is normally revoked as a whole. This method matters when the worker loses only some
+        of a task's partitions, and keeps the task.
         """
         if self._context.has_event_time:
             self._adopt_pending_watermarks()
@@ -355,7 +367,11 @@ class TaskWatermarks(EpochListener):
     # -- the steps of an epoch, in order --
 
     def advance_watermarks(self, offsets: Mapping[Partition, Offset]) -> None:
-        """Compute the watermarks to commit, once all records below ``offsets`` are processed."""
+        """Compute the watermarks that the current transaction will commit.
+
+        ``offsets`` are the offsets that the transaction will commit. Call this method only when
+        all records below these offsets are processed.
+        """
         if not self._context.has_event_time:
             return
         now_ms = self.process_ms()
@@ -405,10 +421,13 @@ class TaskWatermarks(EpochListener):
         )
 
     def adopt_watermarks(self, watermarks: Mapping[Partition, tuple[int, int | None]]) -> bool:
-        """Advance the watermarks to those of the active version in a blue/green upgrade.
+        """Advance the standby's watermarks to those of the active version (blue/green upgrade).
 
-        Each value of ``watermarks`` is a pair: the watermark, and how far event times lag behind
-        the wall clock. Return whether any watermark advanced.
+        ``watermarks`` maps each input partition to the active version's (watermark, delay), in
+        milliseconds. The delay is how far the partition's event times usually lag behind the wall
+        clock, or None if it is unknown.
+
+        Return whether any watermark advanced.
         """
         has_moved = False
         for task in self.tasks_with_pending_watermarks():
@@ -436,7 +455,10 @@ class TaskWatermarks(EpochListener):
         return max([at_ms for each in read for at_ms in each.table_watermarks.values()] or [0])
 
     def is_propagation_pending(self) -> bool:
-        """Return whether any internal topic's watermark is still behind that of its source topics.
+        """Return whether a watermark has yet to propagate to one of the internal topics.
+
+        An internal topic, such as a repartition topic, takes its watermark from the topics that
+        feed it, but with a delay. The result is true while any internal topic is still behind.
 
         Call this method only while this worker owns all partitions, and no records are left to
         read.
@@ -478,9 +500,10 @@ class TaskWatermarks(EpochListener):
                 task.pending = task.pending.with_tables_capped(watermark_ms, task.read)
 
     def due_time_range(self, *tasks: Task) -> DueTimeRange | None:
-        """Return the earliest and latest due time of these tasks' timers and windows, or None.
+        """Return when the first and the last timer or window of these tasks is due.
 
-        A timer or window is considered only if it has a callback or emits output.
+        Only timers and windows that run a callback or emit output count. Return None if there
+        are none.
         """
         # Ignore entries that begin after this limit, because their timestamps must be wrong.
         limit_ms = self.wall_ms() + self._context.settings.clock_ahead_ms
@@ -526,9 +549,10 @@ class TaskWatermarks(EpochListener):
         )
 
     def _has_due_entries(self) -> bool:
-        """Return whether any window or timer in the state stores is due at the new watermarks.
+        """Return whether a stored window or timer is due at the uncommitted watermarks.
 
-        Uncommitted writes are not checked, because they cause a commit anyway.
+        If so, a commit is needed to close the window or fire the timer. Uncommitted writes
+        are not checked, because they cause a commit anyway.
         """
         for task in self.tasks_with_pending_watermarks():
             for table, part in self.event_time_tables(task):
@@ -539,7 +563,12 @@ class TaskWatermarks(EpochListener):
         return False
 
     def _track_source_watermark_advance(self) -> None:
-        """Set ``_has_moved`` if a topic that feeds an internal topic has a new watermark."""
+        """Set ``_has_moved`` if this transaction advances the watermark of a source topic.
+
+        A source topic is a topic that feeds an internal topic, such as a repartition topic. The
+        readers of the internal topic learn of the new watermark only through a commit.
+        ``_has_moved`` makes that commit happen sooner.
+        """
         causes = [each.topics for each in self._graph.find_internal_topic_sources().values()]
         source_topics = set[str]().union(*self._graph.origins.values(), *causes)
         if source_topics and not self._has_moved:
@@ -554,8 +583,11 @@ class TaskWatermarks(EpochListener):
     def _is_idle_commit_due(self, now_ms: int, limit_ms: int) -> bool:
         """Return whether to commit just to save the watermarks, although no records arrived.
 
-        A restart loses an idle partition's uncommitted watermark advance. Without these commits, a
-        worker that restarts every hour would never close a two-hour window.
+        An idle partition's watermark advances with the wall clock, but a restart loses any
+        advance that was not committed. Without these commits, an idle worker that restarts
+        every hour would never close a two-hour window.
+
+        Windows that begin after ``limit_ms`` are no reason to commit.
         """
         if now_ms - self._committed_ms < (
             self.propagation_interval_ms if self._has_moved else _IDLE_COMMIT_INTERVAL_MS
@@ -608,9 +640,10 @@ class TaskWatermarks(EpochListener):
                 part.set_watermark(self._table_watermark_ms(table, task, task.watermarks))
 
     def _adopt_pending_watermarks(self) -> None:
-        """Make the watermarks that the last transaction computed the current watermarks.
+        """Replace the current watermarks with those that the last transaction computed.
 
-        An empty transaction is not committed, but its watermarks are still valid.
+        This also happens after an empty transaction. Such a transaction is never committed, but
+        the watermarks that it computed are valid.
         """
         for part, watermark_ms in self._searched:
             part.mark_nothing_due(watermark_ms)

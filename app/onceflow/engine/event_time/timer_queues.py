@@ -1,11 +1,15 @@
 """Priority queues that order a table partition's timers, sessions and windows by due time.
 
-The `punctuation` module uses these queues to run callbacks between records. A queue lasts for one
-epoch (the work of one Kafka transaction), during which the state store does not change.
+The `punctuation` module uses these queues to run callbacks between records. A queue lasts
+for one epoch (the work of one Kafka transaction). The state store does not change during
+that time, because the epoch's writes are not committed yet.
 
-A queue merges the stored entries with the entries that the epoch writes. It reads the stored
-entries in order, and only a little beyond the watermark. Popping an entry deletes the entry from
-the table like any other deletion, so the commit needs no special handling.
+A queue therefore merges two sources: the entries in the store, and the entries that the
+epoch writes. The stored entries are read in order of due time, and only a little beyond
+the watermark.
+
+Popping an entry also deletes it from the table. That is an ordinary deletion, so the
+commit needs no special handling.
 """
 
 from __future__ import annotations
@@ -39,8 +43,9 @@ each scan, so a backlog needs few scans.
 class DueTimeQueue(ABC):
     """A heap of one table partition's timers, sessions or windows, by due time and then key.
 
-    A heap item may be outdated, so it is checked against the table when it reaches the top. No
-    table entry fires late: each has a heap item whose time is at most the entry's due time.
+    An entry may be changed or deleted after its item was pushed. So each item is checked against
+    the table when it reaches the top of the heap. An outdated item never makes an entry fire late,
+    because the entry always has an item at or before its due time.
     """
 
     def __init__(self, part: TablePartition) -> None:
@@ -73,7 +78,10 @@ class DueTimeQueue(ABC):
                 self._load_stored_entries(watermark_ms)
 
     def pop(self) -> WindowOrTimerCallbackArgs:
-        """Delete the entry that `first_due_ms` found, and return its callback's arguments."""
+        """Delete the first due window or timer, and return the arguments for its callback.
+
+        Call this only after `first_due_ms` has returned a time.
+        """
         return self._delete_entry(heappop(self._heap)[1])
 
     def _push_at_due_time(self, key: bytes) -> None:

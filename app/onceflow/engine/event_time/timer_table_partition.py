@@ -105,21 +105,26 @@ class TimerOrSessionCodec:
         return to_changelog_keys(store_keys)
 
     def decode_key(self, store_key: bytes, row: bytes = b"") -> Any:
-        """Decode a store key into the key that the agent passed."""
+        """Decode a store key into the table key, as the application's code uses it."""
         return self._key_of_text(to_main_row_key(store_key)[BOUNDS_BYTES:], row)
 
 
 class TimerOrSessionPartition(TablePartition):
-    """The timers or sessions of one partition, with their timer index.
+    """One partition of a table that stores timers or session windows.
+
+    Besides its rows, the partition has a *timer index*. The index lists the rows by time,
+    so that due timers and sessions are found quickly.
 
     Fields:
         codec: encodes the rows and the values within them.
-        index_changes: this epoch's changes to the timer index, by store key; None deletes an entry.
-        watermark_ms: the watermark that currently decides which writes are late; None if unknown.
-        closing_ms: the watermark up to which the epoch fires timers and closes sessions; None until
-            closing starts.
-        changed: the store keys of the rows written since `take_changed_row_keys`; None while
-            tracking is off.
+        index_changes: the current transaction's changes to the timer index, by store key.
+            A value of None deletes the index entry.
+        watermark_ms: the watermark that currently decides which writes are late; None if
+            unknown.
+        closing_ms: the watermark up to which the current transaction fires timers and
+            closes sessions; None until the transaction starts to do so.
+        changed: the store keys of the rows written since the last call of
+            `take_changed_row_keys`; None while writes are not tracked.
     """
 
     __slots__ = ("changed", "closing_ms", "index_changes", "watermark_ms")
@@ -148,7 +153,7 @@ class TimerOrSessionPartition(TablePartition):
 
     @abstractmethod
     def build_callback_arguments(self, key: Any, span: TimerOrSession) -> WindowOrTimerCallbackArgs:
-        """Return the callback's arguments for a timer or session."""
+        """Return the arguments for the callback of a due timer or a closing session."""
 
     @abstractmethod
     def to_table_item(self, key: Any, span: TimerOrSession) -> tuple[Any, Any]:
@@ -182,7 +187,8 @@ class TimerOrSessionPartition(TablePartition):
     def read_all_timers_or_sessions(self, cell: TableCacheEntry) -> tuple[TimerOrSession, ...]:
         """Return the timer of a key, or all sessions of the key.
 
-        ``cell`` is the cache entry of the key's main row.
+        A key with many sessions is stored in several rows. ``cell`` is the cache entry of its
+        main row, which holds the newest sessions.
         """
         return self.read_row_timers_or_sessions(cell)
 
@@ -193,17 +199,18 @@ class TimerOrSessionPartition(TablePartition):
         pages: tuple[int, ...] | None = None,
         grown_bytes: int | None = None,
     ) -> None:
-        """Replace the timer or the sessions in a stored row.
+        """Replace the timer or the sessions that are stored in a key's row.
 
-        The row's entry in the timer index moves only if the row is now due earlier than before.
+        If the row becomes due earlier, its entry in the timer index is moved to the new time. If
+        the row becomes due later, the index entry stays where it is for now.
 
         Args:
             cell: the cache entry of the row.
             spans: the new timer or sessions. An empty tuple deletes the row.
-            pages: the additional rows that hold further sessions of the key. None keeps the current
-                list.
-            grown_bytes: the change in the total size of the values. None computes the change, which
-                is slow for many sessions.
+            pages: the end times of the additional rows that hold the key's older sessions. Only a
+                key with many sessions has such rows. None keeps the current end times.
+            grown_bytes: by how much the total size of the values changes. If None, the change is
+                computed, which is slow for many sessions.
         """
         timed = cell.value if cell.fresh else self.decode_cell(cell)
         if not spans:
@@ -223,7 +230,10 @@ class TimerOrSessionPartition(TablePartition):
         self._write_row(cell, TimerOrSessionRow(index_time_ms, spans, pages or ()), grown_bytes)
 
     def store_first_timer_or_session(self, key: Any, span: TimerOrSession) -> None:
-        """Store the first timer or session of a new key, without reading the store."""
+        """Store the timer or session of a key that has never had one.
+
+        The caller must be sure that the key is new, because the store is not read to check.
+        """
         store_key = self.codec.store_key(key)
         cell = self.by_store_key[store_key] = TableCacheEntry(store_key, None)
         self._write_row(cell, TimerOrSessionRow(span.last_ms + self.close_delay_ms, (span,)))
@@ -248,7 +258,12 @@ class TimerOrSessionPartition(TablePartition):
             self.changed.append(cell.store_key)
 
     def take_changed_row_keys(self) -> Iterable[bytes]:
-        """Return the keys of the rows that were written since the last call, each once."""
+        """Return the store keys of the rows written since the last call, without duplicates.
+
+        A callback may set timers or change sessions. The caller uses these keys to queue the
+        changed rows at their new due times. The result is empty while tracking is off, that is,
+        while ``changed`` is None.
+        """
         changed = self.changed
         if not changed:
             return ()
@@ -256,7 +271,10 @@ class TimerOrSessionPartition(TablePartition):
         return dict.fromkeys(changed)
 
     def pop_first_timer_or_session(self, cell: TableCacheEntry) -> TimerOrSession:
-        """Delete and return the timer or the earliest session of a row."""
+        """Remove and return a key's timer, or its earliest session.
+
+        ``cell`` is the cached row that holds the key's timer or sessions. It must not be empty.
+        """
         spans = self.read_row_timers_or_sessions(cell)
         self.store_timers_or_sessions(cell, spans[1:], grown_bytes=-len(spans[0].row or b""))
         return spans[0]
@@ -264,7 +282,11 @@ class TimerOrSessionPartition(TablePartition):
     # -- reads of the table --
 
     def to_row_key(self, key: Any) -> Any:
-        """Convert a table key to the key of the row that stores its value."""
+        """Return the key under which the value for ``key`` is stored.
+
+        This is ``key`` itself. Session tables override this method, because their keys are
+        ``(key, window)`` pairs, and all sessions of a key are stored together.
+        """
         return key
 
     def get_value(self, key: Any) -> Any:
@@ -309,7 +331,9 @@ class TimerOrSessionPartition(TablePartition):
     def get_due_ms(self, row_key: bytes) -> int | None:
         """Return when a row's timer or earliest session is due; None if there is no such row.
 
-        The result is never earlier than the row's time in the timer index.
+        If the timer index lists the row under a later time, return that time instead. This can
+        happen after the grace period was shortened: the shorter period applies to a row only once
+        the row gets a new index entry.
         """
         cell = self.find_cache_entry_by_store_key(row_key)
         timed = cell.value if cell.fresh else self.decode_cell(cell)
@@ -320,7 +344,7 @@ class TimerOrSessionPartition(TablePartition):
         return due_ms if due_ms > timed.index_time_ms else timed.index_time_ms  # noqa: FURB136 - `max` is slower
 
     def postpone_index_entry(self, row_key: bytes) -> None:
-        """Move a row's entry in the timer index to the row's due time, if that is later.
+        """Update a row's entry in the timer index, if the row is now due later than indexed.
 
         For example, a session becomes due later when a record extends it.
         """
@@ -332,14 +356,15 @@ class TimerOrSessionPartition(TablePartition):
                 self._write_row(cell, TimerOrSessionRow(due_ms, timed.spans, timed.pages), 0)
 
     def first_index_time_ms(self) -> int | None:
-        """Return the time of the earliest stored index entry, or None."""
+        """Return the earliest time in the stored timer index, or None if the index is empty."""
         found = self.store.scan_keys(self.codec.name, self.expiry.floor or None, ROWS_FROM)
         return next((split_timer_index_key(key)[0] for key in found), None)
 
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
-        """Return the first and last due time of the stored timers or sessions, or None.
+        """Return the earliest and latest due time of the stored timers or sessions.
 
-        Entries that stem from records later than ``timestamp_ms`` are ignored.
+        Entries that are due after ``timestamp_ms + reach_ms`` are ignored, because they are taken
+        to come from records later than ``timestamp_ms``. Return None if no entry is left.
         """
         timestamp_ms += self.reach_ms
         first_ms = self.first_index_time_ms()
@@ -393,8 +418,8 @@ class DueTimersOrSessions(DueEntryCollector):
     def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
         """Yield (time, row key) for each due entry of the timer index.
 
-        The time in the index may be earlier than the row's actual due time. `finish` later corrects
-        such times in the index.
+        The index may list a row too early, for example after a record has extended a session.
+        The yielded rows are therefore remembered, so that `finish` can correct their times.
         """
         for entry in self.index_entries:
             if entry[1] != MORE_DUE_KEY:
@@ -422,9 +447,9 @@ class DueTimersOrSessions(DueEntryCollector):
         return self.part.get_due_ms(row_key)
 
     def pop_due(self, row_key: bytes) -> WindowOrTimerCallbackArgs | None:
-        """Delete a key's timer or earliest session, and return its callback's arguments.
+        """Remove a key's due timer or earliest session, so that its callback can be called.
 
-        Return None if the table has no callback.
+        Return the arguments for that callback, or None if the table has no callback.
         """
         part = self.part
         cell = part.find_cache_entry_by_store_key(row_key)
@@ -445,10 +470,11 @@ class DueTimersOrSessions(DueEntryCollector):
         self.part.closing_ms = min(watermark_ms, self.watermark_ms)
 
     def finish(self, *, is_left: bool) -> None:
-        """Update the timer index after the epoch's callbacks have run.
+        """Update the timer index after the callbacks of this transaction have run.
 
-        An index entry that was earlier than its row's actual due time is moved to that time. Due
-        entries that were not handled remain for the next epoch.
+        The index may list a row too early, for example after a record has extended a session.
+        Each such entry that this transaction has read is moved to the row's real due time. Due
+        entries that were not handled stay in the index for the next transaction.
         """
         del is_left
         for row_key in self._visited_keys:

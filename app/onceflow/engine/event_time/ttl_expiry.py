@@ -42,8 +42,12 @@ rate.
 def _scan_due_entries(part: TtlPartition, watermark_ms: int) -> tuple[list[bytes], list[bytes]]:
     """Scan the TTL index for the table entries that may have expired at a watermark.
 
-    One stored index entry packs several index keys. Return two lists: the store keys of the scanned
-    entries, and the unpacked index keys.
+    An index key consists of a time and the store key of a table entry. One RocksDB entry of
+    the index can hold a block of several index keys. The scan has a size limit, which grows
+    with the number of entries that the transaction has changed.
+
+    Returns:
+        The keys of the RocksDB entries that were read, and the index keys that they hold.
     """
     extra = _SCANNED_PER_WRITE * len(part.dirty)
     return part.expiry.scan_ttl_index(part.horizon_key(watermark_ms), extra)
@@ -90,10 +94,13 @@ def _finish_index_range(
     deleted_keys: Collection[bytes],
     watermark_ms: int,
 ) -> None:
-    """Schedule the removal of scanned TTL index entries, and re-index rows that still exist.
+    """Update the TTL index after a range of it was scanned for expired rows.
 
-    A row has no write time if it was written before the table had a TTL. The TTL of such a row
-    starts at ``watermark_ms``.
+    The scanned index entries are scheduled for removal. Some of their rows may not have
+    expired, for example because they were written again. These rows get new index entries.
+
+    A row has no write time if it was written before the table had a TTL. The TTL of such a
+    row starts at ``watermark_ms``.
 
     Args:
         part: The table partition.
@@ -146,9 +153,10 @@ class DueTtlEntries(DueEntryCollector):
         super().__init__(table, part, watermark_ms)
 
     def read_due_rows(self) -> dict[bytes, bytes]:
-        """Read the due keys from the stored TTL index, up to the limit per transaction.
+        """Read the keys that the stored TTL index lists as due at the watermark.
 
-        The keys are returned as a dict whose values are all ``b""``.
+        At most one transaction's limit of keys is read. The base class expects a dict of rows, so
+        each key is mapped to the placeholder ``b""``.
         """
         return dict.fromkeys(_scan_due_entries(self.part, self.watermark_ms)[0], b"")
 
@@ -158,12 +166,20 @@ class DueTtlEntries(DueEntryCollector):
         return written_ms + self.part.ttl_ms, row_key
 
     def due_index_keys(self) -> set[bytes]:
-        """Return the TTL index keys that are due, including this transaction's new keys."""
+        """Return the TTL index keys that are old enough for their rows to have expired.
+
+        Rows that the current transaction created are included, although their index keys are
+        not stored yet.
+        """
         created = (each for each in self.part.build_new_index_keys() if each < self.horizon)
         return {*self.stored, *created}
 
     def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
-        """Yield the due entries of the TTL index, and remember the last entry for `finish`."""
+        """Yield the due entries of the TTL index, earliest first.
+
+        The caller may stop early if the transaction runs out of time. The last yielded entry is
+        therefore remembered, so that `finish` knows where the next transaction must continue.
+        """
         for entry in self.index_entries:
             if entry[1] != MORE_DUE_KEY:
                 self._last_visited = entry
@@ -180,7 +196,11 @@ class DueTtlEntries(DueEntryCollector):
         return _pop_entry(self.part, row_key)
 
     def requeue_written_rows(self, watermark_ms: int) -> None:
-        """Queue the entries that a callback created, if they expire after this watermark."""
+        """Add the table entries that a callback has just created to the expiry queue.
+
+        An entry that is already expired at ``watermark_ms`` is not queued. It is left for the
+        next transaction.
+        """
         created = self.part.unindexed
         for cell in created[self._seen :]:
             if (self.part.get_due_ms(cell.store_key) or watermark_ms) > watermark_ms:
@@ -193,7 +213,9 @@ class DueTtlEntries(DueEntryCollector):
     def finish(self, *, is_left: bool) -> None:
         """Update the TTL index after the ``on_expire`` callbacks of this transaction have run.
 
-        The next transaction continues at the first index entry that was not visited.
+        A transaction may not get through all the index entries that are due. The entries that it
+        visited are scheduled for removal, and their rows are indexed again if they still exist.
+        The next transaction continues at the first entry that was not visited.
         """
         del is_left
         part, last = self.part, self._last_visited
@@ -219,8 +241,9 @@ class TtlQueue(DueTimeQueue):
     def first_due_ms(self, watermark_ms: int) -> int | None:
         """Return the expiry time of the next expired entry, or None if no entry has expired.
 
-        An expired entry may have been overwritten before its ``on_expire`` callback ran. Such an
-        entry comes first, whatever the watermark is.
+        A key may be written again after its entry has expired, but before ``on_expire`` was
+        called for that entry. The call is then still due. Such overwritten entries come first,
+        regardless of ``watermark_ms``.
         """
         overwritten = self.part.overwritten
         return overwritten[0].timestamp_ms if overwritten else super().first_due_ms(watermark_ms)

@@ -1,14 +1,21 @@
 """One partition of a table whose entries expire: ``app.Table(..., ttl=...)``.
 
-Whether an entry is readable depends only on its write time and on the reader's time. It does not
-depend on whether the entry was deleted yet, and so not on when epochs end. The reader's time is:
+An entry is hidden from reads as soon as it expires, and is deleted later. So the result
+of a read does not depend on when deletions run, or on when transactions end.
 
-- for a record, its timestamp or the stream time of its input partition, whichever is later;
-- for a window or timer callback, the time at which it became due;
-- outside of records, the committed watermark.
+To decide whether an entry has expired, a read compares the entry's write time with the
+current time. The current time is:
 
-Entries are deleted by the table's watermark, which is never ahead of these times. `ttl_expiry`
-finds the entries to delete. With ``ttl_clock="wall"``, the wall clock replaces all of these times.
+- for a record, its timestamp or the stream time of its input partition, whichever is
+  later;
+- for a window or timer callback, the time at which the callback became due;
+- anywhere else, the committed watermark.
+
+An entry is deleted once it has expired according to the table's watermark. That watermark
+is never ahead of the times above, so no readable entry is deleted. `ttl_expiry` finds the
+entries to delete.
+
+With ``ttl_clock="wall"``, the wall clock replaces all of these times.
 """
 
 from __future__ import annotations
@@ -62,18 +69,22 @@ Every JSON codec encodes such an integer as plain digits.
 class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
     """One partition of a table whose entries expire ``ttl_ms`` after their last write.
 
-    The write time is appended to each stored row. A separate TTL index lists the rows by time, so
-    that expired rows are found quickly.
+    The write time is appended to each stored row. A separate TTL index lists the rows by
+    time, so that expired rows are found quickly. Rewriting a row does not update the
+    index. So a scan of the index may find rows that have not expired yet, and must list
+    those rows again under a later time.
 
     Fields:
         ttl_ms: the lifetime of an entry after its last write.
         watermark_ms: the table's watermark; None if it is unknown.
-        unindexed: the entries that this transaction created, which still need an index entry.
-        purged_keys: the store keys of expired rows that this transaction deletes without loading
-            them into the cache.
-        handled_range: the range ``[start, stop)`` of index keys that this transaction has scanned
-            and will remove, if any.
-        postponed: the new index keys of rows that were scanned but still exist.
+        unindexed: the table entries that this transaction created, which are not in the
+            index yet.
+        purged_keys: the store keys of expired rows that this transaction deletes without
+            loading them into the cache.
+        handled_range: the range ``[start, stop)`` of index keys that this transaction has
+            scanned, if any. The range is removed from the index after the commit.
+        postponed: the index keys to add after the commit, for the scanned rows that have
+            not expired yet.
     """
 
     __slots__ = (
@@ -133,11 +144,15 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         return self._watermarks.wall_ms() if self._is_wall_clock else self.watermark_ms
 
     def get_reader_time_ms(self) -> int | None:
-        """Return the time that counts as "now" when the caller checks an entry's TTL.
+        """Return the time that counts as "now" when deciding whether an entry has expired.
 
-        For an agent, this is the record's event time or the stream time, whichever is later. For a
-        window or timer callback, it is the due time. For other callers, and with
-        ``ttl_clock="wall"``, it is `committed_time_ms`.
+        With ``ttl_clock="wall"``, this is always `committed_time_ms`. Otherwise it depends on
+        the code that reads the table:
+
+        - In an agent, it is the latest of the record's event time, the stream time and the
+          table's watermark.
+        - In a window or timer callback, it is the time at which the callback was due.
+        - Anywhere else, it is `committed_time_ms`.
         """
         reference = get_current_ref(None)
         record: Any = None if reference is None else reference()
@@ -161,7 +176,9 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
     def _is_expired_for_read(self, store_key: bytes, row: bytes) -> bool:
         """Return whether a row has expired, so that a read must treat the row as missing.
 
-        With ``ttl_clock="wall"``, the answer is remembered for `_is_expired_for_write`.
+        With ``ttl_clock="wall"``, a row can expire between an agent's read and its write for the
+        same record. This method therefore remembers that the read found the row unexpired, so
+        that `_is_expired_for_write` gives the same answer.
         """
         is_expired = self._is_expired(row)
         if self._is_wall_clock and (record := current_record()) is not None:
@@ -179,10 +196,14 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         return self._is_expired(row)
 
     def _get_write_time_ms(self, record: Any) -> int:
-        """Return the time at which the TTL starts for an entry that ``record`` writes.
+        """Return the time at which an entry's TTL starts, if it is written during ``record``.
+
+        For a TTL in event time, this is normally the record's event time. Otherwise it is
+        the wall-clock time.
 
         Raises:
-            ConfigError: the agent received several records together, so the time is ambiguous.
+            ConfigError: the TTL is in event time, and the agent reads with ``take()`` or
+                ``batches()``. The write then belongs to several records with different times.
         """
         if self._is_wall_clock or record.__class__ is not RecordEvent:
             return self._watermarks.wall_ms()
@@ -290,9 +311,10 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
             self.changed_bytes += len(row) + len(cell.store_key)
 
     def start_ttl(self, cell: TableCacheEntry, time_ms: int) -> None:
-        """Give a write time to an entry that was written before the table had a TTL.
+        """Start the TTL of an entry that was written before the table had a TTL.
 
-        Call this only at the end of a transaction, when no savepoint can roll back writes.
+        Such an entry has no write time, so ``time_ms`` becomes its write time. Call this only
+        at the end of a transaction, when no savepoint can roll back writes.
         """
         cell.row = (cell.row or b"") + encode_write_time(time_ms)
         self.unindexed.append(cell)
@@ -303,26 +325,34 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
     # -- the index --
 
     def horizon_key(self, watermark_ms: int | None) -> bytes:
-        """Return the key at which a scan of the TTL index stops.
+        """Return the key at which a scan of the TTL index for expired entries stops.
 
-        Every lower index key is due at ``watermark_ms``.
+        All lower index keys have write times that have expired at ``watermark_ms``. If the
+        watermark is None, the result is ``b""``, so the scan finds nothing.
         """
         return b"" if watermark_ms is None else index_end_key(watermark_ms - self.ttl_ms)
 
     def has_pending_rows(self, timestamp_ms: int) -> bool:
-        """Return whether the TTL index has any entries, which means that expiry work remains."""
+        """Return whether any entry is still waiting to expire, however far in the future.
+
+        ``timestamp_ms`` is ignored.
+        """
         del timestamp_ms
         return self.expiry.has_rows_before(INDEX_END)
 
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
-        """Always return None, so that TTL entries are not forced to expire at the end of input.
+        """Return None, so that the end of the input does not make TTL entries expire.
 
-        A bounded run (``--until-end``) uses this range to advance event time after the last record.
+        After its last record, a bounded run (``--until-end``) advances event time to fire
+        the remaining windows and timers. It calls this method to find out how far to advance.
         """
         del timestamp_ms
 
     def build_new_index_keys(self) -> list[bytes]:
-        """Return the index keys of the entries that this epoch has created so far."""
+        """Return the TTL index keys for the table entries that this transaction has created.
+
+        An index key is the entry's write time, followed by the entry's store key.
+        """
         start, stop = -WRITE_TIME_BYTES, TIME_DIGITS - WRITE_TIME_BYTES
         # After a rollback to a savepoint, a listed entry may have no write time again. Such an
         # entry is in the index already.
@@ -336,16 +366,20 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
 
     @property
     def is_dirty(self) -> bool:
-        """Whether the current transaction changed this partition, or expired entries remain."""
+        """Whether there are uncommitted changes, or expired entries left to delete."""
         return bool(self.dirty or self.handled_range or self.expiry.backlog)
 
     @property
     def has_rows(self) -> bool:
-        """Whether the epoch has anything to write to the changelog."""
+        """Whether the current transaction has anything to write to the changelog."""
         return bool(self.dirty or self.purged_keys)
 
     def seal(self) -> PartitionRowChanges:
-        """Return the changed rows, the tombstones of expired rows, and the new index keys."""
+        """Return everything that the current transaction must write for this partition.
+
+        That is the changed entries, a tombstone for each expired entry, and the new keys of the
+        TTL index.
+        """
         rows = self.changed_rows()
         rows.store_keys += self.purged_keys
         rows.changelog_keys += self.purged_keys
@@ -354,9 +388,10 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         return rows
 
     def on_commit(self) -> None:
-        """After a commit, remove the TTL index entries that the transaction has scanned.
+        """After a commit, remove the TTL index entries that the transaction checked for expiry.
 
-        Rows that still exist get new index entries.
+        A checked row may not have expired, because it was rewritten in the meantime. Such a row
+        gets a new index entry with a later time.
         """
         kept, added = self.postponed, self._added_keys
         earliest = min(added)[:TIME_DIGITS] if added else INDEX_END
@@ -370,7 +405,10 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         super().on_commit()
 
     def clear_epoch_state(self) -> None:
-        """Reset the pending TTL index changes and deletions after a commit or abort."""
+        """Forget the ended transaction's TTL index changes and deletions of expired rows.
+
+        Call this after a commit or an abort.
+        """
         self.unindexed, self.purged_keys, self.postponed, self._added_keys = [], [], [], []
         self.handled_range = self._batch = None
 
@@ -378,9 +416,10 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
 class TtlCallbackPartition(TtlPartition, is_plain=True):
     """A partition of a TTL table that has an ``on_expire`` callback.
 
-    Callbacks wait for the watermark, but a record can be ahead of the watermark. So a record may
-    overwrite an expired entry before the entry's callback has run. ``overwritten`` then keeps the
-    old value until the callback runs, in the same transaction.
+    The callback runs when the watermark passes an entry's expiry time. A record can be ahead
+    of the watermark, so it may find an entry expired and overwrite it before the callback has
+    run. ``overwritten`` keeps the old value for the callback, which then runs in the same
+    transaction.
     """
 
     __slots__ = ("overwritten",)
@@ -417,7 +456,9 @@ class TtlCallbackPartition(TtlPartition, is_plain=True):
     def seal(self) -> PartitionRowChanges:
         """Return the changes to commit, as `TtlPartition.seal` does.
 
-        First check that ``on_expire`` has run for every expired entry that was overwritten.
+        A record may overwrite an expired entry before the entry's ``on_expire`` callback has
+        run. That callback must then run in the same transaction, so this method first checks
+        that no such callback is still pending (INV-TTL-2).
         """
         invariant(
             not self.overwritten,

@@ -1,7 +1,10 @@
 """Tracks watermarks across topics that the application both writes and reads.
 
-`decisions.event_time.watermark_propagation` has the rules. Kafka is polled about once a second for
-all such partitions together, and never if there are none.
+The watermark of such a topic, for example a repartition topic, depends on the watermarks of the
+upstream topics that feed it. `decisions.event_time.watermark_propagation` has the rules.
+
+This module fetches the upstream watermarks from Kafka about once a second, for all partitions
+together. It fetches nothing if the worker reads no such topic.
 """
 
 from __future__ import annotations
@@ -66,9 +69,17 @@ class UpstreamWatermarks:
         now_ms: int,
         age_ms: Callable[[int], int],
     ) -> None:
-        """Fetch the watermarks of the upstream topics that feed this worker's input partitions.
+        """Fetch the upstream watermarks for the internal topics that this worker reads.
 
-        Partitions that are assigned during the poll are not included.
+        An internal topic, such as a repartition topic, takes its watermark from the topics that
+        feed it. Their watermarks are read from the metadata of their committed offsets.
+
+        A partition that is assigned during this call is covered only by the next call.
+
+        Args:
+            watermarks: returns the current watermark of each of this worker's input partitions.
+            now_ms: the current processing time.
+            age_ms: returns how far an event time lies behind the wall clock.
         """
         filled = self._graph.origins.keys() | self._graph.find_internal_topic_sources().keys()
         if any(partition.topic in filled for partition in watermarks()):
@@ -183,9 +194,15 @@ class UpstreamWatermarks:
     def compute_event_time_progress(
         self, partition: Partition, position: int, age_ms: Callable[[int], int]
     ) -> Progress:
-        """Return the watermark that ``partition`` inherits from the topics that feed it.
+        """Return the event-time progress of a partition that the application itself writes.
 
-        The result applies at the offset ``position``.
+        An example is a partition of a repartition topic. It inherits its watermark from the
+        upstream topics.
+
+        Args:
+            partition: The partition.
+            position: The offset below which all of its records have been processed.
+            age_ms: A function that returns how far an event time lags behind the wall clock.
         """
         pending = self._inputs[partition].marks
         if pending is None:
@@ -201,10 +218,14 @@ class UpstreamWatermarks:
     ) -> int | None:
         """Return the highest watermark allowed for an input partition.
 
-        A limit applies only if the application also writes to the partition's topic.
+        If the application itself writes to the partition's topic, older records may still be on
+        their way from upstream partitions. The watermark must not overtake those records. There
+        is no limit for other topics, or once the upstream partitions have been idle for long
+        enough.
 
         Returns:
-            The limit: 0 while it is unknown, or None if there is no limit.
+            The limit, or None if there is no limit. It is 0 while the upstream watermark is
+            unknown.
         """
         causes = self._graph.find_internal_topic_sources().get(partition.topic)
         if causes is None:
@@ -225,7 +246,11 @@ class UpstreamWatermarks:
     ) -> WatermarkBlockingPartition | None:
         """Return the upstream partition that keeps the watermark of ``topic`` from advancing.
 
-        Return ``known`` if no upstream partitions are tracked for the topic.
+        If the application itself writes to ``topic``, the topic's watermark depends on the
+        partitions that feed it. Return None if none of those partitions holds it back.
+
+        ``known`` is the slowest partition of ``topic`` itself. It is returned if no upstream
+        partitions are tracked for the topic.
         """
         sources = self._sources.get(topic)
         return known if sources is None else sources.find_blocking_source()

@@ -94,7 +94,11 @@ class CallbackBatch(InFlightBatch):
         self._arguments = arguments
 
     def format_record_id(self, offset: int) -> str:
-        """Return a record id built from the table, partition, key and due time."""
+        """Return an id for the callback's synthetic record.
+
+        The record has no real offset, so ``offset`` is ignored. The id is built from the
+        table, partition, key and due time instead.
+        """
         del offset
         key = sha256(self._arguments.text).hexdigest()[:32]
         return (
@@ -105,16 +109,16 @@ class CallbackBatch(InFlightBatch):
 class FailedCallbackTracker(EpochListener):
     """Remembers failed window and timer callbacks, so that a retry can skip them.
 
-    The tracker is used with ``on_error="skip"``. If a callback fails after it has sent or written
-    something, the transaction is aborted and retried without that callback. All due callbacks run
-    before the abort, so that many failures cost only one retry.
+    With ``on_error="skip"``, a callback may fail after it has already sent or written
+    something. The transaction must then be aborted, and retried without that callback. The
+    other due callbacks still run before the abort, so that many failures cost only one retry.
 
     Fields:
-        has_new_failure: whether a callback failed in the current attempt. That attempt cannot be
-            committed.
-        ran_out_of_time: whether the last attempt ran out of time before all callbacks had run. The
-            retry then runs as few callbacks as possible, because more slow failures would abort it
-            again.
+        has_new_failure: whether a callback failed in the current attempt. That attempt cannot
+            be committed.
+        ran_out_of_time: whether the last attempt ran out of time before all callbacks had run.
+            The retry then runs as few callbacks as possible. Any further callback could also
+            be slow and fail, which would abort the retry too.
     """
 
     def __init__(self) -> None:
@@ -129,20 +133,23 @@ class FailedCallbackTracker(EpochListener):
 
     @property
     def has_skipped_callbacks(self) -> bool:
-        """Whether the current retry of the epoch has skipped a previously failed callback."""
+        """Whether this attempt has skipped a callback that failed in an aborted attempt."""
         return bool(self._skipped)
 
     def skip_if_failed_before(self, target: WindowOrTimerId) -> bool:
-        """Skip a callback that failed in an earlier attempt. Return True if it is skipped."""
+        """Return whether to skip a callback because it failed in an earlier attempt.
+
+        If so, record the skip, so that `on_commit` can forget the failure.
+        """
         if target not in self._failed:
             return False
         self._skipped.add(target)
         return True
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Forget the failed callbacks that the committed transaction skipped.
+        """After a commit, forget the failed callbacks that the transaction skipped.
 
-        Their windows and timers are now deleted.
+        The commit has deleted their windows and timers, so these callbacks cannot run again.
         """
         del ended
         self._failed -= self._skipped
@@ -150,7 +157,7 @@ class FailedCallbackTracker(EpochListener):
         self.ran_out_of_time = False
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Reset the per-attempt state for the retry."""
+        """Reset the state of the aborted attempt, but remember which callbacks to skip."""
         del ended
         self.has_new_failure = False
         self._skipped.clear()
@@ -198,7 +205,12 @@ class WindowAndTimerCallbackRunner:
     def _choose_partition_for_callback(
         self, table: StoredTable, part: TablePartition
     ) -> tuple[Partition, Any]:
-        """Return the input partition and topic object for a callback's synthetic input record."""
+        """Return the input partition, and its topic, that a callback is attributed to.
+
+        A window or timer callback has no input record, so the engine creates a synthetic record
+        for it. That record needs a partition. This method picks one of the input partitions of the
+        task that ``part`` belongs to.
+        """
         source = self._sources.get(part)
         if source is None:
             inputs = self.tasks[TaskId(table.partition_count, part.number)].partitions
@@ -221,7 +233,11 @@ class WindowAndTimerCallbackRunner:
         return self.skipped.ran_out_of_time or env.monotonic() > until_s
 
     def has_failed(self) -> bool:
-        """Return whether a callback failed, so that the epoch must be retried without it."""
+        """Return whether a failed callback requires the transaction to be aborted.
+
+        With ``on_error='skip'``, a failed callback may already have sent or written something.
+        Only an abort undoes that. The transaction is then retried without this call.
+        """
         self.skipped.ran_out_of_time = self.is_out_of_time
         return self.skipped.has_new_failure
 
@@ -245,8 +261,9 @@ class WindowAndTimerCallbackRunner:
     async def expire_overwritten_entries(self) -> None:
         """Run ``on_expire`` for expired entries that were overwritten in this transaction.
 
-        These calls cannot wait for a later transaction, because the old values are no longer
-        stored.
+        An agent may write a key whose entry has expired, before ``on_expire`` has run for that
+        entry. The old value then remains only in memory, so its callback cannot wait for a later
+        transaction.
         """
         while waiting := [
             (table, part)
@@ -343,7 +360,11 @@ async def _await_with_timeout(timeout_s: float, running: Coroutine[Any, Any, Non
 def _resume_coroutine(
     running: Coroutine[Any, Any, None], waited_for: Any
 ) -> Generator[Any, Any, None]:
-    """Drive a coroutine that has already started and is suspended on ``waited_for``."""
+    """Await the rest of a coroutine that was started manually with ``send(None)``.
+
+    ``waited_for`` is the result of that call, usually the future on which the coroutine is
+    suspended. It must be passed on to the event loop, which a plain ``await`` would not do.
+    """
     with suppress(StopIteration):
         while True:
             try:

@@ -1,25 +1,28 @@
 """Deletes due windows, timers and similar entries before a commit, and runs their callbacks.
 
 This applies to windows, sessions, timers, versioned tables and joins. A table's
-`TableKindBehavior.time_source` selects the clock that makes its entries due:
+`TableKindBehavior.time_source` selects one of three clocks that make its entries due:
 
-- The watermark of the table's *task* (one partition number across co-partitioned topics). It closes
-  windows permanently, even if no further record arrives. All tables of a task close in event-time
-  order. A callback's writes get the last timestamp of the callback's window, and can go into any
-  window that closes later. See `decisions.event_time.timer_firing_order`.
-- The newest record of the partition, for windows with ``expires=``. Reprocessing thus closes the
-  same windows. If a late record recreates such a window, the window is closed again.
-- The wall clock, for wall-clock timers. Like the transaction's records, these timers are handled
-  before the watermark closes anything.
+- The watermark of the table's *task* (one partition number across co-partitioned topics). The
+  watermark closes windows permanently, even if no further record arrives.
+- The time of the partition's newest record, for windows with ``expires=``. This clock depends only
+  on the input, so reprocessing closes the same windows. If a late record recreates a closed window,
+  the window is closed again.
+- The wall clock, for wall-clock timers. These timers fire before the watermark closes anything,
+  just as the transaction's records are processed first.
+
+The watermark closes the windows of all tables of a task in one event-time order. A window's
+callback may write to other tables. Such a write gets the last timestamp of the closing window, and
+can go into any window that closes later. See `decisions.event_time.timer_firing_order`.
 
 Each entry is deleted and passed to its callback in the same transaction, so an abort undoes both. A
 transaction closes a limited number of entries, and runs callbacks for a limited time. The remaining
 entries stay in the store, and come first in the next transactions.
 
 Each task normally uses its own watermark. The exception is the end of a bounded run
-(``--until-end``), when no records remain to hold the watermarks back. Event time then advances in
-all tasks together, and pauses whenever results must be processed first. See
-`decisions.event_time.end_of_input.WindowClosingTargetWatermark`.
+(``--until-end``), when all input has been read. Event time then advances in all tasks together. It
+advances in steps, so that the results of one window reach a downstream window before that window
+closes. See `decisions.event_time.end_of_input.WindowClosingTargetWatermark`.
 """
 
 from __future__ import annotations
@@ -87,8 +90,8 @@ def _purge_ttl_tables(
 ) -> None:
     """Delete the expired entries of the tables that have a TTL but no ``on_expire``.
 
-    A stream task is skipped while it still has window or timer callbacks to run, because those
-    callbacks may read the entries.
+    Window and timer callbacks may still read expired entries. So a table with an event-time
+    TTL is skipped in each task that has such callbacks left to run.
     """
     context, wall_ms = callbacks.context, watermarks.wall_ms()
     due: list[tuple[StoredTable, object, int | None]] = [
@@ -133,7 +136,8 @@ async def _close_due_entries_of_all_tasks(
 def get_wall_clock_timers(context: WorkerContext, state: EventTimeStateView) -> list[StoredTable]:
     """Return the tables whose timers or TTL use the wall clock instead of event time.
 
-    During a blue/green upgrade, the list is empty unless this application version is active.
+    In a blue/green upgrade, only the active version of the application fires such timers.
+    Any other version gets an empty list.
     """
     if context.upgrade.role.stage is not UpgradeStage.ACTIVE:
         return []
@@ -165,7 +169,8 @@ async def _close_expired_windows(
 ) -> list[_DueWindowAndTimerCloser]:
     """Close the expired windows of tables with ``expires=``.
 
-    The caller must call ``finish`` on each returned object after the transaction's last callback.
+    Return a closer for each table partition that had expired windows. After the transaction's
+    last callback has run, the caller must call ``finish`` on each closer.
     """
     found: list[_DueWindowAndTimerCloser] = []
     if callbacks.context.is_rescale_moving_state:
@@ -216,7 +221,11 @@ class _DueWindowAndTimerCloser:
         return any(each.index_entries for each in self._parts)
 
     async def close_next_due_entry(self, callbacks: WindowAndTimerCallbackRunner) -> bool:
-        """Delete the next due entry and run its callback. Return whether there was one."""
+        """Delete the next due window, timer or expired entry, and run its callback.
+
+        Return False if the queue has nothing left to close. The store may still hold due
+        entries that have not been loaded into the queue.
+        """
         if self.next_position is None:
             return False
         due_rows, store_key = (
@@ -255,9 +264,10 @@ class _DueWindowAndTimerCloser:
             each.requeue_written_rows(watermark_ms)
 
     async def close_all(self, callbacks: WindowAndTimerCallbackRunner, called_before: int) -> None:
-        """Close due windows and timers, up to the transaction's count and time limits.
+        """Close the due windows and timers, until the transaction's count or time limit is hit.
 
-        ``called_before`` is the value of ``callbacks.call_count`` when closing began.
+        ``called_before`` is the value that ``callbacks.call_count`` had when closing began. The
+        time limit applies only once the count is higher, so that at least one callback can run.
         """
         for _ in range(env.limit("due_rows", EXPIRED_ROWS_PER_EPOCH)):
             # The first callback ignores the time limit. All stream tasks share `called_before`, so
@@ -268,10 +278,9 @@ class _DueWindowAndTimerCloser:
                 break
 
     def set_overdue_timer_firing_time(self, watermark_ms: int) -> None:
-        """Set the event time at which overdue timers fire.
+        """Make overdue timers fire at ``watermark_ms``, instead of the transaction's watermark.
 
-        A timer is overdue if a callback schedules it in the past. By default, it fires at the
-        transaction's watermark.
+        A timer is overdue if a callback sets it for a time that has already passed.
         """
         for each in self._parts:
             each.set_overdue_timer_firing_time(watermark_ms)
@@ -283,8 +292,9 @@ class _DueWindowAndTimerCloser:
     ) -> bool:
         """Record how far windows and timers were closed, and return whether any are still due.
 
-        The optional function ``committed`` returns the watermark that will be committed for a
-        table. Pass it if closing may have used a different watermark.
+        At the end of a bounded run, a transaction may commit a lower watermark than it used for
+        closing. In that case, pass ``committed``: a function that takes a table, and returns the
+        watermark that will be committed for the table.
         """
         position = self.queue.peek_next()
         is_left = self._has_more_stored or position is not None
@@ -316,8 +326,9 @@ async def _close_due_entries_of_task(
 ) -> bool:
     """Close a stream task's due windows and timers, and return whether any remain due.
 
-    One transaction closes only a limited number; see `_DueWindowAndTimerCloser.close_all`.
-    ``called_before`` is the value of ``callbacks.call_count`` when closing began.
+    Some may remain, because one transaction runs only a limited number of callbacks; see
+    `_DueWindowAndTimerCloser.close_all`. Callbacks are counted toward that limit from
+    ``called_before``, an earlier value of ``callbacks.call_count``.
     """
     await due.close_all(callbacks, called_before)
     return due.finish(callbacks)
@@ -350,10 +361,10 @@ async def _close_entries_in_time_order(
     closing: WindowClosingTargetWatermark,
     callbacks: WindowAndTimerCallbackRunner,
 ) -> int:
-    """Close the due windows and timers of several stream tasks, earliest first.
+    """Close the due windows and fire the due timers of several tasks, earliest first.
 
-    Return the event time up to which they were closed. This may be earlier than the target
-    watermark ``closing``, because a transaction can do only limited work.
+    The goal is to reach the watermark in ``closing``, but one transaction can do only a
+    limited amount of work. Return the event time that was actually reached.
     """
     sender, called_before = callbacks.sender, callbacks.call_count
     queue = [(each.next_position, n) for n, each in enumerate(tasks) if each.next_position]

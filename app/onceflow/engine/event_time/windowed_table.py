@@ -61,15 +61,20 @@ _BOUNDS: Final = 2
 class WindowedCodec:
     """Encodes and decodes the keys and values of a windowed table.
 
-    A table key has the form ``(key, (start, end))``. Its store key begins with the window's bounds.
+    A table key has the form ``(key, (start, end))``. Its store key begins with the window's
+    bounds.
+
+    A stored row normally holds one value. In a sliding-window table, a row holds many values
+    and their timestamps, so the row needs its own encoding.
 
     Args:
         plain: the codec that the table would have without windows.
-        encode, decode: convert a stored row to and from bytes. They are needed only if a row holds
-            more than a single value.
+        encode, decode: convert a whole row to and from bytes. Omit them if a row holds one
+            value.
 
     Fields:
-        row_of, value_of: encode and decode a single value.
+        row_of: encodes a single value, even if a row holds several.
+        value_of: decodes a single value.
     """
 
     windowed = True
@@ -110,9 +115,11 @@ class WindowedCodec:
         return None if former is None else build_window_store_key(former, start_s, end_s)
 
     def key_type_hint(self, key: Any) -> bytes:
-        """Return the bytes that record a key's Python type, if JSON would lose that type.
+        """Return the type hint that is stored in front of a value to restore its key's type.
 
-        The result is empty for ``str`` and ``bytes`` keys.
+        ``key`` is a tuple that starts with the application's key. Keys are stored as JSON, which
+        loses some Python types. The hint is empty if the key can be decoded without one, as
+        ``str`` and ``bytes`` keys always can.
         """
         return b"" if key[0].__class__ in (str, bytes) else self._plain.key_type_hint(key[0])
 
@@ -182,10 +189,10 @@ class DueExpiredWindows(ClosedWindowCollector):
         return self.watermark_ms
 
     def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
-        """Iterate over the expired windows.
+        """Iterate over the expired windows whose ``on_window_close`` callback must run.
 
-        If the table has no ``on_window_close`` callback, delete the windows immediately and yield
-        nothing.
+        If the table has no such callback, this method deletes the expired windows itself and
+        yields nothing.
         """
         if self.table.closes_windows():
             return super().iter_index_entries()
@@ -197,7 +204,10 @@ class DueExpiredWindows(ClosedWindowCollector):
     def finish(self, *, is_left: bool) -> None:
         """Schedule the expired windows for deletion, and update the table's key index.
 
-        A key leaves the index (``key_index=True``) when its last window is deleted.
+        A table with ``key_index=True`` keeps an index of its keys. A key is removed from that
+        index when its last window is deleted.
+
+        ``is_left`` is true if some expired windows are left for the next transaction.
         """
         super().finish(is_left=is_left)
         index, part = self.table.key_index_table, self.part
@@ -217,16 +227,20 @@ class DueExpiredWindows(ClosedWindowCollector):
 
 
 class WindowSet(FaustWindowSet[Any, V]):
-    """The windows of one key. `table[key]` of a windowed table returns it.
+    """The windows of one key, as returned by `table[key]` on a windowed table.
 
-    Operators such as `+=` update the windows that contain the current record. Use `value` to read.
-    If several hopping windows contain a time, reads use the newest one. In a table with sliding
-    windows, reads use the window that ends at that time. In a table with session windows, they use
-    the session to which a record at that time would belong.
+    Operators such as `+=` update every window that contains the current record. A read,
+    such as `value`, uses a single window for the time that it looks up:
+
+    - With hopping windows, it uses the newest window that contains that time.
+    - With sliding windows, it uses the window that ends at that time.
+    - With session windows, it uses the session that a record at that time would belong to.
 
     Internal:
-        cell: the cell of the record's newest window, if `apply` changed it; see `current`.
-        panes: the partition's pane cache at that time. It is replaced when cells are evicted.
+        cell: the cache entry of the newest window that `apply` has changed, if any.
+            `current` reads it to save a lookup.
+        panes: the partition's ``panes`` cache when ``cell`` was set. The partition replaces
+            that cache when it evicts entries, which shows that ``cell`` may be stale.
     """
 
     cell: TableCacheEntry | None = None

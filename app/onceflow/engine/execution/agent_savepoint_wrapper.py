@@ -1,7 +1,8 @@
-"""Runs an agent instance (actor) so that a failed record can be rolled back.
+"""Wraps an agent instance (actor), so that a failed record's effects can be rolled back.
 
-The rollback uses savepoints; see `savepoints`. A savepoint is valid only until the actor next
-suspends.
+The effects are table writes and sends, and savepoints undo them; see `savepoints`. A
+savepoint is valid only until the actor suspends at an ``await``. The wrapper therefore
+drives the actor's coroutine itself, and discards the savepoints at each suspension.
 """
 
 from __future__ import annotations
@@ -22,9 +23,10 @@ if TYPE_CHECKING:
 def with_savepoints(
     actor: Awaitable[None], gate: RecordDeliveryGate, until_s: float
 ) -> Generator[Any, Any, None]:
-    """Run an actor so that the writes and sends of a failed record can be rolled back.
+    """Run an agent instance so that a failed record's writes and sends can be rolled back.
 
-    Savepoints are taken until ``until_s`` on the monotonic clock.
+    ``actor`` is the instance's coroutine. Once the monotonic clock passes ``until_s``, the
+    instance keeps running, but without savepoints.
     """
     steps: Any = actor.__await__()
     resume: Callable[[], Any] = partial(next, steps)
@@ -46,10 +48,11 @@ def with_savepoints(
 
 
 def _resume_with_savepoints(resume: Callable[[], Any], gate: RecordDeliveryGate) -> Any:
-    """Run an agent instance until it next suspends, taking savepoints before its writes.
+    """Run an agent instance until it next suspends, so that a failed record can be rolled back.
 
-    If the agent raises, the savepoints of its last record are kept for a rollback. Otherwise they
-    are discarded.
+    During this call, a savepoint is taken before a record's writes and sends. If the agent
+    raises, the savepoints of its last record are kept for the rollback. If the agent suspends,
+    they are discarded.
     """
     undo = gate.undo = RecordUndoLog()
     try:

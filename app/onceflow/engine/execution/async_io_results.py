@@ -70,10 +70,11 @@ class AsyncCallResult:
 
     @property
     def is_unrestorable(self) -> bool:
-        """Whether the agent has received the result, and no original copy could be kept.
+        """Whether the agent may have mutated the result, with no way to restore the original.
 
-        This happens if the result cannot be pickled. The agent may have mutated the result, so a
-        retry must repeat the async I/O call.
+        When the agent first receives a result, a pickled copy is kept in case the record is
+        reprocessed. A result that cannot be pickled has no such copy, so reprocessing must repeat
+        the async I/O call.
         """
         return self._pickled == b""
 

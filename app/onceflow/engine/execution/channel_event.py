@@ -39,10 +39,10 @@ class ChannelEvent(Event):
 
     @property
     def message(self) -> Message:
-        """Return Faust's message object.
+        """Return the Faust `Message` of this event.
 
-        If the event's epoch was aborted, the message has an invalid generation id, so that Faust
-        skips it.
+        If the event's transaction was aborted, the event must not be processed. The message then
+        gets an invalid generation id, which makes Faust skip it.
         """
         if self.abort_flag is not None and self.abort_flag.is_aborted:
             self._message.generation_id = _NO_GENERATION

@@ -106,9 +106,14 @@ class ReadProgress:
     def _update_lag(
         self, statistics: tuple[float, frozenset[Partition], dict[Partition, PartitionLagStats]]
     ) -> None:
-        """Update each partition's consumer lag and lag metrics from librdkafka's statistics.
+        """Update each partition's consumer lag and lag metrics from a librdkafka report.
 
-        The worker must already have received all records that were polled before the report.
+        The poll thread queues this call behind the records that it has already polled. The worker
+        must receive those records before it handles the report.
+
+        Args:
+            statistics: the monotonic time of the report, the partitions that the poll thread was
+                holding back, and the lag statistics of each partition.
         """
         (measured_s, held_back, behind), mine = statistics, self._inbox.machine.committed_offsets
         at_ms, update = wall_ms(), self._context.metrics.update

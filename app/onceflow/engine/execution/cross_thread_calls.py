@@ -132,9 +132,12 @@ class WorkerEventLoop:
     async def run(
         self, function: Callable[P, Awaitable[T]], *args: P.args, **options: P.kwargs
     ) -> T:
-        """Await a function on the worker's loop. Raises the same errors as `call`.
+        """From another event loop, run an async function on the worker's loop and await it.
 
-        If the result is a future, as for a send, the caller gets a future for its own loop.
+        Some functions, such as a send, return a future. The caller then gets an equivalent
+        future that it can await on its own loop.
+
+        Raises the same errors as `call`.
         """
         outcome = self._submit_call(partial(function, *args, **options), self._chain_call_future)
         relayed = _CallerLoopFuture(self, outcome)
@@ -154,10 +157,11 @@ class WorkerEventLoop:
             yield cast("T", value)
 
     def relay_future(self, function: Callable[[], asyncio.Future[T]]) -> asyncio.Future[T]:
-        """From another thread, call a function on the worker's loop and return its future.
+        """From another thread, call ``function`` on the worker's loop and return a future.
 
-        If the calling thread runs an event loop, the result is a future on that loop, which mirrors
-        the original future.
+        ``function`` returns a future of the worker's loop, which other loops cannot await. So if
+        the calling thread runs its own event loop, it gets a future of that loop, with the same
+        outcome. Otherwise it gets the original future.
         """
         try:
             asyncio.get_running_loop()
@@ -204,7 +208,8 @@ class WorkerEventLoop:
     def _complete_call_future(self, outcome: _CrossThreadFuture) -> None:
         """Pass the result or error of a cross-thread call to the future that the caller awaits.
 
-        If the call is unfinished or was cancelled, the future fails with `ApplicationEnded`.
+        A call has neither if it was cancelled, or if the worker stops before the call ends.
+        The future then fails with `ApplicationEnded`.
         """
         source = outcome.source
         if outcome.done() or not (outcome.running() or outcome.set_running_or_notify_cancel()):
@@ -233,10 +238,11 @@ def _start_call(
 
 
 class _CallerLoopFuture(asyncio.Future[Any]):
-    """An asyncio future on the caller's loop that mirrors a `_CrossThreadFuture`.
+    """Lets another thread await the result of a call that runs on the worker's event loop.
 
-    Any other event loop can await this future too. That is needed because ``async_to_sync`` and
-    ``asyncio.run`` create a new loop for each call.
+    This asyncio future belongs to the caller's event loop, and copies its result from a
+    `_CrossThreadFuture`. Unlike a normal future, it can also be awaited on any other loop. That
+    is needed because ``async_to_sync`` and ``asyncio.run`` create a new loop for each call.
     """
 
     def __init__(self, engine: WorkerEventLoop, outcome: _CrossThreadFuture) -> None:

@@ -95,7 +95,12 @@ class ExternalCallGuard:
         return is_repeating and self._context.settings.silent_calls is SilentCalls.REFUSE
 
     def apply_role(self) -> None:
-        """Start or stop blocking external calls, to match the application's current mode."""
+        """Start or stop blocking external calls, to match the application's current mode.
+
+        Calls are blocked while the application repeats work that is also done elsewhere, for
+        example as the standby of a blue/green upgrade or in a replay. The ``shadow_calls``
+        setting can turn the blocking off.
+        """
         if not self._should_block_calls:
             self.close()
         elif self._context.app not in _guards:
@@ -116,16 +121,20 @@ class ExternalCallGuard:
             _wrappers.remove()
 
     def is_idle(self, agent: str) -> bool:
-        """Return whether an agent gets no records while the application is in shadow mode.
+        """Return whether this version is in shadow mode, and gives ``agent`` no records.
 
-        Shadow mode is part of a blue/green upgrade; outside it, the result is False. An idle agent
-        cannot duplicate external calls, so it need not be guarded.
+        In a blue/green upgrade, a version in shadow mode runs only the agents that it needs to
+        build its tables. The other agents are idle. They cannot duplicate external calls, so they
+        need no guard.
         """
         upgrade = self._context.upgrade
         return upgrade.is_shadow and agent in upgrade.plan.idle_agents
 
     def check_call_allowed(self, agent: str, operation: str) -> None:
         """Stop the application and raise `ConfigError` if external calls are currently blocked.
+
+        Calls are blocked in shadow mode, in a replay and in an audit. In these modes, the records
+        have been processed before, so their calls would be duplicates.
 
         ``operation`` describes the call, such as "connect to db:5432". This method is thread-safe.
         """
@@ -160,7 +169,10 @@ class ExternalCallGuard:
 
 
 def find_unguardable_drivers() -> list[str]:
-    """Return the imported libraries whose external calls cannot be fully blocked."""
+    """Return the imported database drivers whose queries the guard cannot block.
+
+    These drivers, such as psycopg2, do their network I/O in C code.
+    """
     return sorted(OPAQUE_DRIVERS & sys.modules.keys())
 
 
@@ -205,10 +217,11 @@ The exemption covers the ``with`` block, and any tasks that are started in the b
 
 
 def _find_guarded_caller() -> _GuardedCaller | None:
-    """Return the agent behind the current external call, and the guard that checks it.
+    """Return which agent is making the current external call, and which guard checks it.
 
-    The guard (`ExternalCallGuard`) blocks such calls while an app reprocesses records. Return None
-    if the call is exempt, or does not belong to a record of a guarded app.
+    An `ExternalCallGuard` blocks external calls, such as HTTP requests, in shadow mode, a
+    replay or an audit. Return None if the call needs no check: it is exempt, or it is not
+    made for a record of an app that has a guard.
     """
     scope = _scope.get()
     if scope is _GuardExemption.EXEMPT:

@@ -1,8 +1,10 @@
 """Lists the I/O functions that `external_call_guard` patches to block external calls.
 
-The socket and subprocess functions cover all pure-Python libraries. Other libraries need their own
-entries if they do I/O in C code. The same holds if they do I/O in a background task or thread,
-where it cannot be traced to a record.
+Patching the socket and subprocess functions is enough for most libraries. A library needs its own
+entries in two cases:
+
+- It does I/O in C code, which bypasses those functions.
+- It does I/O in a background task or thread, where the guard cannot tell which record caused it.
 """
 
 from __future__ import annotations

@@ -47,9 +47,11 @@ class DeliveryWaitReason(Enum):
 class ArrivalTime(NamedTuple):
     """The time at which polled records reached the worker, on two clocks.
 
-    ``monotonic_s`` is in seconds, on the monotonic clock. ``process_ms`` is in milliseconds, on the
-    clock `TableWaitTracker.process_ms`. That clock measures how long records wait for tables to
-    catch up.
+    Fields:
+        process_ms: the time in milliseconds, from `TableWaitTracker.process_ms`. It is used to
+            limit how long the records wait for the tables named in ``after=`` to catch up.
+            The test driver replaces this clock with the test's time.
+        monotonic_s: the time in seconds, from the monotonic clock.
     """
 
     process_ms: int
@@ -89,11 +91,12 @@ class InputPartition:
         piece_records: the number of records in the next slice.
         slow: the size of the last slice that was slow to process, and its duration in seconds.
         retry: the backoff timer of a failed record; None while no record waits for a retry.
-        failed: maps (offset, agent) to the number of failures, for records that failed before they
-            sent or wrote anything.
+        failed: maps (offset, agent) to the number of failures. Only failures count in which the
+            agent had not yet sent or written anything for the record.
         fails_since_ms: the Unix time at which the next record to process first failed, or None.
         calls: maps each agent to its async I/O calls (``ahead=``).
-        is_held_by_sink: whether the partition is paused because a sink rejects its rows.
+        is_held_by_sink: whether the partition is paused because a sink rejects its rows, or
+            because its records keep failing.
         unfinished: the records that have arrived and are not yet committed.
         reached: the offset after the last record that arrived.
         lag: the number of records that the Kafka client has not delivered, and the age of the
@@ -106,7 +109,8 @@ class InputPartition:
         event_times: the event times of the current transaction's records, if the app uses event
             time.
         withheld_ms: the highest event time that has not been applied to the watermark yet. It is
-            held back until the worker knows whether the application itself writes to this topic.
+            held back until all agents that may repartition records have started. Before that, it
+            is unknown whether they write to this topic.
         marks: the watermarks of the upstream topics, if the application itself writes to this
             topic.
         materialized_ms: the highest event time that tables materialized from this partition have
@@ -114,8 +118,8 @@ class InputPartition:
         first_end: the partition's end offset when the tables began to be materialized from it.
         missed: earlier records with which newly declared tables are backfilled. They are kept until
             the backfill is committed.
-        moved: a measure of the progress of the work that this partition waits for. The stall check
-            compares it with the next measurement.
+        moved: the sum of the committed offsets of the partitions that this one waits for. While
+            the sum changes, the stall check does not count this partition as stalled.
     """
 
     partition: Partition

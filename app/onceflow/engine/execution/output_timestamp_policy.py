@@ -1,14 +1,16 @@
 """Decides whether an output record's event time can be used as its Kafka timestamp.
 
-Kafka counts retention from a record's timestamp, not from its arrival. Kafka also rejects
-timestamps that are far from its clock. So an event time that is too old, or too far in the future,
-is sent in a header. The record's timestamp is then the current time. An explicit ``timestamp=`` is
-normally kept. It moves to the header only if the application itself reads the topic and would
-otherwise lose the record.
+Kafka counts retention from a record's timestamp, not from its arrival, so it may delete a
+record with an old timestamp before anyone reads it. Kafka may also reject timestamps that
+are far from its clock. So an event time that is too old, or too far in the future, is
+sent in a header. The record's timestamp is then the current time.
 
-An application may send a record to a topic that feeds its own windows. Such a record inherits the
-event time of its input record. Otherwise the result of a window from last week would get today's
-time, and would advance the downstream windows to today.
+An explicit ``timestamp=`` is normally kept. It moves to the header only if the
+application itself reads the topic, and would otherwise lose the record or its event time.
+
+An application may send a record to a topic that feeds its own windows. Such a record
+inherits the event time of its input record. Without this rule, the result of a window
+from last week would get today's time, and would advance the downstream windows to today.
 """
 
 from __future__ import annotations
@@ -74,8 +76,9 @@ class OutputTimestampPolicy:
     """Decides whether an event time is sent as the Kafka timestamp or in a header.
 
     Fields:
-        inheriting_topics: the topics that the application both writes and reads into windows.
-            Records sent there without a timestamp inherit the event time of their input record.
+        inheriting_topics: the topics through which the application feeds its own windows. A
+            record that is sent to such a topic without a timestamp inherits the event time
+            of its input record.
         read: the topics that the application reads.
     """
 
@@ -88,7 +91,10 @@ class OutputTimestampPolicy:
     def needs_event_time_header(
         self, topic: str, age_ms: float, origin: OutputTimestampOrigin
     ) -> bool:
-        """Return whether a record's time must be sent in a header, not as its Kafka timestamp.
+        """Return whether an output record's time must go in a header instead of its timestamp.
+
+        Kafka rejects a timestamp that is too far from the broker's clock, and may soon delete a
+        record with an old timestamp. A header carries the time without these risks.
 
         Args:
             topic: The topic to which the record is sent.
@@ -109,10 +115,11 @@ class OutputTimestampPolicy:
         return age_ms > creator.oldest_ms[topic] and (not is_given or topic in self.read)
 
     def build_result_headers(self, topic: str, at_ms: int) -> Headers | None:
-        """Return the headers that carry an output record's event time, or None if none are needed.
+        """Return the headers for an output record whose event time is ``at_ms``, or None.
 
-        No headers are needed if ``at_ms`` can be sent as the Kafka timestamp. The call may log a
-        warning about the timestamp.
+        An event time is normally sent as the Kafka timestamp, and the result is then None.
+        If the time is unsuitable, for example too old for the topic, the result is a header
+        that carries the time instead. In both cases, the call may log a warning.
         """
         age_ms = env.time() * 1000 - at_ms
         if not self.needs_event_time_header(topic, age_ms, OutputTimestampOrigin.KAFKA):
@@ -122,10 +129,13 @@ class OutputTimestampPolicy:
         return [EventTimeHeader(at_ms).to_header(topic)]
 
     def warn_timestamp_replaced(self, topic: str, origin: OutputTimestampOrigin) -> None:
-        """Warn that a record's event time was sent in a header instead of as its timestamp.
+        """Warn, once per topic, that a record was sent with the current time as its timestamp.
 
-        The warning is logged once per topic. It is omitted if the program gave no timestamp and the
-        app reads the topic itself.
+        This happens when the record's event time does not suit the topic's retention or
+        timestamp limits. The event time is then sent in a header.
+
+        If the app reads the topic itself, the warning is logged only for a time that the
+        program passed as ``timestamp=``.
         """
         is_expected = origin is OutputTimestampOrigin.PROGRAM or topic not in self.read
         if is_expected and self._is_first_warning(topic, LogEvent.TIMESTAMP_REPLACED):
@@ -192,7 +202,10 @@ def parse_time_header(topic: str, headers: Headers | None) -> EventTimeHeader | 
 
 
 def strip_time_header(topic: str, headers: Iterable[tuple[str, bytes | None]]) -> Headers:
-    """Return the headers without the event time headers that apply to this topic."""
+    """Return ``headers`` without the event time headers that were written for ``topic``.
+
+    Each event time header names the topic to which it applies. Headers for other topics are kept.
+    """
     return [
         each for each in headers if each[0] != EVENT_TIME or not parse_time_header(topic, [each])
     ]
@@ -221,10 +234,12 @@ def get_header_or_kafka_times(
 def prepare_resend_time(
     topic: str, timestamp_ms: int | None, headers: Headers, oldest_ms: int | None
 ) -> tuple[int | None, Headers]:
-    """Return the timestamp and headers with which to resend a record to its original topic.
+    """Return the timestamp and headers for sending a record to its original topic again.
 
-    ``oldest_ms`` is the maximum timestamp age for the topic, from `TopicCreator.oldest_ms`. An
-    older timestamp is moved into the event time header, and the returned timestamp is None.
+    The record normally keeps its timestamp. But that timestamp may now be too old for the
+    topic: older than ``oldest_ms``, the maximum age from `TopicCreator.oldest_ms`. In that
+    case the returned timestamp is None, so the record gets the current time. The original
+    timestamp goes into an event time header, unless the record already has such a header.
     """
     if timestamp_ms is None or timestamp_ms < 0 or oldest_ms is None:
         return timestamp_ms, headers

@@ -1,13 +1,14 @@
 """Keeps several agents that read the same partition close to the same offset.
 
-A commit needs all readers of a partition to be at the same offset. If a fast agent were thousands
-of records ahead, the commit would wait for the slow agent to catch up. Polled records are therefore
-cut into slices (``InputPartition.piece``), each up to about one second of work for the slowest
-reader. The next slice is delivered when every reader has finished the previous slice.
-`RecordIntake` queues the records in the meantime.
+A commit needs all readers of a partition to be at the same offset. If a fast agent were
+thousands of records ahead, the commit would wait for the slow agent to catch up. Polled
+records are therefore cut into slices (``InputPartition.piece``). A slice is at most about one
+second of work for the slowest reader. The next slice is delivered when every reader has
+finished the previous slice. `RecordIntake` queues the records in the meantime.
 
-After a reader has had a failure, it gets each slice before the other readers. A failing record then
-has no effects in the other readers, so the transaction can commit without that record.
+A reader that has recently failed on a record gets each slice before the other readers. If it
+fails again, the others have not yet sent or written anything for the failing record. The
+transaction can then commit up to that record.
 """
 
 from __future__ import annotations
@@ -35,9 +36,11 @@ limited, because those agents have to wait.
 
 
 def prioritize_reader(reader: SubscriptionCursor) -> None:
-    """Let a reader get records before other readers do, because one of its records failed.
+    """Give a reader each record before the other readers get it, after it has had a failure.
 
-    The priority lasts for ``_PRIORITY_S`` seconds.
+    If another record fails in this reader, the other readers have not seen that record yet.
+    The transaction can then commit without it. The priority lasts for ``_PRIORITY_S``
+    seconds.
     """
     reader.first_until_s = max(reader.first_until_s, env.monotonic() + _PRIORITY_S)
 
@@ -45,9 +48,10 @@ def prioritize_reader(reader: SubscriptionCursor) -> None:
 def make_readers_wait_for_priority(
     partition: Partition, readers: Iterable[SubscriptionCursor]
 ) -> None:
-    """If one reader of a partition has priority, make the other readers wait for it.
+    """If one reader of a partition has priority, pause the other readers until it is done.
 
-    A reader gets priority, for example, after one of its records has failed.
+    A reader has priority for a while after its records have failed or were slow. It reads
+    the queued records first, so that a failing record has no effects in the other readers.
     """
     *others, first = sorted(readers, key=attrgetter("first_until_s"))
     if others and first.first_until_s > env.monotonic():
@@ -64,7 +68,10 @@ def make_readers_wait_for_priority(
 def let_other_readers_catch_up(
     reader: SubscriptionCursor, partition: Partition, others: Iterable[SubscriptionCursor]
 ) -> None:
-    """Wake the other readers of a partition, so that they catch up with a waiting reader."""
+    """Wake a partition's other readers, because ``reader`` must wait for them to catch up.
+
+    Readers that were paused to let ``reader`` go first are resumed.
+    """
     for each in reader.followers.pop(partition, ()):
         each.paused.discard(partition)
     for each in others:
@@ -82,11 +89,13 @@ def start_lockstep_slice(at: InputPartition, piece: RecordRun) -> None:
 
 
 def finish_lockstep_slice(at: InputPartition, run: RecordRun, last_s: float) -> bool:
-    """Mark ``run`` as read if it is the partition's current slice; return whether it was.
+    """End the partition's current slice, if ``run`` is that slice. Return whether it was.
 
-    A slice is a small batch that all agents must finish before they get more records. Its duration
-    sets the size of the next slice. ``last_s`` is when the agents last finished a slice in any
-    partition of the topic.
+    A slice is a small batch that all agents must finish before they get more records. The
+    time that it took determines the size of the next slice.
+
+    ``last_s`` is when the agents last finished a slice in any partition of the topic. Until
+    then, this slice was only waiting for its turn, so that time is not counted.
     """
     if at.piece is None or at.piece[0] is not run:
         return False
@@ -97,9 +106,13 @@ def finish_lockstep_slice(at: InputPartition, run: RecordRun, last_s: float) -> 
 
 
 def _adapt_slice_size_to_duration(at: InputPartition, records: int, seconds: float) -> None:
-    """Choose how many records the partition's agents get in their next batch (slice).
+    """Set the size of a partition's next slice, based on how long the last slice took.
 
-    The last slice had ``records`` records, and took ``seconds`` to process.
+    A slice is a small batch that all agents must finish before they get more records. The
+    last slice had ``records`` records, and took ``seconds`` to process.
+
+    Slices grow if they are fast, and shrink if they are slow. Slow slices also grow if their
+    duration hardly depends on their size, because smaller slices would not be faster.
     """
     if seconds > PIECE_S_LONG:
         before = at.slow
@@ -119,9 +132,11 @@ def _adapt_slice_size_to_duration(at: InputPartition, records: int, seconds: flo
 
 
 def shrink_lockstep_slices(inputs: Iterable[InputPartition]) -> None:
-    """Divide the batch (slice) size of these partitions by four.
+    """Divide by four the number of records that these partitions deliver at a time.
 
-    This is called when the agents did not finish their records in time for a commit.
+    Agents that share a partition receive its records in slices, and a commit waits for the
+    slowest agent to catch up. This function is called when that wait has timed out. Smaller
+    slices keep the agents closer together.
     """
     for at in inputs:
         if at.piece is not None:
@@ -129,10 +144,14 @@ def shrink_lockstep_slices(inputs: Iterable[InputPartition]) -> None:
 
 
 def _estimate_time_exponent(before: tuple[int, float], now: tuple[int, float]) -> float:
-    """Estimate how processing time grows with size, from two (records, seconds) samples.
+    """Estimate how an agent's processing time grows with the number of records in a slice.
 
-    1 means proportional to the number of records. 0 means constant, as for a bulk insert, so
-    smaller slices would only be slower.
+    ``before`` and ``now`` are two (records, seconds) measurements. The result is the exponent
+    in ``seconds ~ records ** exponent``:
+
+    - 1 means that twice as many records take twice as long.
+    - 0 means that every slice takes the same time, as with a bulk insert. Smaller slices would
+      then only lower the throughput.
     """
     size, taken = now[0] / before[0], now[1] / before[1]
     if size == 1:

@@ -1,25 +1,28 @@
 """Pauses stream readers between two records, so that a transaction can be committed.
 
-Each subscription has a `SubscriptionCursor`, which holds its read position. Before a commit, the
-`RecordDeliveryGate` *closes*: every cursor stops before its next record. If a reader lags behind
-another reader of the same partition, it first catches up. The transaction thus contains *all*
-effects of the records before the committed offset, and no effects of later records (INV-EPOCH-2,
-INV-EPOCH-3).
+A transaction must contain *all* effects of the records before the committed offset, and no
+effects of later records (INV-EPOCH-2, INV-EPOCH-3). So all readers of a partition must stop
+at the same offset.
 
-Example: a reader must stop in the middle of a batch of partition 0. Its next batch is from
-partition 1, where it lags behind another reader. The reader must put the first batch back in its
-queue (`SubscriptionCursor.requeue_if_at_commit_limit`). Otherwise the commit would wait forever.
+Each subscription has a `SubscriptionCursor`, which holds its read position. Before a commit,
+the `RecordDeliveryGate` *closes*, and every cursor stops before its next record. A reader
+that lags behind another reader of the same partition first catches up.
 
-The offsets to commit come from the cursors, not from Faust's acknowledgement of each message. That
-mechanism costs time per record, and has committed offsets beyond records that were still in
-progress (faust-streaming #606).
+To catch up, a reader may have to switch batches. Suppose that it stops in the middle of a
+batch from partition 0, but still lags in partition 1, whose batch is next in its queue. The
+reader then puts the unfinished batch back in the queue, and reads the batch from partition 1
+(`SubscriptionCursor.requeue_if_at_commit_limit`). Otherwise the commit would wait forever.
 
-A commit always waits for the records in progress, however long an agent awaits. So no record is
-being processed while callbacks run or a transaction commits (INV-EPOCH-9), and no record spans two
-transactions.
+A commit always waits for the records in progress, however long an agent awaits. So no record
+is being processed while callbacks run or a transaction commits (INV-EPOCH-9), and no record
+spans two transactions.
 
-The hot path costs one attribute read per record (``gate.closed``). This module runs only on the
-event loop. It must not depend on Kafka, tables or transactions.
+The offsets to commit come from the cursors, not from Faust's acknowledgement of each message.
+Faust's mechanism costs time per record, and has committed offsets beyond records that were
+still in progress (faust-streaming #606).
+
+The hot path costs one attribute read per record (``gate.closed``). This module runs only on
+the event loop. It must not depend on Kafka, tables or transactions.
 """
 
 from __future__ import annotations
@@ -56,7 +59,12 @@ _NO_LIMIT = 2**63 - 1
 
 @dataclass(slots=True, eq=False)
 class EpochAbortFlag:
-    """A flag that is set when a transaction aborts, so that its records will be reprocessed."""
+    """Records whether one transaction was aborted.
+
+    Each transaction gets a new flag. Work that outlives its transaction keeps the flag, and
+    can check it later. For example, a send for an aborted transaction is dropped, because
+    the input record will be reprocessed.
+    """
 
     is_aborted: bool = False
 
@@ -101,8 +109,9 @@ class ReaderWaitQueue:
 class BufferedTakeRecords:
     """The records of one partition that ``stream.take()`` has buffered for its next list.
 
-    For commits, buffered records count as unread. ``records`` holds (batch, index) pairs in offset
-    order. At the event loop time ``due_s``, the list is delivered even if it is not full.
+    The agent has not seen these records yet, so a commit treats them as unread. ``records``
+    holds (batch, index) pairs in offset order. ``due_s`` is the event loop time at which the
+    list is delivered even if it is not full.
 
     Invariant: a buffer in `SubscriptionCursor.collected` is never empty.
     """
@@ -128,28 +137,30 @@ class SubscriptionCursor:
         batches: the queued batches, in order of arrival.
         batch, index: the current batch and the index of its next record. The stream advances
             ``index`` *before* it delivers the record.
-        in_progress: the number of delivered records that are not finished. Invariant: it is 0 at
-            every commit.
-        done: maps each partition to the offset after its last finished batch, initially the start
-            offset. Invariant: the offset never decreases within one transaction attempt.
+        in_progress: the number of delivered records that are not finished. Invariant: it is 0
+            at every commit.
+        done: maps each partition to the offset after its last finished batch, initially the
+            start offset. Invariant: the offset never decreases within one transaction attempt.
         begun: maps each partly read batch in the queue to the index of its next record.
         collected: the records that each ``take()`` has buffered.
-        taken: maps each partition to the offset after the last record that ``take()`` delivered.
-            All earlier records must be committed in the same transaction.
-        owner: the name of the reading agent, which selects the ``on_error`` policy. It is "" for
-            streams outside agents.
+        taken: maps each partition to the offset after the last record that ``take()``
+            delivered. All earlier records must be committed in the same transaction.
+        owner: the name of the reading agent, which selects the ``on_error`` policy. It is ""
+            for streams outside agents.
         readers: the iterations over the stream that are currently running.
-        unacknowledged: the records that a ``noack()`` stream has moved past without acknowledging
-            them. It maps (partition, offset) to the batch, oldest first.
+        unacknowledged: the records that a ``noack()`` stream has moved past without
+            acknowledging them. It maps (partition, offset) to the batch, oldest first.
         was_idle: whether a reader has run out of records since delivery last resumed.
-        paused: the partitions that wait for a retry or for another subscription with priority. They
-            are read only as far as a commit requires.
-        first_until_s: the time until which this subscription reads a partition before other
-            subscriptions do. A subscription gets this priority when its records fail or are slow. A
-            failing record then has no effects in other agents.
-        followers: maps each partition to the subscriptions that wait for this subscription to read
-            its queued records; see `reader_lockstep.make_readers_wait_for_priority`.
-        is_awaited: whether another reader is waiting for the records that ``take()`` has buffered.
+        first_until_s: the time until which this subscription has *priority*: it reads a
+            partition's records before other subscriptions do. A subscription gets priority when
+            its records fail or are slow. If a record then fails, other agents have not
+            processed it yet, so it has had no effects in them.
+        paused: the partitions that this subscription reads only as far as a commit requires.
+            They are waiting for a retry, or for another subscription that has priority.
+        followers: maps each partition to the other subscriptions that are paused until this one
+            has read its queued records; see `reader_lockstep.make_readers_wait_for_priority`.
+        is_awaited: whether another reader is waiting for the records that ``take()`` has
+            buffered.
     """
 
     gate: RecordDeliveryGate
@@ -189,7 +200,9 @@ class SubscriptionCursor:
         self.waiters.wake_one()
 
     async def next_batch(self) -> InFlightBatch:
-        """Wait for a batch to read from, and return it. ``index`` is then its next record.
+        """Wait until a batch has records for this cursor to read, and return the batch.
+
+        Afterwards, ``self.index`` is the position in the batch of the next record to read.
 
         Raises:
             BaseException: whatever was thrown into the channel, such as StopAsyncIteration.
@@ -202,7 +215,10 @@ class SubscriptionCursor:
             await self.waiters.wait()
 
     def get_readable_batch(self) -> InFlightBatch | None:
-        """Return the batch to read from, or None. Raises the same errors as `next_batch`."""
+        """Return the batch to read from, or None if no batch may be read right now.
+
+        This is `next_batch` without the waiting. It too raises any error passed to `throw`.
+        """
         if self.errors:
             raise self.errors.popleft()
         if self.batch is None and self.followers:
@@ -218,10 +234,14 @@ class SubscriptionCursor:
         return self.batch
 
     def _skip_if_excluded(self, batch: InFlightBatch) -> bool:
-        """Return whether this subscription must skip a batch instead of delivering it.
+        """Return True if the batch must not be delivered to this subscription's agent.
 
-        A batch may consist of one record that cannot be processed, for example because it has no
-        retries left. That case is also reported to the matching callback of `RecordDeliveryGate`.
+        A batch that is addressed to other agents is simply skipped. In three other cases, a
+        callback of `RecordDeliveryGate` is called to deal with the record:
+
+        - ``on_misrouted``: the record belongs in another partition.
+        - ``on_exhausted``: the record has no retries left in this agent.
+        - ``on_missing_time``: the record has no event time.
         """
         if batch.attempt_id is not self.gate.attempt_id:
             return False
@@ -240,7 +260,12 @@ class SubscriptionCursor:
         return True
 
     def _pop_readable_batch(self) -> InFlightBatch | None:
-        """Remove and return the first queued batch that may be read now."""
+        """Remove and return the first queued batch that may be read now, or None.
+
+        A batch must wait while its partition is paused, while the gate admits only other
+        partitions, or while the gate is closed for a commit. A batch with records that the
+        commit is waiting for can always be read.
+        """
         only, closed = self.gate.only, self.gate.closed
         if only is None and not closed and not self.paused:
             return self.batches.popleft()
@@ -261,14 +286,20 @@ class SubscriptionCursor:
         return batch.partition.topic in self.gate.awaited_topics
 
     def _must_read_before_commit(self, batch: InFlightBatch) -> bool:
-        """Return whether a queued batch has records that must be read before the commit."""
+        """Return whether this reader must read from a queued batch before the commit.
+
+        Before a commit, all readers of a partition must reach the same offset; see
+        `set_drain_limit`. The result is True if the batch's next unread record is below that
+        offset.
+        """
         limit = self.gate.limits.get(batch.partition)
         return limit is not None and batch.run.offsets[self.begun.get(batch, 0)] < limit
 
     def requeue_if_blocked(self, only: frozenset[Partition] | None) -> None:
-        """Requeue the current batch if its partition is paused or not in ``only``.
+        """Put the current batch back in the queue if its partition may not be read now.
 
-        An ``only`` of None allows all partitions. Waiting readers are always woken.
+        A partition may not be read if it is paused, or if it is missing from ``only``. Pass None
+        as ``only`` to check just for a pause. In any case, all waiting readers are woken.
         """
         partition = None if self.batch is None else self.batch.partition
         if self.batch is not None and (
@@ -285,10 +316,11 @@ class SubscriptionCursor:
                 each.waiters.wake_all()
 
     def requeue_if_at_commit_limit(self, batch: InFlightBatch) -> bool:
-        """Put ``batch`` back in the queue if a pending commit needs other batches first.
+        """Put ``batch`` back in the queue if it blocks batches that a pending commit needs.
 
-        That is the case if the commit needs no more records of ``batch``, but does need records of
-        a queued batch. Return whether ``batch`` was requeued.
+        Before a commit, the subscription must read each partition up to a given offset, the
+        commit limit. ``batch`` is in the way if it has no more records to read for the commit,
+        while a queued batch still has some. Return whether ``batch`` was requeued.
         """
         limit = self.gate.limits.get(batch.partition)
         if limit is not None and batch.run.offsets[self.index] < limit:
@@ -304,7 +336,12 @@ class SubscriptionCursor:
         self.batch = None
 
     def requeue_unprocessed(self, parts: list[InFlightBatch]) -> None:
-        """Requeue, in order, the parts of a batch that a reader received but did not process."""
+        """Put records back at the front of the queue, so that they are delivered again.
+
+        This is used after a failure, for records that an agent received but did not process.
+        ``parts`` holds these records as slices of their batch, in delivery order. The rest of the
+        batch that is currently being read follows them.
+        """
         if self.batch is not None:
             self._requeue_batch(self.batch)
         self.batches.extendleft(reversed(parts))
@@ -337,7 +374,11 @@ class SubscriptionCursor:
         return self.done.get(partition) if begun is None else begun
 
     def _find_first_unread(self, partition: Partition) -> int | None:
-        """Return the first unread offset in the partition's partly read batches, or None."""
+        """Return the first offset that is still to be delivered from a partly read batch.
+
+        Records that ``take()`` has buffered count as not delivered. Return None if the partition
+        has no such records and no partly read batch.
+        """
         held = [h.offset for h in self.collected if h.partition == partition]
         if held:
             return min(held)
@@ -407,8 +448,8 @@ class SubscriptionCursor:
 class CommitBlockingSubscription(NamedTuple):
     """A subscription that delays a commit, because it lags or has records in progress.
 
-    ``behind`` maps each partition in which the subscription lags to its current offset and the
-    offset that it must reach.
+    ``behind`` has an entry for each partition in which the subscription lags. The value is
+    ``(current offset, offset to reach before the commit)``.
     """
 
     owner: str
@@ -419,40 +460,44 @@ class CommitBlockingSubscription(NamedTuple):
 class RecordDeliveryGate:
     """Pauses and resumes the delivery of records to all agents, so that an epoch can commit.
 
-    An epoch is the work of one Kafka transaction. The gate is *closed* while delivery is paused.
+    An epoch is the work of one Kafka transaction. Before each commit, the gate *closes*, and
+    readers stop before their next record. A reader that lags behind another reader of the same
+    partition first catches up. The gate opens again for the next epoch.
 
     Fields:
-        awaited_topics: maps an agent's input topic to the number of in-flight records that await a
-            reply from that agent. These topics are read even while the gate is closed.
         closed: whether delivery is paused. Streams check this before every record.
-        abort_flag: is set if the current epoch aborts. Events on in-memory channels check it.
-        on_batch_finished: is called with a batch once all its readers have read it.
-        on_exhausted: is called when an agent reaches a record for which it has no retries left.
-        closed_cursor_offsets: maps each partition to the offset reached by subscriptions that ended
-            during this epoch.
-        excluded_records: the records that were skipped or dead-lettered, or are being retried.
-            Their sink rows are dropped.
+        opened: an asyncio event that is set while the gate is open.
         is_committing: true from the request to commit until the next epoch opens.
         is_punctuating: whether callbacks are running between two records; see `punctuation`.
-        limits: while the gate is closed, maps each partition to the offset that every reader must
-            reach. Unread partitions have no entry.
-        opened: an asyncio event that is set while the gate is open.
         partitions: the partitions that were assigned to this worker when the gate closed.
-        progress: an asyncio event that is set when a reader runs out of records or gets closer to
-            ``limits``.
+        limits: while the gate is closed, maps each partition to the offset that every reader
+            must reach before the commit. Unread partitions have no entry.
+        progress: an asyncio event that is set when a reader runs out of records or gets
+            closer to ``limits``.
+        closed_cursor_offsets: for each partition, the highest offset reached by a
+            subscription that ended during this epoch. The commit must include its records.
+        awaited_topics: maps an agent's input topic to the number of in-flight records that
+            await a reply from that agent. These topics are read even while the gate is
+            closed, or the replies would never come.
+        only: the partitions that may be read in this epoch. None allows all partitions.
+        targets: the offsets that the epoch must reach before it ends. They are set when
+            records are retried in isolation.
         attempt_id: identifies the current assignment and transaction attempt. Batches with a
             different id are dropped.
-        rejected: the error for a rejected send or write of the current attempt, or None. An attempt
-            with such an error is never committed (INV-EPOCH-8).
+        abort_flag: a flag that is set if the current epoch aborts. Events on in-memory
+            channels check it.
+        rejected: the error for a rejected send or write of the current attempt, or None. An
+            attempt with such an error is never committed (INV-EPOCH-8).
+        excluded_records: the records that were skipped or dead-lettered, or are being
+            retried. Their sink rows are dropped.
+        undo: the savepoints that can undo the writes and sends of the record that is being
+            processed. It is None unless the running agent has failed recently.
         loop: the worker's event loop, on which calls from other threads run.
+        on_batch_finished: is called with a batch once all its readers have read it.
         on_reader_idle: is called with a subscription whose reader has run out of records.
+        on_exhausted: is called when an agent reaches a record for which it has no retries left.
         on_misrouted: is called by each reader of a record that belongs in another partition.
-        targets: the offsets that the epoch must reach before it ends. They are set when records are
-            retried in isolation.
-        undo: the savepoints of the running agent instance if its agent failed recently; otherwise
-            None.
         on_missing_time: is called by each reader of a record that has no event time.
-        only: the partitions that may be read in this epoch. None allows all partitions.
     """
 
     def __init__(self, attempt_id: AttemptId) -> None:
@@ -504,7 +549,8 @@ class RecordDeliveryGate:
     ) -> None:
         """Pause record delivery for a commit: stop all readers before their next record.
 
-        A reader that lags behind another reader of the same partition first catches up.
+        A commit stores only one offset per partition. So if several agents read a partition,
+        the slower ones continue until they have caught up with the fastest.
 
         Args:
             partitions: all partitions of this worker.
@@ -526,10 +572,12 @@ class RecordDeliveryGate:
 
     @contextmanager
     def awaiting_reply(self, topic: str) -> Generator[None]:
-        """Keep an agent's input topic readable while a record awaits that agent's reply.
+        """Keep delivering records from ``topic`` while one agent waits for another's reply.
 
-        A commit normally pauses all reading, and then waits for the records in flight. Without this
-        exception, the request would never be read, and the commit would deadlock.
+        An agent may send a request to a second agent in the middle of a record. ``topic`` is the
+        second agent's input topic. A commit normally pauses all delivery, and then waits for the
+        records in flight. If ``topic`` were paused too, the request would never be delivered, and
+        the commit would deadlock.
         """
         self.awaited_topics[topic] = self.awaited_topics.get(topic, 0) + 1
         self._recompute_drain_limits(topic)
@@ -589,7 +637,11 @@ class RecordDeliveryGate:
             self.progress.set()
 
     def is_drained(self) -> bool:
-        """Return whether no record is in flight, and all readers are at the offsets to commit."""
+        """Return whether the agents have finished their work, so that the epoch can commit.
+
+        This is the case when no record or callback is being processed, and every reader has reached
+        the offsets in ``limits``.
+        """
         if self.is_punctuating:
             return False
         for cursor in self.cursors:
@@ -600,7 +652,11 @@ class RecordDeliveryGate:
         return True
 
     def list_commit_blockers(self) -> list[CommitBlockingSubscription]:
-        """Return the subscriptions that the next commit is still waiting for."""
+        """Return the topic subscriptions whose readers are holding up the next commit.
+
+        A reader holds up the commit while it is processing a record, or has not yet reached the
+        offsets to commit.
+        """
         found: list[CommitBlockingSubscription] = []
         for cursor in self.cursors:
             behind = {
@@ -626,15 +682,24 @@ class RecordDeliveryGate:
         return None
 
     def find_batch_read_limit(self, batch: InFlightBatch) -> int:
-        """Return the index up to which ``batch`` may still be read before the commit."""
+        """Return the index at which a reader of ``batch`` must stop for the pending commit.
+
+        Before a commit, a lagging reader catches up to the offset that will be committed. The
+        result is the index of the first record at or after that offset. It is the length of the
+        batch if the whole batch may be read.
+        """
         limit = self.limits.get(batch.partition)
         offsets = batch.run.offsets
         return bisect_left(offsets, limit) if limit is not None else len(offsets)
 
     async def wait_drained(self) -> None:
-        """Wait until no record is in progress, and all readers are at the offsets to commit.
+        """Wait until record processing has reached a point at which the worker can commit.
 
-        `is_drained` is then true. This method has no timeout, so the caller must apply one.
+        Several readers may share a partition, but the partition has only one committed offset.
+        So every reader must reach that offset, and no record may be in progress. `is_drained`
+        is then true.
+
+        This method has no timeout, so the caller must apply one.
         """
         while not self.is_drained():
             self.progress.clear()
@@ -645,9 +710,11 @@ class RecordDeliveryGate:
     ) -> bool:
         """Return whether the next record of ``batch`` may be read during the pause for a commit.
 
-        Return True if the commit needs that record. Otherwise return False, possibly after waiting
-        for the pause to end. The reader must then get a batch from ``cursor`` again, because
-        ``batch`` may have been dropped or requeued.
+        Before a commit, all readers of a partition must reach the same offset. Return True if
+        this reader has not reached that offset yet.
+
+        Otherwise return False, possibly after waiting for the pause to end. ``batch`` may have
+        been dropped or requeued by then, so the reader must get a batch from ``cursor`` again.
         """
         if batch.attempt_id is not self.attempt_id:
             cursor.drop_batch(batch)
@@ -674,7 +741,11 @@ class RecordDeliveryGate:
 def set_drain_limit(gate: RecordDeliveryGate, partition: Partition) -> None:
     """Set the offset that all readers of a partition must reach before the commit.
 
-    There is no limit while a record awaits a reply from an agent that reads the partition's topic.
+    Slower readers must catch up with the reader that is furthest ahead.
+
+    The exception is a topic whose agent still owes a reply to a record in flight. The commit
+    waits for that record, so the agent must be able to read the request. The partitions of
+    such a topic are read without a limit.
     """
     positions = {c: c.get_position(partition) for c in gate.cursors}
     # All readers finish what a `take()` handed out, so that no record below it is left.
@@ -689,8 +760,9 @@ def set_drain_limit(gate: RecordDeliveryGate, partition: Partition) -> None:
 def has_handled_later_record(cursor: SubscriptionCursor, partition: Partition, offset: int) -> bool:
     """Return whether a subscription has already handled a record after ``offset``.
 
-    If it has, the transaction cannot end just before ``offset``. The transaction would contain the
-    effects of a record whose offset it does not commit (INV-EPOCH-3).
+    When the record at ``offset`` fails, the worker may want to commit only the records before
+    it. That is unsafe if a later record has been handled. The transaction would then commit the
+    later record's writes and sends, but not its offset (INV-EPOCH-3).
     """
     begun = cursor.begun if cursor.batch is None else {**cursor.begun, cursor.batch: cursor.index}
     return cursor.done.get(partition, 0) > offset + 1 or any(
@@ -700,9 +772,10 @@ def has_handled_later_record(cursor: SubscriptionCursor, partition: Partition, o
 
 
 def set_attempt_id(gate: RecordDeliveryGate, attempt_id: AttemptId) -> None:
-    """Give the current transaction attempt a new id, and update its unfinished batches.
+    """Switch the gate to a new attempt id, and keep the unfinished batches valid.
 
-    The batches get the new id too, because a batch with an outdated id is dropped.
+    An attempt id identifies one attempt to commit. A batch is dropped if its id differs from
+    the gate's, so the unfinished batches get the new id too.
     """
     if attempt_id == gate.attempt_id:
         return

@@ -81,10 +81,12 @@ class RecordEvent(Event, Generic[V_co]):
             the codecs of the destination.
 
     Internal:
-        ``live`` is true until the agent asks for the next record: only until then can writes and
-        sends be attributed to this one. If the record is skipped or dead-lettered earlier, it is
-        None until then. ``has_effects`` is set by `admit_send_or_write`; see
-        `has_no_sends_or_writes`, and `RecordUndoLog`.
+        ``live`` has three states. It is True while the agent processes the record, so that
+        writes and sends can be attributed to the record. It is None if the record was skipped
+        or dead-lettered during that time. It is False once the record is finished, normally
+        when the agent asks for the next record.
+        ``has_effects`` is set by `admit_send_or_write`; see `has_no_sends_or_writes` and
+        `RecordUndoLog`.
     """
 
     __slots__ = (
@@ -298,7 +300,10 @@ class AheadEvent(RecordEvent):
 
 
 class TimestampExtractorEvent(AheadEvent):
-    """The event that `faust.current_event()` returns inside a ``time=`` function."""
+    """The event that `faust.current_event()` returns inside a timestamp extractor.
+
+    A timestamp extractor is the function that the user passes as ``time=``.
+    """
 
     __slots__ = ()
 
@@ -306,7 +311,12 @@ class TimestampExtractorEvent(AheadEvent):
 
 
 def check_send_or_write_allowed(event: object, action: str) -> None:
-    """Raise `ConfigError` for a send or table write inside an ``ahead=`` or ``time=`` function."""
+    """Raise `ConfigError` if an ``ahead=`` or ``time=`` function sends or writes a table.
+
+    These functions run outside any transaction, and run again after a crash. ``event`` is the
+    current event, which shows whether such a function is running. ``action`` describes the
+    send or write in the error message.
+    """
     if isinstance(event, AheadEvent):
         raise ConfigError(
             f"The {event.given_as} function {action}, which is not allowed: the function runs "
@@ -319,22 +329,26 @@ def check_send_or_write_allowed(event: object, action: str) -> None:
 class CurrentRecordWeakRef(ref[Event]):
     """A weak reference to the record being processed, stored in a context variable.
 
-    A task that an agent starts inherits the reference, and may outlive the record. The reference is
-    then dead, but its class still shows that the task had a record. This distinguishes the task
-    from a timer, which never had a record.
+    An asyncio task that an agent starts inherits the context variable. If the task outlives the
+    record, the reference is dead. A dead reference of this class therefore means "this code
+    belongs to a record that has finished". That differs from code that never had a record, such
+    as a timer.
     """
 
     __slots__ = ()
 
 
 class AgentContextMarker(ref[Event]):
-    """A placeholder for the current event in an agent that has not received a record yet.
+    """Takes the place of the current event in an agent that has not received a record yet.
 
-    It is stored in `current_event_ref`, so the agent's child tasks inherit it.
+    The marker is stored in the context variable `current_event_ref`, so any asyncio task
+    that the agent starts inherits it. This lets the engine recognize agent code that runs
+    without an input record, and reject its sends where necessary.
 
     Fields:
         task: the asyncio task of the agent itself.
-        reader: the asyncio task that began to read a stream in this context, or None.
+        reader: the asyncio task that has started to read a stream: the agent's own task,
+            or one that inherited the marker. None until then.
     """
 
     __slots__ = ("reader", "task")
@@ -344,7 +358,11 @@ class AgentContextMarker(ref[Event]):
 
 
 def mark_agent_task() -> None:
-    """Mark the running task as an agent that has not received a record yet."""
+    """Mark the running asyncio task as an agent that has not received a record yet.
+
+    An `AgentContextMarker` takes the place of the current event, so the agent's child tasks
+    inherit the mark.
+    """
     nothing = Event.__new__(Event)
     reference = AgentContextMarker(nothing)
     del nothing
@@ -354,7 +372,12 @@ def mark_agent_task() -> None:
 
 
 def track_unacknowledged(event: RecordEvent) -> None:
-    """Remember a record that a ``noack()`` stream has moved past without acknowledging it."""
+    """Note that a ``noack()`` stream has moved on while this record is unacknowledged.
+
+    The agent must still acknowledge the record before the transaction can commit. If the
+    commit times out waiting, the note identifies the record to blame. A record that was
+    skipped or dead-lettered is acknowledged here instead.
+    """
     if event.live:
         event.channel.cursor.unacknowledged[event.batch.partition, event.offset] = event.batch
     else:

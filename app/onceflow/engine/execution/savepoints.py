@@ -4,8 +4,9 @@ An agent with a bug may fail on every record, and each abort discards the work o
 an agent has failed, the engine therefore takes savepoints for a while. A savepoint saves the state
 of a table partition or of the producer before a record first changes it.
 
-A savepoint is valid only until the agent suspends at an ``await``. Other agents may then read its
-table entries or send further records, so only an abort can undo its effects.
+A savepoint is valid only until the agent suspends at an ``await``. Other agents can then run. They
+may read the entries that the record wrote, or send records of their own. From then on, only an
+abort can undo the record's effects.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ class Savepoint(NamedTuple):
     """A saved state to which a table partition or a producer can be rolled back.
 
     Fields:
-        roll_back: a function that restores the state. It returns False if that is no longer
-            possible.
-        release: a function that stops the tracking of further changes. `roll_back` can still undo
-            the changes that were made until then.
+        roll_back: a function that restores the saved state. It returns False if that is no
+            longer possible.
+        release: an optional function that stops recording changes for the rollback. After
+            that call, `roll_back` can still undo the changes that were made before the call.
     """
 
     roll_back: Callable[[], bool]
@@ -35,8 +36,10 @@ class Savepoint(NamedTuple):
 class RecordUndoLog:
     """Holds the savepoints that can undo the table writes and sends of one record.
 
-    That record is the latest one to cause a write or send in an agent instance. While the
-    savepoints are valid, the record's ``has_effects`` attribute holds this log.
+    The log belongs to an agent instance, and covers one record at a time. When another record
+    writes or sends, the savepoints of the previous record are discarded.
+
+    While a record's changes can be undone, its ``has_effects`` attribute refers to this log.
     """
 
     __slots__ = ("_record", "_savepoints")
@@ -48,11 +51,17 @@ class RecordUndoLog:
     def take_savepoint_before_write(
         self, record: Any, changed: _Changed, savepoint_of: Callable[[_Changed], Savepoint | None]
     ) -> RecordUndoLog | bool:
-        """Take a savepoint of a table partition or producer, just before ``record`` changes it.
+        """Take a savepoint of a table partition or producer before ``record`` first changes it.
 
-        ``changed`` is that partition or producer. The caller stores the result in
-        ``record.has_effects``. The result is this log if all of the record's writes and sends can
-        be undone, and True otherwise.
+        Args:
+            record: the input record whose processing causes the write or send.
+            changed: the table partition or producer that is about to change.
+            savepoint_of: takes the savepoint, or returns None if that is not possible.
+
+        Returns:
+            The value that the caller must assign to ``record.has_effects``. It is this log if
+            the savepoints can undo all of the record's writes and sends. It is True if only a
+            transaction abort can undo them.
         """
         if record is not self._record:
             self.make_final()
@@ -67,7 +76,7 @@ class RecordUndoLog:
         return record.has_effects
 
     def release(self) -> None:
-        """Stop tracking further changes, because the agent instance has suspended or ended.
+        """Stop tracking changes, because the agent instance is at an ``await`` or has ended.
 
         The changes that were made so far can still be rolled back.
         """
@@ -76,7 +85,11 @@ class RecordUndoLog:
                 savepoint.release()
 
     def make_final(self) -> None:
-        """Discard the savepoints. Only an abort can then undo the record's writes and sends."""
+        """Discard the savepoints of the current record.
+
+        After this call, the record's writes and sends can be undone only by aborting the whole
+        transaction.
+        """
         if self._record is not None:
             self.release()
             self._record.has_effects, self._record = True, None

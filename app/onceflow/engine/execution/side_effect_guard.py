@@ -1,12 +1,15 @@
-"""Checks every send and write of a record before it joins the current transaction.
+"""Checks each send and write (an *effect*) before it joins the current transaction.
 
-Sends, table writes, timers, aggregates, sink rows, late records and dead-letter records all call
-`admit_send_or_write` first. That function rejects an effect that would be committed in a different
-transaction than its record's offset. It also marks the record as having effects, so that a later
-failure of the record aborts the transaction.
+Sends, table writes, timers, aggregates, sink rows, late records and dead-letter records all
+go through `admit_send_or_write`. That function does two things:
 
-`tests/codebase/test_effects.py` lists all code that may add to a transaction, so a new kind of
-effect cannot bypass the check.
+- It rejects an effect that would not be committed in the same transaction as the offset of
+  the record that caused it.
+- It notes that the record has effects. If the record fails later, they must be undone, by a
+  rollback to a savepoint or by aborting the transaction.
+
+`tests/codebase/test_effects.py` lists all code that may add to a transaction, so a new kind
+of effect cannot bypass the check.
 """
 
 from __future__ import annotations
@@ -45,16 +48,19 @@ def admit_send_or_write(
 ) -> None:
     """Check that a send or table write (an *effect*) may join the current transaction.
 
-    Also update ``record.has_effects``. Only an abort can undo an effect that has no savepoint.
+    If the record fails later, its effects must be undone. So this function takes a savepoint
+    where possible, and notes the effect in ``record.has_effects``. Without a savepoint, only
+    aborting the transaction can undo the effect.
 
     Args:
         gate: the gate of the application that owns the topic, table or sink.
-        record: the record being processed. None if the engine causes the effect, as with a dead
-            letter.
+        record: the record being processed. None if the engine causes the effect, as with a
+            dead letter.
         kind: the kind of effect, such as `SEND` or `TABLE_WRITE`.
         name: the name of the topic, table or sink.
         target: the producer or table partition that is about to change.
-        savepoint_of: a function that returns a savepoint of ``target``, or None if it has none.
+        savepoint_of: a function that returns a savepoint of ``target``, or None if it cannot
+            take one.
 
     Raises:
         OutsideRecord: the record is finished, or belongs to another application.
@@ -82,9 +88,11 @@ def admit_send_or_write(
 def _build_rejection_error(
     gate: RecordDeliveryGate, record: RecordEvent | None, effect: str
 ) -> OnceflowError:
-    """Return the error to raise when a send or write may not join the current transaction.
+    """Return the error for a send or write that `admit_send_or_write` has rejected.
 
-    `admit_send_or_write` makes that decision.
+    The error is `OutsideRecord` if the agent had already finished with ``record``. It is
+    `StaleAttempt` if the record's transaction was aborted, or if a commit is in progress. In
+    the last case, this function also prevents the current attempt from committing.
     """
     if record is not None and not record.live:
         return OutsideRecord(
@@ -101,9 +109,11 @@ def _build_rejection_error(
 
 
 def reject_write_outside_transaction(gate: RecordDeliveryGate, effect: str) -> StaleAttempt:
-    """Force a retry, because a send or write happened while no transaction was open.
+    """Return the error to raise for a send or write while no transaction is open.
 
-    Mark the current transaction attempt as unable to commit, and return the error to raise.
+    The function also prevents the current attempt from committing, so the record is
+    reprocessed even if the agent catches the error. ``effect`` describes the send or write in
+    the error message.
     """
     error = StaleAttempt(
         f"{effect} happened while no transaction was open. It was discarded, and the record will "
@@ -114,8 +124,9 @@ def reject_write_outside_transaction(gate: RecordDeliveryGate, effect: str) -> S
 
 
 def mark_attempt_uncommittable(gate: RecordDeliveryGate, error: BaseException) -> None:
-    """Prevent the current attempt from committing, because a send or write was lost.
+    """Prevent the current transaction from committing, because a send or write was lost.
 
-    This takes effect even if the agent catches the error.
+    Raising ``error`` is not enough: the agent could catch it, and the transaction would then
+    commit without that send or write. So the gate remembers the first such error.
     """
     gate.rejected = gate.rejected or error

@@ -93,7 +93,10 @@ class FailureOffsetRange(NamedTuple):
 
 
 class SuspectedFailureRecords(NamedTuple):
-    """The records that may have caused a failure, with the agent and transaction attempt."""
+    """The input records that may have caused a failure (``culprits``).
+
+    ``agent`` was processing these records in the transaction attempt ``attempt_id``.
+    """
 
     agent: str
     attempt_id: AttemptId
@@ -101,10 +104,14 @@ class SuspectedFailureRecords(NamedTuple):
 
 
 class DeliveredRecords(NamedTuple):
-    """The records that a stream reader received most recently.
+    """The records that a stream most recently passed to its agent.
 
-    They are in flight until ``is_finished`` is true. ``record`` is the `RecordEvent` that the agent
-    received for one of these records.
+    Fields:
+        batch: the batch that the records come from.
+        culprits: the offset range of the records. If the agent fails, these records are the
+            suspects.
+        is_finished: whether the records are acknowledged. Until then, they are in flight.
+        record: the `RecordEvent` that the agent received for one of the records.
     """
 
     batch: InFlightBatch
@@ -149,9 +156,11 @@ class StreamReader:
 def find_delivered_range(
     readers: Iterable[StreamReader], batch: InFlightBatch, offset: int
 ) -> FailureOffsetRange:
-    """Return the range of records delivered together with the record at ``offset``.
+    """Return the offsets of the records that an agent received together with ``offset``.
 
-    If none of ``readers`` is processing that record, the range covers only that record.
+    An agent can receive several records at once, as in a ``take()`` list. A failure is then
+    blamed on all of them. If none of ``readers`` is processing the record at ``offset``, the
+    range covers only that record.
     """
     for reader in readers:
         held = reader.get_in_flight()

@@ -1,8 +1,9 @@
-"""Distinguishes a failure of user code from an interruption of the task that runs it.
+"""Distinguishes a failure of user code from an interruption, such as a cancellation.
 
-User code can fail with exceptions that do not derive from `Exception`: `sys.exit()` raises
-`SystemExit`, and a Rust extension such as Polars raises `PanicException`. The error policy applies
-to all of them.
+Catching only `Exception` would miss some failures. For example, `sys.exit()` raises
+`SystemExit`, and a Rust extension such as Polars raises `PanicException`. The error policy
+applies to these failures too, so callers catch `BaseException`. They then use
+`reraise_interruption` to let interruptions of the asyncio task propagate.
 """
 
 from __future__ import annotations
@@ -11,9 +12,13 @@ import asyncio
 
 
 def reraise_interruption(error: BaseException) -> None:
-    """Re-raise an exception that interrupts the task, such as a cancellation.
+    """Re-raise ``error`` if it interrupts the task. Return if it is an ordinary failure.
 
-    Call this function where the exception is first caught.
+    The interruptions are a cancellation, ``KeyboardInterrupt``, and the ``GeneratorExit`` that
+    closes the calling coroutine.
+
+    Call this function in the ``except`` block that first catches the exception. The depth of
+    the traceback shows whether a ``GeneratorExit`` comes from ``close()`` or from user code.
     """
     # `close()` throws GeneratorExit into each frame separately, so it has no deeper traceback.
     traceback = error.__traceback__

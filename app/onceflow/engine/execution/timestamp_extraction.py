@@ -62,7 +62,11 @@ class EventTimeExtractionSpec(NamedTuple):
 
     @classmethod
     def from_arguments(cls, locator: Any, unit: str | None, zone: str) -> EventTimeExtractionSpec:
-        """Validate the arguments and build a `EventTimeExtractionSpec`."""
+        """Build a spec from a topic's timestamp extraction options.
+
+        ``locator`` is the ``time=`` argument: a field, a field name, or a function of the record's
+        value. ``unit`` is the ``time_unit=`` argument. Raise `ConfigError` if either is invalid.
+        """
         if isinstance(locator, FieldDescriptorT):
             locator = format_field_path(locator)
         wrong = ""
@@ -196,9 +200,14 @@ class TimestampExtractor:
     def _extract_times(
         self, run: RecordRun, sent_ms: list[int]
     ) -> tuple[list[int], Mapping[int, Exception]]:
-        """Return the records' event times, and an error for each record that has no event time.
+        """Extract the event time of each record in ``run``.
 
-        ``sent_ms`` holds the time with which each record was sent.
+        ``sent_ms`` holds each record's Kafka timestamp, or the time in its event time header if
+        it has one. These times resolve local times that daylight saving makes ambiguous.
+
+        Returns:
+            The event times in milliseconds, and a dict from offset to error. If a record's time
+            cannot be extracted, the list has `_UNKNOWN_MS` for it, and the dict has its error.
         """
         try:
             return parse_event_times(
@@ -266,7 +275,8 @@ class TimestampExtractor:
     def _extract_single_time(self, record: RecordRun, sent_ms: int) -> int:
         """Extract the event time of a single record from its value.
 
-        ``sent_ms`` is the time with which the record was sent.
+        ``sent_ms`` is the time at which the record was sent. It helps to interpret an ambiguous
+        event time, such as a local time that occurs twice when daylight saving ends.
         """
         if self._partial_decoder is not None:
             # If this fails, a full decode may still succeed, or give a better error.
@@ -289,9 +299,10 @@ class TimestampExtractor:
 
 
 def _is_plain_json_path(model: Any, names: list[str]) -> bool:
-    """Return whether a nested model field can be read from raw JSON without the model.
+    """Return whether a field can be read straight from JSON, without building the model.
 
-    ``names`` is the path to the field, such as ``["source", "ts_ms"]``.
+    ``names`` is the path to the field, such as ``["source", "ts_ms"]``. The result is False
+    if a model on that path could change the value, for example with a default or a coercion.
     """
     for name in names:
         if not is_direct_json_field(model, name):

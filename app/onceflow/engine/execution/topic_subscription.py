@@ -171,9 +171,9 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
         return self._cursor is not None
 
     def use_cursor_outside_epochs(self, cursor: SubscriptionCursor) -> None:
-        """Read this topic outside transactions, with ``cursor`` as its read position.
+        """Let this topic's readers run independently of transactions, as reply topics do.
 
-        Commits do not wait for this topic's readers. Reply topics are read this way.
+        Commits do not wait for these readers. ``cursor`` tracks their read position.
         """
         self._cursor = cursor
 

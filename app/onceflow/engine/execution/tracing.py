@@ -157,8 +157,9 @@ class RecordTracer(EpochListener):
     ) -> None:
         """Deactivate the tracing span ``begun``, so that it is no longer the current span.
 
-        The span normally stays open, and is ended and exported when its transaction ends. If its
-        records are unfinished (``is_done`` is false), that happens immediately.
+        Despite the method's name, the span normally stays open. It is ended and exported when
+        its transaction ends. The span is ended immediately only if its records are unfinished
+        (``is_done`` is false), or if its transaction is no longer the current one.
         """
         self._leave_span(stream, event, begun)
         if not is_done and isinstance(error := sys.exception(), Exception):

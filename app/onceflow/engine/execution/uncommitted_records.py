@@ -81,10 +81,14 @@ class UncommittedRecords:
 
 
 class BackfillChunk(NamedTuple):
-    """Consecutive earlier records that are read again to fill a newly declared table.
+    """Consecutive input records that are read again to fill a newly declared table.
 
-    The field ``only`` lists the agents that receive the records; an empty set means all agents. The
-    field ``untimed`` is the number of records that were left out because they have no event time.
+    Fields:
+        only: the agents to which the records are addressed, as replayed dead letters are. An
+            empty set means all agents.
+        batch: the records.
+        untimed: the number of records that were left out of ``batch`` because they have no
+            event time.
     """
 
     only: frozenset[str]
@@ -161,9 +165,10 @@ class MaxEventTimeScanner:
         self._run = self._index = 0
 
     def advance(self, position: int, latest_ms: int) -> int:
-        """Scan the records up to the offset ``position``, and return the highest event time.
+        """Continue the scan up to the offset ``position``, and return the highest event time.
 
-        The result is never lower than ``latest_ms``.
+        The record at ``position`` is not included. ``latest_ms`` is the highest event time so
+        far. It is returned if none of the newly scanned records is later.
         """
         runs, index = self._runs, self._index
         while self._run < len(runs):
@@ -180,9 +185,11 @@ class MaxEventTimeScanner:
 
 
 def get_watermark_times(run: RecordRun) -> list[int]:
-    """Return each record's event time for advancing the watermark.
+    """Return each record's event time; a negative time must not advance the watermark.
 
-    The time is negative for a record that must not advance the watermark.
+    If the run's event times come from values or headers, each tombstone gets -1. A
+    tombstone has no event time there, and its Kafka timestamp may be years later than the
+    event times of the other records.
     """
     if run.kafka_timestamps is run.event_times or None not in run.values:
         return run.event_times

@@ -1,15 +1,16 @@
 """Dead-letters or skips a record that cannot be processed, or stops the worker.
 
 A dead letter is a copy of the failed record in the dead-letter queue. It has the original key,
-value and headers. Additional headers name its origin and the error. The dead letter is sent in the
-transaction that commits the offset after the failed record. So exactly one dead letter is
+value and headers. Additional headers name its origin and the error. The dead letter is sent in
+the transaction that commits the offset after the failed record. So exactly one dead letter is
 committed, even if the record is reprocessed many times.
 
-`onceflow dlq replay` sends dead letters back to their original topic. The command appends the dead
-letter's `READERS` header as the last header, and adds the application's id to it. So only the
-agents that failed on the record receive it again. The other readers of the topic have already
-processed the record. `clients.cross_version_dead_letters` has the rules for an application with
-several versions.
+`onceflow dlq replay` sends dead letters back to their original topic. Only the agents that
+failed on a record must receive it again, because the topic's other readers have already
+processed it. The dead letter's `READERS` header names those agents. The command adds the
+application's id to that header, and makes it the last header of the replayed record.
+
+`clients.cross_version_dead_letters` has the rules for an application with several versions.
 """
 
 from __future__ import annotations
@@ -103,9 +104,11 @@ def count_leading_same_recipients(run: RecordRun) -> int:
 
 
 def _parse_last_readers_header(topic: str, headers: Headers | None) -> list[Any]:
-    """Return the recipients listed in a record's `READERS` header, or [].
+    """Return the recipients that a record is addressed to, or [] if it names none.
 
-    The header counts only if it is the record's last header and was written for ``topic``.
+    The `READERS` header lists the agents, and optionally the application, that should receive
+    the record. The header is ignored unless it is the record's last header. It is also ignored
+    if it names a topic other than ``topic``, because programs may copy headers between topics.
     """
     if not headers or headers[-1][0] != READERS:
         return []
@@ -113,9 +116,11 @@ def _parse_last_readers_header(topic: str, headers: Headers | None) -> list[Any]
 
 
 def _parse_readers_header_value(topic: str, readers: bytes | str | None) -> list[Any]:
-    """Parse the value of a `READERS` header, and return the items after the topic name.
+    """Return the recipients that a `READERS` header value lists after the topic name.
 
-    Return [] if the header was written for another topic.
+    For the topic ``orders``, the value ``["orders", "charge", {"app": "shop"}]`` gives
+    ``["charge", {"app": "shop"}]``. Return [] if the value is missing or invalid, or was written
+    for another topic.
     """
     try:
         named = orjson.loads(readers or b"")
@@ -146,9 +151,14 @@ def is_shadow_dead_letter(topic: str, readers: bytes | str | None) -> bool:
 def iter_agent_dead_letters(
     version: str, queue_id: str, run: RecordRun
 ) -> Iterator[DeadLetterLocation]:
-    """Yield the location of each dead letter that was written because an agent failed.
+    """Yield the location of each dead letter in ``run`` that an agent's failure caused.
 
-    ``run`` holds records from the dead-letter queue of the application version ``version``.
+    Other records, such as the dead letters of outbox sinks, are skipped.
+
+    Args:
+        version: The id of the application version that owns the dead-letter queue.
+        queue_id: The Kafka topic id of that queue.
+        run: Consecutive records from one partition of that queue.
     """
     for offset, headers in zip(run.offsets, run.headers or (), strict=False):
         named = {name: (value or b"").decode(errors="replace") for name, value in headers or ()}
@@ -175,9 +185,13 @@ def get_addressed_agents(run: RecordRun, index: int = 0) -> frozenset[str]:
 def resolve_recipients(
     run: RecordRun, index: int, subscribers: Collection[str], lineage: VersionLineage
 ) -> frozenset[str]:
-    """Return which agents in ``subscribers`` should receive the record at ``index``.
+    """Return which agents in ``subscribers`` should receive the record at ``index`` of ``run``.
 
-    An empty set means all agents, and `NOBODY` means none.
+    A record's `READERS` header can address it to particular agents, as in a DLQ replay. The
+    header may use the agent names of an earlier application version. ``lineage`` translates
+    these to the current names.
+
+    An empty result means all agents, and `NOBODY` means none.
     """
     if run.headers is None:
         return frozenset()
@@ -191,19 +205,24 @@ def resolve_recipients(
 
 
 def is_for_other_app(app_ids: Collection[str], run: RecordRun, index: int = 0) -> bool:
-    """Return whether a record's `READERS` header names an application outside ``app_ids``.
+    """Return whether the record at ``index`` is addressed to another application.
 
-    For example, another application may have replayed its dead letter into a shared topic.
+    Several applications may read the same topic. If one of them replays a dead-letter record
+    into that topic, the others must skip the record. So its `READERS` header names the
+    application that should process it. ``app_ids`` are the ids that count as this application.
     """
     named = [] if run.headers is None else _parse_last_readers_header(run.topic, run.headers[index])
     return any(isinstance(each, dict) and each.get("app", "") not in app_ids for each in named)
 
 
 def find_records_with_recipients(app_ids: Collection[str], run: RecordRun) -> list[int]:
-    """Return the indexes of the records that are addressed to specific agents or another app.
+    """Return the indexes of the records that are meant only for certain agents or another app.
 
-    The address is in a record's `READERS` header. If the header addresses all agents of this app,
-    it is removed from the record in ``run``.
+    A record's `READERS` header names its recipients. For example, a replayed dead letter can
+    be meant only for the agent that failed on it.
+
+    If the header does not exclude any agent of this app, the record is treated as an ordinary
+    record. The header is then removed from the record in ``run``.
     """
     found: list[int] = []
     for index, headers in enumerate(run.headers or ()):
@@ -219,10 +238,11 @@ def find_records_with_recipients(app_ids: Collection[str], run: RecordRun) -> li
 def add_readers_header(
     app_id: str, topic: str, headers: Headers, version: str | None = None
 ) -> Headers:
-    """Return ``headers`` with a `READERS` header that addresses the record to ``app_id``.
+    """Return ``headers`` with a `READERS` header that addresses the record to the app ``app_id``.
 
-    If an existing `READERS` header lists agents, their names are kept. Agents may be renamed in a
-    blue/green upgrade, so ``version`` says which application version these names come from.
+    If the record is already addressed to particular agents, the new header keeps their names.
+    ``version`` is the application version in which the agents have these names. It is needed
+    because agents may be renamed in a blue/green upgrade.
     """
     agents, fields = _split_agent_names_and_fields(_parse_last_readers_header(topic, headers))
     version = version or fields.get("of")
@@ -232,9 +252,13 @@ def add_readers_header(
 
 
 def pop_readers_header(run: RecordRun) -> frozenset[str]:
-    """Remove the `READERS` header of a batch's first record, and return its agent names.
+    """Remove the `READERS` header from the first record of ``run``, and return its agents.
 
-    An empty set means all agents. First split the batch with `count_leading_same_recipients`.
+    This header names the agents that should receive the record, as for a replayed dead letter.
+    An empty result means that the record is for all agents.
+
+    Only the first record is examined. So split the batch with `count_leading_same_recipients`
+    first, which leaves a record with this header alone in its batch.
     """
     found, headers = get_addressed_agents(run), None if run.headers is None else run.headers[0]
     if run.headers is not None and headers and headers[-1][0] == READERS:
@@ -293,7 +317,9 @@ def _count_failure_and_should_log(counted: Counter[str], agent: str) -> bool:
 
 @dataclass(eq=False)
 class DeadLetterWriter(EpochListener):
-    """Dead-letters or skips a record that has no retries left, or stops the worker.
+    """Applies the error policy to a record that has no retries left.
+
+    The writer dead-letters the record, skips it, or stops the worker.
 
     Fields:
         errors: maps (partition, offset, agent) to the text of the agent's last error for that
@@ -319,7 +345,11 @@ class DeadLetterWriter(EpochListener):
     def store_error(
         self, partition: Partition, offset: int, agent: str, error: BaseException
     ) -> ErrorText:
-        """Format an agent's error, store the text for a later dead letter, and return it."""
+        """Format an agent's error on the record at ``offset``, and return the text.
+
+        The text is also stored. If the record is dead-lettered later, its dead letter reports
+        this error.
+        """
         text = self.errors[partition, offset, agent] = format_error(error, redact_text)
         return text
 

@@ -1,11 +1,14 @@
 """Handles records that cannot be processed: retry alone, dead-letter, skip, or stop.
 
-This module reports each failure to `decisions.error_policy`, which decides what to do. This module
-then aborts the transaction if necessary. `poison_pill_search` retries a suspected record alone.
-`dead_letters` dead-letters or skips the record, or stops the worker.
+The work is divided between four modules:
 
-While a record waits for its retry, only its own partition is paused. Otherwise the record would
-delay all partitions by up to 5 s.
+- `decisions.error_policy` decides what to do about a failure.
+- This module reports each failure to that policy, and aborts the transaction if necessary.
+- `poison_pill_search` retries a suspected record alone.
+- `dead_letters` dead-letters or skips the record, or stops the worker.
+
+While a record waits for its retry, only its own partition is paused. Otherwise the record
+would delay all partitions by up to 5 s.
 """
 
 from __future__ import annotations
@@ -140,16 +143,17 @@ class FailureHandler(EpochListener):
             call.
         at_closing: the records that were being processed when the last commit began.
         handled: the agent errors that were already handled. An agent and a task that it started may
-            report the same error twice.
+            both report the same error.
         handled_at: the id of the transaction attempt in which the errors in ``handled`` occurred.
         undo_until_s: maps an agent to the monotonic time until which it takes savepoints. A
             savepoint allows one record's writes and sends to be undone.
         aborts: the number of aborted transactions.
-        seals_failed: how often in a row producing a transaction's results has failed. A commit
-            resets the count to 0.
+        seals_failed: the number of errors in computing a transaction's results, such as a sum that
+            overflows, since the last commit.
         back_off_partition: a function that pauses a partition for a while. It is called after a
             record of that partition has caused an abort.
-        waits_for_kafka: a function that returns whether slow records may be waiting for Kafka.
+        waits_for_kafka: a function that returns whether agents may be waiting for Kafka. While it
+            returns True, no record is blamed for being slow.
     """
 
     context: WorkerContext
@@ -182,9 +186,10 @@ class FailureHandler(EpochListener):
     def on_decode_error(
         self, channel: SubscribedTopic, batch: InFlightBatch, index: int, error: Exception
     ) -> None:
-        """Handle a record whose value cannot be decoded.
+        """Apply the error policy to a record whose value cannot be decoded.
 
-        Nothing has been sent or written for the record yet.
+        Nothing has been sent or written for the record yet. So the record can be dead-lettered or
+        skipped without aborting the transaction.
         """
         if batch.attempt_id is not self.gate.attempt_id:
             return  # a list of an aborted attempt; the record will be reprocessed
@@ -216,7 +221,9 @@ class FailureHandler(EpochListener):
     ) -> None:
         """Handle an agent's exception. This may abort the transaction or stop the worker.
 
-        ``aborts`` is the value that ``self.aborts`` had when the agent instance started.
+        ``aborts`` is the abort count (``self.aborts``) from when the agent instance started. If
+        there has been another abort since, no record is blamed for the error. The instance is
+        about to be replaced, and its records will be read again.
         """
         if isinstance(error, StaleAttempt):
             self._on_stale_attempt_error(reader, error)
@@ -255,9 +262,10 @@ class FailureHandler(EpochListener):
         return held.record
 
     def try_skip_rejected_rows(self, faults: Sequence[AgentRecordFailure]) -> bool:
-        """Try to dead-letter or skip the records whose rows a sink rejected.
+        """Try to dead-letter or skip the input records whose output rows a sink rejected.
 
-        If any of the records needs a retry or an abort, skip none of them and return False.
+        This is all or nothing. Return True if every record was dead-lettered or skipped. If any
+        record needs a retry or an abort instead, change nothing and return False.
         """
         can_end = bool(faults) and all(map(self.skipper.can_skip_without_abort, faults))
         for fault in faults if can_end else ():
@@ -276,7 +284,8 @@ class FailureHandler(EpochListener):
     ) -> None:
         """Schedule an input record to be retried alone, because a sink rejected its row.
 
-        No failure is counted for the record, because another record may have caused the rejection.
+        The record may be valid: an earlier record may have written a bad value to a table, which
+        then ended up in this record's row. So no failure is counted for the record.
         """
         self.policy.isolate_possibly_failing_record(build_record_failure(suspected, error))
 
@@ -354,9 +363,14 @@ class FailureHandler(EpochListener):
     def _roll_back_effects(
         self, record: RecordEvent, held: SuspectedFailureRecords, *, is_restarted_alone: bool
     ) -> None:
-        """Undo a failed record's writes and sends, if that avoids aborting the transaction.
+        """Undo a failed record's writes and sends, so that the transaction need not be aborted.
 
-        ``is_restarted_alone`` is whether the agent instance can be restarted without an abort.
+        This is possible only if a savepoint was taken for the record, and no other record can be
+        at fault. The agent takes savepoints for the next `_UNDO_S` seconds, so that further
+        failures can be undone.
+
+        ``is_restarted_alone`` is whether the agent instance can be restarted without an abort. If
+        it cannot, nothing is undone.
         """
         if record.has_no_sends_or_writes:
             return
@@ -406,9 +420,14 @@ class FailureHandler(EpochListener):
         self.skipper.restart_actor(record)
 
     def _on_stale_attempt_error(self, reader: StreamReader, error: StaleAttempt) -> None:
-        """Handle a `StaleAttempt` error, which says that an agent's transaction was aborted.
+        """Handle a `StaleAttempt` error that an agent raised.
 
-        If the agent's record belongs to the current transaction after all, the worker may stop.
+        The error normally means that the agent was still working for an aborted transaction,
+        and can be ignored. But if the agent's record belongs to the current transaction, that
+        record would never be finished. There are then two cases:
+
+        - The error has already made the transaction uncommittable. Abort the transaction.
+        - Otherwise, stop the worker.
         """
         last = reader.last()
         if last is None or last.batch.attempt_id is not self.gate.attempt_id:
@@ -438,11 +457,13 @@ class FailureHandler(EpochListener):
     ) -> None:
         """Handle the end of an ``async for`` loop over a stream, and its unfinished records.
 
-        ``held`` lists the last records that the loop received. After ``break`` or ``return``, they
-        count as finished. After a failure or cancellation, they are reprocessed. If an agent raised
-        an exception, the agent reports that failure itself.
+        ``task`` is the asyncio task that started the loop, and ``held`` lists the last records
+        that the loop received. What happens to these records depends on how the loop ended:
 
-        ``task`` is the asyncio task that started the loop.
+        - After ``break`` or ``return``, they count as finished, unless the agent acknowledges
+          its records itself.
+        - After a failure or cancellation, they are reprocessed. If an agent raised the
+          exception, the agent reports the failure, so this method does not.
         """
         error = sys.exc_info()[1]
         unfinished = [event for event in held if not event.acked]
@@ -465,7 +486,12 @@ class FailureHandler(EpochListener):
             self._abort_for_exited_reader(reader)
 
     def _is_clean_exit(self, task: asyncio.Task[Any] | None) -> bool:
-        """Return whether the reader's task is still running or has ended without an error."""
+        """Return whether an ``async for`` loop over a stream ended by ``break`` or ``return``.
+
+        Python closes the stream's generator in the same way after an error or a cancellation. So
+        only ``task``, which ran the loop, shows the difference. After a clean exit, it is still
+        running or has ended without an error. No exit is clean if the app has crashed.
+        """
         if task is None or _is_cancelled(task) or self.context.app.crashed:
             return False
         return not task.done() or task.exception() is None
@@ -575,10 +601,15 @@ class FailureHandler(EpochListener):
         kind: FailureKind | None,
         tried: int,
     ) -> ApplyFailureActionNow | AbortAndRetry | None:
-        """Return the retry policy's decision for a record that failed before any write or send.
+        """Decide what happens to a record that failed before it wrote or sent anything.
 
-        ``tried`` is the number of failed attempts so far. If the error is fatal, stop the worker
-        and return None.
+        Such a record has no effects to undo, so it can be retried without an abort. ``tried`` is
+        the number of times that the record has failed.
+
+        Returns:
+            `ApplyFailureActionNow` to dead-letter or skip the record. `AbortAndRetry` to retry the
+            record or to stop the worker. None if the error is fatal, in which case this method has
+            already stopped the worker.
         """
         if isinstance(error, _FATAL_ERRORS):
             self.context.fail(error)
@@ -611,9 +642,10 @@ class FailureHandler(EpochListener):
         self.at_closing += [held for _, held in list_in_flight_records(self.gate.cursors)]
 
     def on_commit_wait_timeout(self, commit_epoch: CommitEpoch) -> None:
-        """Abort the transaction, because the agents did not finish their records in time.
+        """Abort the transaction, because a commit has waited too long for the agents.
 
-        If a record blocked the commit, that record is blamed.
+        Before a commit, the agents must finish their records. If one record held up the commit,
+        that record counts as failed. No record is blamed while Kafka is unavailable.
         """
         # While Kafka is unavailable, no record is blamed: its agent may be waiting for a topic or a
         # query.
@@ -700,9 +732,11 @@ class FailureHandler(EpochListener):
         self.inbox.post(ev.RecordFailed(attempt_id, 0.0, None))
 
     def on_epoch_results_failed(self, error: RecordError) -> None:
-        """Handle an error in computing a transaction's results, such as a sum that overflows.
+        """Log and count a failure to compute a transaction's results, such as an overflowing sum.
 
-        No input record can be blamed. The worker stops after ``retries_max`` retries.
+        No single input record caused the error, so there is no record to skip. The whole
+        transaction is retried instead. If ``retries_max`` retries in a row fail too, this method
+        stops the worker.
         """
         log.error(
             LogEvent.RECORD_FAILED, commit_epoch=self.inbox.machine.commit_epoch, error=str(error)
@@ -803,10 +837,11 @@ def list_in_flight_records(
 
 
 def _has_untracked_records(cursor: SubscriptionCursor) -> bool:
-    """Return whether a subscription has more records in progress than its readers report.
+    """Return whether some records are in progress that no stream reader can identify.
 
-    This can happen if several asyncio tasks read one stream, because a stream remembers only the
-    last record that it delivered.
+    The cursor counts all records in progress, but a stream remembers only the last record
+    that it delivered. If several asyncio tasks read one stream, earlier records may still be
+    in progress. It is then unknown which record is holding up a commit.
     """
     tracked = dict(list_in_flight_records([cursor])).values()
     return cursor.in_progress > sum(held.culprits.records for held in tracked)

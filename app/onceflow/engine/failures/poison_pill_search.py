@@ -1,19 +1,21 @@
 """Finds poison pills by retrying each suspected record in a transaction of its own.
 
-A *suspect* is a record that may have caused a failure. `decisions.error_policy` plans which records
-each epoch (the work of one Kafka transaction) may read. One epoch gets all records before the
-suspect, and a later epoch gets only the suspect. The metadata of the committed offset (the commit
-marker) therefore identifies the suspect. If the retry crashes the process, only that record is
-blamed.
+A *suspect* is a record that may have caused a failure. `decisions.error_policy` plans which
+records each epoch (the work of one Kafka transaction) may read:
 
-While there is a suspect, records wait in the queues of `RecordIntake`, before they reach any agent.
-So the same code works for agents that read single records, batches or lists. Without a suspect,
-this module delays no records.
+1. The records before the suspect are processed and committed. The committed offset and its
+   metadata (the commit marker) now identify the suspect.
+2. A later epoch processes only the suspect. If the process crashes, no other record is blamed.
 
-Offsets can have gaps. For example, a partition has records at offsets 5 and 9, and record 9 is the
-suspect. While record 5 is unread, the epoch ends at offset 6 (`_find_epoch_end`). It cannot end at
-9, because it would wait for a reader that has nothing to read between 6 and 9. The next epoch ends
-at 9, and the commit marker then identifies record 9.
+While there is a suspect, records are held back in the queues of `RecordIntake`, before they
+reach any agent. So the same code works for agents that read single records, batches or
+lists. Without a suspect, this module delays no records.
+
+Step 1 can take two epochs, because offsets can have gaps. Suppose that a partition has
+records at offsets 5 and 9, and record 9 is the suspect. The epoch that processes record 5
+ends at offset 6 (`_find_epoch_end`). It cannot end at 9: the commit would wait for the agent
+to reach 9, but the agent has nothing more to read. The next epoch skips the gap and commits
+offset 9.
 """
 
 from __future__ import annotations
@@ -68,18 +70,22 @@ Beyond this limit, further retries are postponed. It is long enough for all retr
 class PoisonPillIsolator:
     """Delays other records so that a suspected poison pill is processed alone.
 
-    The suspected record gets its own epoch (the work of one Kafka transaction).
+    The suspected record gets its own epoch (the work of one Kafka transaction). The other
+    partitions make no progress in such an epoch, or in an aborted one. When they have lost
+    too much time in this way, further retries are postponed.
 
     Fields:
         inputs: the input partitions of this worker.
         cursors: a function that returns the agents' read positions (cursors) in a partition.
         release: a function that delivers a partition's queued records to the agents.
-        plan: which records the current epoch may read. None means that there is no restriction.
-        performed: whether the planned records of the suspected record's partition were delivered.
-        is_lost: whether the current epoch is lost time for the other partitions. An epoch is lost
-            time if it was aborted, or if it only serves to isolate a suspected record.
-        lost_s: a running total of the lost time, in seconds. A lost epoch adds its duration. Any
-            other epoch subtracts its duration divided by `BACKOFF_FACTOR`.
+        plan: which records the current epoch may read. None means that there is no
+            restriction.
+        performed: whether the suspected record's partition has delivered the records that
+            ``plan`` allows.
+        is_lost: whether the current epoch counts as lost time, because it was aborted or only
+            serves to isolate a suspected record.
+        lost_s: a running total of the lost time, in seconds. A lost epoch adds its duration.
+            Any other epoch subtracts its duration divided by `BACKOFF_FACTOR`.
     """
 
     inbox: CommitEventInbox
@@ -109,9 +115,11 @@ class PoisonPillIsolator:
     def pause_until_retry(
         self, cursor: SubscriptionCursor, partition: Partition, tried: int, after_s: float
     ) -> None:
-        """Pause one agent's reading of a partition, then let it retry its failed record.
+        """Let an agent retry its failed record after a pause of ``after_s`` seconds.
 
-        Transactions may commit during the pause. ``tried`` is the number of failed attempts so far.
+        The caller has already paused ``partition`` for the agent's ``cursor``. This method starts
+        the timer that ends the pause. Transactions may commit in the meantime. ``tried`` is the
+        number of failed attempts so far.
         """
         at = self.inputs[partition]
         at.cancel_retry_timer()
@@ -139,11 +147,19 @@ class PoisonPillIsolator:
 
     @property
     def is_needed(self) -> bool:
-        """Whether records may have to wait because a suspected poison pill is being isolated."""
+        """Whether a search for a poison pill is in progress.
+
+        During the search, each suspected record is retried in a transaction of its own, so other
+        records may have to wait.
+        """
         return self.plan is not None or bool(self.policy.partitions_with_failing_records)
 
     def plan_epoch(self, next_offsets: Mapping[Partition, Offset]) -> None:
-        """Decide which records the new transaction may read, to isolate any poison pills.
+        """Decide which records the new transaction may read.
+
+        A record that is suspected of being a poison pill must be retried in a transaction of its
+        own. Reading may therefore be limited to one partition, or paused until the next commit.
+        Without a suspect, all records may be read.
 
         ``next_offsets`` maps each partition to the offset of its first queued record.
         """
@@ -166,9 +182,12 @@ class PoisonPillIsolator:
                 self.gate.restrict_reading(None)
 
     def _update_isolation_time(self) -> None:
-        """Update ``lost_s``, the time for which failing records have blocked other partitions.
+        """Update ``lost_s`` with the duration of the epoch that has just ended.
 
-        While ``lost_s`` exceeds `_LOST_S_MAX`, `_choose_plan` postpones retries.
+        ``lost_s`` measures how long failing records have kept other partitions from making
+        progress. It grows with each epoch that was aborted or only isolated a suspected record,
+        and shrinks with every other epoch. While it exceeds `_LOST_S_MAX`, `_choose_plan`
+        postpones retries.
         """
         before_s, self._opened_s = self._opened_s, env.monotonic()
         passed_s = self._opened_s - before_s
@@ -178,8 +197,9 @@ class PoisonPillIsolator:
     def _choose_plan(self, next_offsets: Mapping[Partition, Offset]) -> IsolationPlan | None:
         """Return a plan that says which records the next transaction may read.
 
-        The error policy makes the plan, so that each suspected poison pill is retried alone. If
-        such retries have blocked other partitions for too long, the plan postpones them.
+        Normally this is the error policy's plan, which retries each suspected poison pill alone.
+        Other partitions must wait during those retries. If they have waited too long
+        (`_LOST_S_MAX`) and have records to process, the plan postpones the retries instead.
         """
         committed = self.inbox.machine.committed_offsets
         plan = self.policy.plan_isolation(committed, next_offsets, self.delayed_partitions)
@@ -229,10 +249,11 @@ class PoisonPillIsolator:
         return len(run) if is_free else 0
 
     def _count_before_suspect(self, run: RecordRun, offset: int) -> int:
-        """Return how many records of a batch precede the suspected poison pill at ``offset``.
+        """Return how many records of ``run`` precede the suspected poison pill at ``offset``.
 
-        If no record precedes it, request a commit, so that a later transaction can retry the
-        suspected record alone.
+        The suspect must be retried in a transaction of its own, so only these records may be
+        delivered now. Once the suspect is the next record, this method also requests a commit
+        to end the current transaction.
         """
         records = bisect_left(run.offsets, offset)
         if not records and not self.performed:
@@ -242,7 +263,10 @@ class PoisonPillIsolator:
         return records
 
     def _find_epoch_end(self, partition: Partition, offset: int) -> int:
-        """Return the offset to commit before the record at ``offset`` is retried alone."""
+        """Return the offset at which the current transaction ends, just before a suspect record.
+
+        The suspect record is at ``offset``. A later transaction retries that record alone.
+        """
         cursors = self.cursors(partition)
         unread = [
             batch.next_offset
@@ -259,10 +283,11 @@ class PoisonPillIsolator:
         return offset
 
     def _count_records_to_isolate(self, run: RecordRun, records: int) -> int:
-        """Return how many records at the start of ``run`` to retry in their own transaction.
+        """Return how many records from the start of ``run`` to retry in isolation.
 
-        The result is at most ``records``. It is 0 if the current transaction has already received
-        the records to retry.
+        To find a poison pill, the worker retries a few suspect records in a transaction of
+        their own. ``records`` is the planned number. The result is lower if the range of
+        suspect offsets ends earlier. It is 0 if this transaction already has its records.
         """
         if self.performed:
             return 0
@@ -274,9 +299,10 @@ class PoisonPillIsolator:
     def on_records_delivered(
         self, run: RecordRun, excluded: frozenset[str]
     ) -> list[SubscriptionCursor]:
-        """Request a commit after suspected poison pills were delivered for an isolated retry.
+        """Request a commit if the delivered records are suspected poison pills.
 
-        For any other records, do nothing.
+        Suspected records are retried in a transaction of their own. That transaction must
+        therefore end right after them. For any other records, this method does nothing.
 
         Args:
             run: the records that are being delivered to the agents.
@@ -284,8 +310,9 @@ class PoisonPillIsolator:
                 ignored.
 
         Returns:
-            The read positions (cursors) of the agents that must skip the record. These agents have
-            no retries left for it. The list is empty unless ``run`` is a single record.
+            The read positions (cursors) of the agents that must skip the suspected record,
+            because they have no retries left for it. The list is always empty if ``run`` has
+            more than one record.
         """
         match self.plan:
             case ProcessRecordsInOwnEpoch(partition, _) if (
@@ -306,9 +333,14 @@ class PoisonPillIsolator:
     def _apply_failure_actions(
         self, run: RecordRun, excluded: frozenset[str]
     ) -> list[SubscriptionCursor]:
-        """Apply ``on_error`` to the one record in ``run``, for each agent with no retries left.
+        """Apply ``on_error`` to a failed record, for each agent that has no retries left.
 
-        Return the read positions (cursors) of those agents. The agents in ``excluded`` are ignored.
+        Args:
+            run: A batch that holds only the failed record.
+            excluded: The names of agents to ignore.
+
+        Returns:
+            The read positions (cursors) of the agents whose ``on_error`` action was applied.
         """
         actions: dict[SubscriptionCursor, OnRetriesExhausted] = {}
         for cursor in self.cursors(run.partition):
@@ -330,7 +362,10 @@ class PoisonPillIsolator:
         return list(actions)
 
     def clear_plan(self) -> None:
-        """Discard the plan for isolating poison pills, because its transaction was aborted."""
+        """Discard the plan for isolating poison pills after the transaction has aborted.
+
+        Each plan applies to only one transaction.
+        """
         self.plan, self.is_lost = None, True
         self.gate.targets.clear()
 

@@ -1,12 +1,16 @@
 """Traces sends that a broker rejected back to the input records that caused them.
 
-A broker rejects a whole batch, and the transaction then fails. Only a delivery report can link a
-rejected send to its input record. Delivery reports are too expensive to request for every send, so
-no record is blamed for the first rejection. After that rejection, reports are requested for all
-sends, during reprocessing and for several more transactions. Reports are always requested for
-dead-letter records.
+When a broker rejects a batch of sends, the transaction fails. Only a delivery report can show
+which input record caused a rejected send. Delivery reports are too expensive to request all
+the time, so they are turned on only when needed:
 
-`txn_error_attribution` decides which records are retried.
+1. The first rejection comes without a report, so no input record is blamed.
+2. The input is reprocessed, now with a report for every send. If the rejection happens again,
+   the report identifies the input record.
+3. After several more transactions, the reports are turned off again.
+
+Reports are always requested for dead-letter records. `txn_error_attribution` decides which
+records are retried.
 """
 
 from __future__ import annotations
@@ -45,10 +49,13 @@ class RejectedSend(NamedTuple):
 class RejectedSendTracker:
     """Collects the sends that brokers rejected in the current transaction.
 
+    Sends are normally not tracked individually. After a rejection, every send requests a
+    delivery report for `WATCHED_EPOCHS` commits, to find the input record that is to blame.
+
     Fields:
         found: the rejected sends. The thread that runs the delivery callbacks appends them.
         dead_letter_rejections: counts how often each input record's dead letter was rejected.
-        epochs_left: the number of commits until the tracking of sends stops.
+        epochs_left: the number of commits until this tracking stops; 0 if it is off.
     """
 
     def __init__(self) -> None:
@@ -60,10 +67,11 @@ class RejectedSendTracker:
         self.epochs_left = WATCHED_EPOCHS
 
     def wrap_transaction(self, transaction: TransactionalProducer) -> Any:
-        """Return the producer to use for the new transaction's sends.
+        """Return the producer through which a new transaction sends its records.
 
-        For several transactions after a broker has rejected a send, this is a wrapper that requests
-        a delivery report for every send. Otherwise it is ``transaction`` itself.
+        Normally this is ``transaction`` itself. After a broker has rejected a send, the next few
+        transactions get a wrapper instead. The wrapper requests a delivery report for every send,
+        so that another rejection can be traced to its input record.
         """
         self.found.clear()
         return _DeliveryReportingProducer(transaction, self) if self.epochs_left else transaction
@@ -99,8 +107,11 @@ class RejectedSendTracker:
     def can_send_full_dead_letter(self, topic: str, culprit: SuspectedFailureRecords) -> bool:
         """Return whether a dead letter may include the key and value of the failed record.
 
-        ``culprit`` identifies that record. If a broker has rejected the full dead letter, only the
-        record's location may be sent. Raise `ConfigError` if the broker has rejected that too.
+        ``culprit`` identifies that record. The result is False once a broker has rejected the full
+        dead letter. The next dead letter then holds only the record's location.
+
+        Raises:
+            ConfigError: the broker has rejected that shorter dead letter too.
         """
         rejections = self.dead_letter_rejections[culprit.culprits]
         if rejections > 1:

@@ -79,7 +79,8 @@ class AgentRecordFailure(NamedTuple):
 class FailedRecordSkipper:
     """Dead-letters or skips failed records without aborting the current transaction.
 
-    This includes records that used up their retries in an earlier, aborted transaction.
+    It handles records that have just failed. It also handles records that used up their retries
+    in an aborted transaction, when those records are read again.
     """
 
     context: WorkerContext
@@ -147,7 +148,10 @@ class FailedRecordSkipper:
     ) -> bool:
         """Return whether a failed agent can be restarted without aborting the transaction.
 
-        ``held`` is the range of records that the agent was processing when it raised.
+        ``held`` is the range of records that the agent was processing when it raised. The agent
+        must have no other unfinished records, because a restart would lose them. If ``held`` has
+        several records, they must be requeued. That is impossible once another instance of the
+        agent has moved past them.
         """
         cursor = record.channel.cursor
         own = [each for each in self.gate.cursors if each.owner == cursor.owner]
@@ -179,10 +183,11 @@ class FailedRecordSkipper:
     def requeue_batch_skipping_failed_record(
         self, fault: AgentRecordFailure, held: FailureOffsetRange
     ) -> None:
-        """Put the records in ``held`` back into the agent's queue, and flag the failed record.
+        """Requeue a failed batch, so that the agent processes all records except the failed one.
 
-        The flagged record is dead-lettered or skipped when the agent reaches it again, possibly in
-        a later transaction.
+        ``held`` is the range of records that the agent was processing together. They all go back
+        into the agent's queue, with a flag on the failed record. When the agent reaches that
+        record, possibly in a later transaction, the record is dead-lettered or skipped.
         """
         suspected, record, error = fault
         failure = build_record_failure(suspected, error)

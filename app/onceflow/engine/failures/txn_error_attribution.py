@@ -1,12 +1,17 @@
 """Finds the input records that caused a broker to reject part of a transaction.
 
-The first rejection only aborts the transaction, and no record is blamed. During reprocessing,
-`rejected_sends` tracks which input record caused each send. If sends are rejected again, their
-input records are retried in smaller groups. Rows that a sink rejects are handled in the same way.
+The search has three steps:
 
-Some rejected writes cannot be traced to a send, such as a changelog entry or an aggregate's result.
-All input records of the transaction are then suspected. A rejection for missing ACLs stops the
-worker.
+1. The first rejection only aborts the transaction. No record is blamed.
+2. While the input is reprocessed, `rejected_sends` tracks which input record causes each send.
+3. If sends are rejected again, their input records are retried in smaller groups.
+
+Rows that a sink rejects are handled in the same way.
+
+Some rejected writes, such as a changelog entry or an aggregate's result, cannot be traced to one
+input record. All input records of the transaction are then suspected.
+
+If the broker rejects a write because an ACL is missing, the worker stops.
 """
 
 from __future__ import annotations
@@ -100,7 +105,10 @@ class TransactionErrorHandler(EpochListener):
     async def attribute_failure_to_records(
         self, commit_epoch: CommitEpoch, error: OnceflowError
     ) -> ev.SendFailed:
-        """Find the input records that made a transaction fail, and return the event to post.
+        """Find the input records that may have caused a failed send, and return `SendFailed`.
+
+        The caller posts the returned event to the commit state machine. The event says whether
+        any records are blamed for the failure.
 
         Call this only after the transaction's delivery reports have arrived.
         """
@@ -143,7 +151,12 @@ class TransactionErrorHandler(EpochListener):
     ) -> list[SuspectedFailureRecords]:
         """Return the input records that may have caused a broker to reject the transaction.
 
-        Return [] if the cause may be a send that has no input record, such as a timer's.
+        ``found`` lists the sends that a broker rejected. If it is empty, the suspects are
+        chosen from all records that the transaction read.
+
+        Some sends, such as a timer's, have no input record. If such a send was rejected,
+        return [], because the transaction may succeed without it. If ``found`` is not empty,
+        this exception applies only once between two commits.
         """
         is_entry = self.sender.check_for_rejected_pending_sends(is_alone=not found)
         if is_entry and not (found and self._is_spared):

@@ -123,10 +123,10 @@ class AsyncCallSpec(NamedTuple):
 
 
 class AgentAsyncCallRunner:
-    """Runs the async calls of one agent.
+    """Runs the async I/O (``ahead=``) function of one agent, ahead of the agent itself.
 
     Fields:
-        scheduler: decides which calls start and which records are delivered.
+        scheduler: decides which calls may start, and which records may go on to the agent.
     """
 
     def __init__(
@@ -151,9 +151,10 @@ class AgentAsyncCallRunner:
         return calls.get(self.name) or calls.setdefault(self.name, PartitionAsyncCalls())
 
     def add_run(self, run: RecordRun) -> None:
-        """Schedule an async call for each of these records.
+        """Schedule a call of the agent's ``ahead=`` (async I/O) function for each record.
 
-        Results that were computed before an abort are reused.
+        After an abort, the same records are added again. Their earlier results are reused,
+        unless the aborted attempt may have modified a result irreversibly.
         """
         partition, by_key = run.partition, self.ahead.in_order is not None
         state = self.get_partition_calls(partition)
@@ -175,7 +176,11 @@ class AgentAsyncCallRunner:
             self._running[task] = call.partition
 
     async def _run_call(self, call: AsyncCallRecords) -> None:
-        """Run one call, and record its results or its failure."""
+        """Call the agent's ``ahead=`` function once, for the records that ``call`` identifies.
+
+        Store a result for each record, or handle the failure if the function raises or times out.
+        Then start further calls, and schedule the delivery of finished records to the agent.
+        """
         partition, begun_s = call.partition, env.monotonic()
         records = {
             offset: self.get_partition_calls(partition).pending[offset] for offset in call.offsets
@@ -271,9 +276,10 @@ class AgentAsyncCallRunner:
         ]
 
     def _estimate_result_bytes(self, results: dict[int, Any]) -> int:
-        """Estimate the memory that these results use.
+        """Estimate how much additional memory these async I/O results use.
 
-        A result is not counted if it is the same object as the previous result.
+        An ``ahead=`` function may return the same object for many records. So each distinct object
+        counts once, and the object that this method last counted does not count again.
         """
         made = {id(each): each for each in results.values()}
         made.pop(id(self._last_result), None)
@@ -296,8 +302,9 @@ class AgentAsyncCallRunner:
     ) -> None:
         """Handle a failed call of the agent's async I/O (``ahead=``) function.
 
-        A call for several records is retried in halves. For a single record, the agent's error
-        policy decides.
+        If the call covered several records, it is unknown which record caused the failure. The
+        records are then retried in batches of half the size. If the call covered one record,
+        the agent's error policy decides what happens.
         """
         failures, after_s = (
             self._manager.failures,
@@ -337,19 +344,23 @@ class AgentAsyncCallRunner:
         self.start_ready_calls()
 
     def _stop_if_failed_record_is_next(self, partition: Partition, stop: tuple[int, str]) -> None:
-        """Stop the worker at a failed record, once all earlier records are committed.
+        """Stop the worker if all records before a failed record have been committed.
 
-        ``stop`` is the failed record's (offset, error message).
+        The record's async call has failed, and the error policy has decided to stop the worker.
+        ``stop`` is the record's (offset, error message).
         """
         offset, why = stop
         if self.scheduler.get_first_uncommitted_offset(partition) == offset:
             self._manager.context.fail(ProcessingError(why))
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Free the async I/O results of the records that were just committed.
+        """Free the async I/O results of the committed records, and start waiting calls.
 
-        Then start the calls that were waiting for memory. With ``on_error="stop"``, stop the worker
-        if the call for the next record has failed.
+        Calls may have been waiting for the memory that the results used.
+
+        With ``on_error="stop"``, a failed call stops the worker only once all earlier records of
+        its partition are committed. This method stops the worker if the commit has reached such a
+        record.
         """
         for at in ended.inputs:
             state = at.calls.get(self.name)
@@ -449,10 +460,12 @@ class AsyncCallManager(EpochListener):
             self._deferred[run.partition] = min(deferred, run.offsets[0])
 
     def _start_calls_for_own_records(self, run: RecordRun) -> bool:
-        """Start async I/O calls for ``run``, and return True if none had to be postponed.
+        """Start async I/O calls for the records of ``run`` that this version may process now.
 
-        In a blue/green upgrade, a call is postponed if its record may belong to the other
-        application version.
+        During a blue/green upgrade, it may not be known yet which application version will
+        process a record. The calls for that record and the rest of ``run`` are then postponed.
+
+        Return True if no call was postponed.
         """
         count = self.context.upgrade.count_processable_records(run)
         if count < len(run):
@@ -496,9 +509,12 @@ class AsyncCallManager(EpochListener):
                 self._deferred[partition] = 0
 
     def is_record_for_other_agents(self, agent: str, run: RecordRun, index: int) -> bool:
-        """Return whether ``agent`` must not receive the record at ``index``.
+        """Return whether ``agent`` must skip the record at ``index``.
 
-        A record can be excluded by its `READERS` header or by a blue/green upgrade.
+        There are two possible reasons:
+
+        - The record's `READERS` header addresses it to other agents or another application.
+        - In a blue/green upgrade, the same agent of the other version dead-lettered the record.
         """
         left_out = self.context.upgrade.left_out.get(run.partition)
         if left_out and agent in left_out.get(run.offsets[index], ()):
@@ -514,8 +530,8 @@ class AsyncCallManager(EpochListener):
     def count_deliverable(self, run: RecordRun) -> int:
         """Return how many records at the start of ``run`` are not waiting for an async I/O call.
 
-        As a side effect, this may start postponed calls. The memory budget or a blue/green upgrade
-        can postpone a call.
+        This method may also start calls that were postponed, either because the memory budget was
+        used up or because a blue/green upgrade held back their records.
         """
         count = len(run)
         if run.partition in self._deferred:

@@ -60,18 +60,22 @@ class MisroutedRecordHandler:
         self._app_id = str(self.context.app.conf.id)
 
     def _get_rescale(self, run: RecordRun) -> RescaledTopic | None:
-        """Return the old and new partition count of the topic, or None if it was not rescaled.
+        """Return the old and new partition counts if ``run`` may contain misrouted records.
 
-        Also return None for a partition that the rescale added, which has no misrouted records.
+        A misrouted record was partitioned with the count from before a rescale. Return None if
+        the topic was not rescaled. Also return None if the rescale added this partition,
+        because a producer that uses the old count never writes to it.
         """
         rescale = self.context.rescale
         at = None if rescale is None else rescale.completed_topics.get(run.topic)
         return at if at is not None and run.number < at.before else None
 
     def split_out_special_records(self, run: RecordRun) -> Iterator[RecordRun]:
-        """Split ``run`` so that each record that needs special routing is yielded alone.
+        """Split ``run`` into shorter runs, so that each special record is in a run of its own.
 
-        Such a record is in the wrong partition, or is not addressed to all agents of this app.
+        A record is special if it is in the wrong partition after a rescale. It is also special
+        if a header addresses it to specific agents or to another app. The records keep their
+        order.
         """
         start = 0
         for index in self._find_special_records(run):
@@ -96,10 +100,13 @@ class MisroutedRecordHandler:
         return found
 
     def find_target_partition(self, run: RecordRun) -> int | None:
-        """Return the correct partition for a record that is in the wrong one after a rescale.
+        """Return the partition to which a misrouted record must be forwarded.
 
-        If the record is meant for another application, return `_FORWARDED`, which means "skip it".
-        Return None for any other record, or if ``run`` is not a single record.
+        After a rescale, a record may be in a partition to which its key no longer belongs.
+        There are two other results:
+
+        - `_FORWARDED` if the record is addressed to another application, and must be skipped.
+        - None if the record is in the right place, or if ``run`` is not a single record.
         """
         if len(run) != 1:
             return None

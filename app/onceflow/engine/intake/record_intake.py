@@ -94,20 +94,26 @@ def _encode_pause_token(agent: str) -> bytes:
 class RecordIntake(EpochListener):
     """Queues polled records per partition and delivers them to the agents.
 
+    Four components can keep a record in its queue: ``waits``, ``schemas``, ``calls`` and
+    ``isolation``. They are checked in that order; see `DeliveryWaitReason`.
+
     Fields:
         inputs: the input partitions of this worker.
         held_bytes: a function that returns the approximate size of the current transaction.
-        records: the number of records finished since the last commit. Reaching a limit triggers a
-            commit.
+        records: the number of records finished since the last commit. Reaching a limit
+            triggers a commit.
         size_bytes: the size of those finished records, which stay in memory until the commit.
         progress: tracks how far each partition has been read.
-        waits, schemas, calls, isolation: the components that can delay records, in the order in
-            which they are checked. They wait for tables, schemas, async I/O calls and the isolation
-            of poison pills; see `DeliveryWaitReason`.
-        misrouted: forwards the records of producers that still use an old partition count.
-        paused: the agents that receive no records. Other agents of the same topics wait too.
-        suspended: the partitions that are not fetched because of this application version's role in
-            a blue/green upgrade.
+        waits: delays records until the tables that they need have caught up.
+        schemas: delays records until their schemas have been fetched.
+        calls: delays records until their async I/O calls have finished.
+        isolation: delays records so that a suspected poison pill is processed alone.
+        misrouted: forwards records that are in the wrong partition, because their producer
+            still uses an old partition count.
+        paused: the agents that are paused, and so receive no records. Other agents that read
+            the same topics have to wait too.
+        suspended: the partitions that are not fetched because of this application version's
+            role in a blue/green upgrade.
     """
 
     def __init__(
@@ -222,10 +228,11 @@ class RecordIntake(EpochListener):
         self.deliver_queued(at)
 
     def _find_paused_agents(self, at: InputPartition) -> set[bytes]:
-        """Return ``b"agent <name>"`` for each paused agent that reads the partition ``at``.
+        """Return a token for each paused agent that reads the partition ``at``.
 
-        These strings mark what queued records are waiting for. They stay in
-        `QueuedRecordRun.lacking` until the agents resume.
+        A token has the form ``b"agent <name>"``. Queued records list what they are waiting for in
+        `QueuedRecordRun.lacking`. An agent's token stays there, and holds the records back, until
+        the agent is resumed.
         """
         if not self.paused:
             return set()
@@ -250,8 +257,9 @@ class RecordIntake(EpochListener):
     def _needs_backpressure(self, at: InputPartition, poll: PollThread) -> bool:
         """Return whether to pause fetching a partition, because too many records are queued.
 
-        The limit is shared by all partitions. It applies only to records that may wait a long time,
-        for example for a table (see `_LONG_HOLDS`).
+        A partition is paused only if its records may have to wait a long time, for example for
+        a table to catch up (see `_LONG_HOLDS`). The limit on queued records applies to the total
+        of all partitions.
         """
         flight = poll.flight
         if (
@@ -282,19 +290,21 @@ class RecordIntake(EpochListener):
         )
 
     def _compute_total_queue_usage(self) -> float:
-        """Return how full the queues of all partitions are together, where 1 means full.
+        """Return the combined usage of all partition queues that may be blocked for long.
 
-        Only queues that may wait a long time, for example for a table, are included.
+        A queue counts if it waits for one of the reasons in `_LONG_HOLDS`, such as a table
+        that must catch up. These queues share one size limit. A result of 1 means that they
+        have reached the limit.
         """
         return self._compute_queue_usage_of_records(
             [each for at in self.get_waiting_partitions(*_LONG_HOLDS) for each in at.queue]
         )
 
     def _pause_fetching(self, at: InputPartition, poll: PollThread) -> None:
-        """Pause fetching a partition, and drop the queued records that exceed its fair share.
+        """Pause fetching a partition if it has more than its fair share of the queued records.
 
-        This keeps the partition from starving other partitions. The dropped records are fetched
-        again later.
+        All partitions share one queue limit, so a partition whose records must wait could starve
+        the others. The excess records of its latest poll are dropped, and fetched again later.
         """
         last = at.queue[-1]
         part = 1 / len(self.inbox.machine.committed_offsets) - self._compute_queue_usage_of_records(
@@ -320,7 +330,8 @@ class RecordIntake(EpochListener):
     def on_epoch_opened(self) -> None:
         """Reset the record and byte counters at the start of a transaction.
 
-        Also plan which possible poison pills the transaction processes in isolation.
+        If some records are suspected poison pills, also decide which records the transaction may
+        read, so that a suspect is processed in isolation.
         """
         self.records = self.size_bytes = 0
         held = self.get_waiting_partitions(DeliveryWaitReason.SUSPECTS, DeliveryWaitReason.READERS)
@@ -358,9 +369,10 @@ class RecordIntake(EpochListener):
             )
 
     def _split_off_deliverable_records(self, at: InputPartition) -> bool:
-        """Split the first queue entry so that it holds only records that can be delivered now.
+        """Split the partition's first queued batch before the first record that must wait.
 
-        Return False if all of its records must wait.
+        The first entry of the queue then holds only records that can be delivered now, and the
+        remaining records are queued behind it. Return False if no record can be delivered yet.
         """
         first = at.queue[0]
         for reason, ready in self._reasons.items():
@@ -386,10 +398,10 @@ class RecordIntake(EpochListener):
         return self.waits.count_deliverable(first.run, first.arrival)
 
     def _count_ready_for_lockstep(self, at: InputPartition) -> int:
-        """Return how many queued records may be delivered without one agent getting far ahead.
+        """Return how many queued records to deliver now, so that no agent gets far ahead.
 
-        Several agents that read one partition get its records in slices. The result is 0 until all
-        agents have finished the previous slice.
+        If several agents read one partition, they get its records in slices. The next slice is
+        delivered only when every agent has finished the previous one. Until then, the result is 0.
         """
         run, is_alone = at.queue[0].run, len(self.get_cursors(at.partition)) <= 1
         if self.isolation.is_needed or (is_alone and at.piece is None):
@@ -469,7 +481,13 @@ class RecordIntake(EpochListener):
                 self.on_records_finished(run)
 
     def _get_excluded_agents(self, run: RecordRun) -> frozenset[str]:
-        """Return the agents that must skip the first record of ``run`` in a blue/green upgrade."""
+        """Return the names of the agents that must skip the first record of ``run``.
+
+        In a blue/green upgrade, an agent skips a record in two cases:
+
+        - This version runs in shadow mode, and does not need the agent to build its tables.
+        - The same agent of the other version dead-lettered the record.
+        """
         upgrade = self.context.upgrade
         excluded = frozenset(upgrade.plan.idle_agents if upgrade.is_shadow else ())
         if left_out := upgrade.left_out.get(run.partition):
@@ -481,10 +499,12 @@ class RecordIntake(EpochListener):
         return min(count_leading_same_recipients(run), self._count_records_before_skipped(run))
 
     def _count_records_before_skipped(self, run: RecordRun) -> int:
-        """Return the index of the first record in ``run`` that must be skipped.
+        """Return how many records at the start of ``run`` can be delivered as one batch.
 
-        Return ``len(run)`` if there is none. Return 1 instead of 0, so that a record at the start
-        is handled alone.
+        Some records need a batch of their own, because an agent may have to skip them. That is the
+        case if a record has used up its retries, has no event time, or was dead-lettered by the
+        other version of a blue/green upgrade. The count stops before the first such record. If
+        ``run`` begins with such a record, the result is 1.
         """
         exhausted = self.isolation.policy.get_exhausted_records(run.partition)
         left_out = self.context.upgrade.left_out.get(run.partition, ())
@@ -547,7 +567,11 @@ class RecordIntake(EpochListener):
             self.inbox.spawn(self._wait_for_seek(cast("PollThread", poll).start_at(offsets)))
 
     def suspend_fetching(self, offsets: Mapping[Partition, Offset]) -> None:
-        """Stop fetching these partitions, and drop the polled records at or after ``offsets``."""
+        """Stop fetching the partitions in ``offsets``, and drop their records from there on.
+
+        Records at or after a partition's offset are dropped if they were already polled. A
+        blue/green upgrade suspends the topics that this version must not read in its current role.
+        """
         if not offsets:
             return
         if self.poll is not None:
@@ -583,7 +607,9 @@ class RecordIntake(EpochListener):
     def requeue_uncommitted(self) -> None:
         """After an abort, queue the uncommitted records again for reprocessing.
 
-        To save memory, records that may wait a long time are instead fetched again later.
+        Some partitions may have to wait a long time, for example for a sink or a paused agent.
+        To save memory, their records are not queued. Those partitions are paused, and their
+        records are fetched from Kafka again later.
         """
         poll = self.poll
         if poll is None:

@@ -62,7 +62,11 @@ class RegistryCodecs(NamedTuple):
 def register_registry_codecs(
     codecs: dict[str, RegistryCodecs], topics: Iterable[str], described: SchemaT
 ) -> None:
-    """Register the codecs of these topics if their keys or values use the Schema Registry."""
+    """Add the Schema Registry codecs that ``topics`` use to the dict ``codecs``.
+
+    ``described`` gives the key and value serializers of the topics. If neither serializer uses
+    the registry, nothing is added. A codec that is already in the dict is kept.
+    """
     keys = get_schema_aware_codec(described.key_serializer)
     values = get_schema_aware_codec(described.value_serializer)
     if keys is None and values is None:
@@ -76,10 +80,11 @@ def register_registry_codecs(
 def iter_schema_uses(
     app: AppT, graph: DataflowGraph, codecs: Mapping[str, RegistryCodecs]
 ) -> Iterator[tuple[SchemaSerde, frozenset[SchemaAccessMode]]]:
-    """Yield each Schema Registry serde of the app's topics, with its modes (read or write).
+    """Yield ``(serde, modes)`` for each Schema Registry serde of the app's topics.
 
-    A topic is assumed to be read-only unless an agent is known to write to it. If the app sends to
-    it anyway, the first send checks the topic's schemas again.
+    ``modes`` says whether the app reads the topic, writes it, or both. A topic counts as
+    written only if an agent is known to send to it. All other topics count as read. If the
+    app does send to one of those, the first send checks that topic's schemas again.
     """
     plans = get_topic_plans(app)
     found = [graph.get_agent_topics_and_tables(agent) for agent in app.agents.values()]
@@ -97,7 +102,10 @@ def iter_schema_uses(
 
 
 class SchemaPrefetcher:
-    """Fetches the unknown schemas that queued records need."""
+    """Fetches schemas from the Schema Registry in the background, before records are decoded.
+
+    A record whose schema is not cached yet waits in its queue until the schema has arrived.
+    """
 
     def __init__(
         self,
@@ -110,16 +118,16 @@ class SchemaPrefetcher:
     ) -> None:
         """Create the prefetcher.
 
-        The two callbacks identify a schema by its id prefix: the bytes with which every value
-        encoded with that schema begins.
+        The callbacks ``lacking`` and ``on_fetched`` receive a schema's *id prefix*: the bytes at
+        the start of every value that is encoded with that schema.
 
         Args:
             context: the worker's context.
             graph: the graph that shows which topics the app reads and writes.
             codecs: the Schema Registry codecs by topic, from `TopicRegistry.schema_topics`.
             inbox: runs the Schema Registry requests as background jobs.
-            lacking: takes a schema, and returns the partitions whose queued records wait for it.
-            on_fetched: is called with each schema that has been fetched.
+            lacking: returns the partitions whose queued records are waiting for a schema.
+            on_fetched: is called when a schema has been fetched.
         """
         self._context = context
         self._graph = graph
@@ -154,7 +162,8 @@ class SchemaPrefetcher:
     def _check_registry(self) -> None:
         """Check that the Schema Registry responds, and that no schema requires data rules.
 
-        Data rules are rules in a schema that the client must execute. This method blocks.
+        A schema can carry *data rules*, which the client is expected to execute on each record.
+        onceflow does not execute them. This method blocks.
         """
         schemas = self._context.schemas
         schemas.registry.check_connection()
@@ -182,7 +191,10 @@ class SchemaPrefetcher:
         return lacking
 
     async def _fetch_schema(self, prefix: bytes) -> None:
-        """Fetch a schema, retrying for as long as records wait for it."""
+        """Fetch a schema from the registry, and retry as long as any records are waiting for it.
+
+        ``prefix`` is the start of an encoded key or value, which holds the schema id.
+        """
         try:
             while self._partitions_lacking(prefix):
                 try:

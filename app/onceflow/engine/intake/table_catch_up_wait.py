@@ -53,11 +53,11 @@ class TableWaitRule(NamedTuple):
 
 
 class TableWaitTracker:
-    """Delays records until the tables named in ``after=`` have caught up.
+    """Holds back an agent's records until the tables in its ``after=`` have caught up.
 
     Fields:
-        waits: the tables that records wait for, by the records' topic.
-        process_ms: returns the monotonic time in milliseconds.
+        waits: maps each topic to the rule that says which tables its records wait for.
+        process_ms: a function that returns the monotonic time in milliseconds.
     """
 
     def __init__(
@@ -67,7 +67,11 @@ class TableWaitTracker:
         cursors: Callable[[Partition], list[SubscriptionCursor]],
         changed: Callable[[], None],
     ) -> None:
-        """Create the tracker. It calls ``changed`` whenever a table has applied more records."""
+        """Create the tracker for records that wait until a table has caught up (``after=``).
+
+        ``changed`` is called whenever such a table has applied more records from its topic,
+        because waiting records may then be ready for delivery.
+        """
         self.waits: dict[str, TableWaitRule] = {}
         self.process_ms: Callable[[], int] = _monotonic_ms
         self._context = context
@@ -80,9 +84,13 @@ class TableWaitTracker:
     def add_wait_rule(
         self, topic: str, materializers: Mapping[str, frozenset[str]], wait_ms: float
     ) -> None:
-        """Make a topic's records wait until the given tables have caught up; see `TableWaitRule`.
+        """Make the records of ``topic`` wait until certain tables have caught up (``after=``).
 
-        Rules for the same topic are merged, and the longer ``wait_ms`` applies.
+        ``materializers`` identifies these tables: it maps each of their source topics to the
+        agents that write that topic into a table. A record waits for at most ``wait_ms``.
+
+        If ``topic`` already has a `TableWaitRule`, its records wait for the tables of both rules,
+        and the longer ``wait_ms`` applies.
         """
         known = self.waits.get(topic)
         if known is not None:
@@ -97,7 +105,11 @@ class TableWaitTracker:
         check_circular_waits({name: each.materializers.keys() for name, each in self.waits.items()})
 
     def check_copartitioning(self, partition_counts: Mapping[str, int]) -> None:
-        """Raise `TopologyError` unless topics are co-partitioned with the tables they wait for."""
+        """Raise `TopologyError` if a stream-table join is not co-partitioned.
+
+        A topic's records may wait for a table that is materialized from another topic. The two
+        topics must have the same partition count, or a key's entry could be on another worker.
+        """
         for topic, wait in self.waits.items():
             for other in wait.materializers.keys() & partition_counts.keys():
                 here, there = partition_counts.get(topic), partition_counts[other]
@@ -115,7 +127,11 @@ class TableWaitTracker:
         return ArrivalTime(self.process_ms(), env.monotonic())
 
     def on_table_updated(self, partition: Partition, times_ms: Sequence[int]) -> None:
-        """Record that a table has applied a partition's changes with these event times."""
+        """Record how far, in event time, a materialized table has read ``partition``.
+
+        ``times_ms`` holds the event times of the changes that the table has just applied. Records
+        that wait for the table because of ``after=`` may then become deliverable.
+        """
         limit_ms = wall_ms() + self._context.settings.clock_ahead_ms
         latest_ms = summarize_timestamps(times_ms, limit_ms).latest_ms
         if latest_ms is not None:
@@ -133,12 +149,20 @@ class TableWaitTracker:
         return [Partition(topic, partition.number) for topic in topics]
 
     def on_abort(self) -> None:
-        """Forget how far the tables have read, because an abort has undone their latest updates."""
+        """Forget the highest event time that the tables have read from each partition.
+
+        The abort has undone the tables' latest updates, so the tables may no longer be caught up
+        to that time.
+        """
         for at in self._inputs.values():
             at.materialized_ms = None
 
     def count_deliverable(self, run: RecordRun, arrival: ArrivalTime) -> int:
-        """Count the records at the start of ``run`` that no longer have to wait for a table."""
+        """Return how many records can be delivered now, counted from the start of ``run``.
+
+        An agent's ``after=`` option makes records wait until the listed tables have caught up.
+        ``arrival`` says when the records arrived, and so when their wait began.
+        """
         wait = self.waits.get(run.topic)
         if wait is None:
             return len(run)
@@ -157,9 +181,9 @@ class TableWaitTracker:
         return count + late
 
     def _report_timeout(self, topic: str, wait: TableWaitRule, records: int) -> None:
-        """Report in a metric that this many records timed out while waiting for a table.
+        """Count records in a metric, because their wait for the ``after=`` tables timed out.
 
-        The first timeout of each topic also logs a warning.
+        ``records`` is their number. The first timeout of each topic also logs a warning.
         """
         self._context.metrics.update(metric_definitions.TABLE_WAITS_EXPIRED, records, topic)
         if topic in self._warned_topics:

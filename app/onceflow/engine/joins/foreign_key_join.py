@@ -1,16 +1,24 @@
 """Foreign-key joins: join each entry of one table with the entry it references in another.
 
-The two entries may be on different workers. So a left entry sends a subscription to the partition
-of the right entry. It gets a response immediately and on every change, until it subscribes to
-another key (`decisions.joins.table_join`). Subscriptions and responses travel through internal
-topics, and are part of the epochs on both sides.
+For example, each order (the left entry) references a customer (the right entry). The two entries
+may be on different workers, so they communicate through internal topics:
 
-The last response is stored next to the left entry, so a change of that entry needs no new
-subscription. The *subscribers* are stored next to the right entries. If a changed entry has many
-subscribers, each epoch notifies a limited number. The pending ones are stored too, so that later
-epochs continue with them on any worker.
+1. The left entry sends a *subscription* to the partition of the right entry.
+2. That partition sends a *response* with the right entry's value.
+3. It sends another response whenever the right entry changes, until the left entry subscribes to
+   a different key.
 
-`join_tables` declares both kinds of table-table join, for ``table.join(other)``.
+Both sides send and process these messages within their Kafka transactions. See
+`decisions.joins.table_join` for the rules.
+
+The left side stores the last response. A changed left entry that still references the same key
+therefore needs no new subscription.
+
+The right side stores the *subscribers* of each entry. If a changed entry has many subscribers, one
+transaction notifies only some of them. The remaining work is stored too, so later transactions can
+continue it on any worker.
+
+`join_tables` implements ``table.join(other)``, for primary-key joins as well as foreign-key joins.
 """
 
 from __future__ import annotations
@@ -142,7 +150,7 @@ class ForeignKeyLeftTablePartition(TablePartition):
             subscriptions[cell.store_key] = subscription
 
     def clear_epoch_state(self) -> None:
-        """Forget the foreign keys that were noted during the transaction that just ended."""
+        """Forget the foreign keys that `write` extracted in the transaction that just ended."""
         for subscriptions in self.subscriptions.values():
             subscriptions.clear()
 
@@ -171,14 +179,22 @@ class ForeignKeySubscriberPartition(BackfillingPartition):
 
     @property
     def is_dirty(self) -> bool:
-        """Whether this partition has uncommitted changes, or may have unsent notifications."""
+        """Whether this partition has work for the current transaction.
+
+        That work is uncommitted changes, or subscribers that may still have to be notified of an
+        earlier change to the right table.
+        """
         return self.is_behind or super().is_dirty
 
     def next_backfill_subscribers(self) -> list[tuple[bytes, bytes]]:
-        """Return the next batch of left-table entries that need their right-table value again.
+        """Advance the backfill, and return the next subscribers that it must notify.
 
-        An application version without the join may have changed the right table. A backfill
-        therefore resends the values to all subscribed entries. Each call advances that backfill.
+        A subscriber is a left-table entry that is sent each new value of a right-table entry.
+        If the application ran without the join for a while, the subscribers missed the changes
+        of that time. The backfill therefore sends every subscriber the current value.
+
+        Return the subscribers as (store key, stored value) pairs. Those that changed in this
+        transaction are left out, because the caller handles them anyway.
         """
         if self.backfill_position is None:
             return []
@@ -189,10 +205,11 @@ class ForeignKeySubscriberPartition(BackfillingPartition):
         return [(key, row) for key, row in self.take_backfill_batch(rows) if key not in changed]
 
     def read_pending_subscriber_ranges(self) -> dict[bytes, tuple[KeyRange, ...]]:
-        """Return which subscribers have not yet been notified of a right-table change.
+        """Return the subscribers that have yet to be notified of a change in the right table.
 
-        A subscriber is a left-table entry that references a right-table key. The result maps at
-        most `_PENDING_KEYS_MAX` right-table keys to ranges of their subscribers' store keys.
+        A subscriber is a left-table entry that references a right-table key. The result maps each
+        changed right-table key to its remaining subscribers, as ranges of store keys. One call
+        returns at most `_PENDING_KEYS_MAX` right-table keys.
         """
         if not self.is_behind:
             return {}
@@ -238,9 +255,13 @@ class _SubscriptionResponseBatch:
         self._number = number
 
     def add(self, subscriber: ForeignKeySubscriber, version: bytes, right: bytes | None) -> None:
-        """Add a response that sends a right-table value to one left-table entry (``subscriber``).
+        """Add a response that gives a left-table entry the right-table value it refers to.
 
-        ``version`` is the subscription's version. ``right`` is None if the right entry is missing.
+        Args:
+            subscriber: The entry of the left table.
+            version: The version of that entry's subscription, which is the offset of the record
+                that caused the subscription.
+            right: The encoded value in the right table, or None if the key is missing there.
         """
         subscription = ForeignKeySubscription(subscriber.wanted, self._number, int(version))
         status = (
@@ -279,8 +300,9 @@ def _find_changed_subscribed_keys(
 ) -> list[bytes]:
     """Return the right-table keys that changed in this transaction and have subscribers.
 
-    A subscriber is a left-table entry that references the key. Subscribers added in this
-    transaction are ignored.
+    A subscriber is a left-table entry whose foreign key refers to the right-table key. Only
+    the subscribers as of the last commit count. The caller responds to newer subscribers
+    separately.
     """
     if subscribers.store.first_key(subscribers.codec.name) is None:
         return []
@@ -339,7 +361,11 @@ class ForeignKeyJoin(TableJoin):
     def _create_left_partition(
         self, codec: Any, number: int, store: Any
     ) -> ForeignKeyLeftTablePartition:
-        """Create a partition of the left table, which several joins may share."""
+        """Create a partition of the left table.
+
+        A table can be the left side of several foreign-key joins. The partition serves all of
+        those joins, not only this one.
+        """
         joins = [
             join
             for join in self.registry
@@ -377,7 +403,11 @@ class ForeignKeyJoin(TableJoin):
             self.parts.append(f"agent:{self.name}-{purpose}")
 
     async def create_topics(self, sources: Mapping[str, Collection[str]]) -> None:
-        """Validate the right table and create the join's topics."""
+        """Check that the join can locate the right table's keys, and create the join's topics.
+
+        The join computes a key's partition from the key alone. The right table must therefore be
+        materialized from a topic that is partitioned by that key.
+        """
         if not self.right.materialized_topics:
             raise ConfigError(
                 f"Join {self.name}: table {self.right.name} does not follow a topic. A foreign-key "
@@ -450,7 +480,12 @@ class ForeignKeyJoin(TableJoin):
         return self._right_codec.store_key(found), number
 
     def _check_right_key_partitioning(self, right: TablePartition) -> None:
-        """Check that a sample of the right table's entries is stored in the correct partition."""
+        """Check that the join would look for the right table's keys where they are really stored.
+
+        The join computes the partition of a right-table entry from its key. This method repeats
+        that computation for a sample of the entries in the partition ``right``. It raises an
+        error if the result is a different partition.
+        """
         keys = self.right.materialized_key_type
         if keys not in PLAIN_KEYS:
             return
@@ -463,10 +498,12 @@ class ForeignKeyJoin(TableJoin):
     def _get_stored_subscription(
         self, row: bytes, state: SubscriptionState | None
     ) -> ForeignKeySubscription | None:
-        """Return an unchanged left-table entry's subscription to a right-table entry.
+        """Return the subscription of a left-table entry that this transaction did not write.
 
-        The subscription is taken from ``state``. If ``state`` is None, it is built from ``row``,
-        the left entry's stored value.
+        A subscription is the entry's request for the right-table key that it references. It is
+        normally stored in ``state``. But ``state`` can be None, for example if the entry is older
+        than the join. The subscription is then built by applying the join's ``by=`` function to
+        ``row``, the entry's stored value.
         """
         if state is not None:
             return state.subscription
@@ -552,11 +589,13 @@ class ForeignKeyJoin(TableJoin):
             await self.send_joined_pairs(out, number, results, at_ms)
 
     def _collect_responses(self, number: int) -> _SubscriptionResponseBatch:
-        """Return the responses that the right-table partition ``number`` must send now.
+        """Return the responses that partition ``number`` of the right table must send now.
 
-        A response carries a right-table value to a subscribed left-table entry. One is due for a
-        new subscription, and whenever the value changes. Change notifications beyond the size limit
-        are stored for later transactions.
+        A left-table entry subscribes to the right-table key that it references. The subscriber
+        gets a response with that key's value when it subscribes, and whenever the value changes.
+
+        One transaction sends only a limited amount of responses about changes. The subscribers
+        that are left over are stored, and are notified in later transactions.
         """
         right = self.right.parts[number]
         subscribers = cast("ForeignKeySubscriberPartition", self.subscribers.parts[number])

@@ -177,7 +177,8 @@ class JoinBufferTimeSegment:
     def buffer_records(self, texts: list[bytes], records: Iterable[BufferedRecord]) -> None:
         """Buffer records so that later records can match them.
 
-        ``texts[i]`` is the encoded key of the i-th record. Extra keys are ignored.
+        ``texts[i]`` is the encoded key of the i-th record. ``texts`` may be longer than
+        ``records``, in which case the remaining keys are ignored.
         """
         rows = self.rows
         for text, record in zip(texts, records, strict=False):
@@ -193,7 +194,10 @@ class JoinBufferTimeSegment:
             self.changed[text] = None
 
     def _buffer_overflow_record(self, text: bytes, record: BufferedRecord) -> None:
-        """Buffer a record that does not fit into the first row of its key."""
+        """Buffer a record whose key needs more than one row. ``text`` is the encoded key.
+
+        Either the key's first row is full, or the record is large enough to fill a row alone.
+        """
         block, tail, number = self.rows.get(text), text, 0
         if block is not None and is_row_full(block):
             number = self._last_row_numbers.get(text, 1)
@@ -214,7 +218,11 @@ class JoinBufferTimeSegment:
         self.changed[tail] = None
 
     def evict_rows(self) -> None:
-        """Evict the cached rows, and add their keys to the Bloom filter."""
+        """Remove all rows from the cache.
+
+        If the segment has a Bloom filter, the keys of the rows are added to it. A later lookup
+        of such a key then reads the state store.
+        """
         if self._bloom is not None and self.rows:
             bloom = self._bloom = self._bloom or bytearray(_BLOOM_BYTES)
             for text in self.rows:
@@ -245,8 +253,9 @@ class JoinSideLookupPlan(NamedTuple):
 class JoinLookupPlan(NamedTuple):
     """Specifies where a stream-stream join buffers records and searches for their matches.
 
-    One plan serves all records in ``time_range``. ``searches`` has one entry for each join side
-    (left or right) that the records belong to.
+    The join buffer is divided into blocks of time. All records in ``time_range`` go into the
+    same block and search the same blocks, so they can share one plan. ``searches`` has one
+    entry for each side of the join (left or right) that the records belong to.
     """
 
     time_range: BlockAlignedRange
@@ -257,10 +266,11 @@ class JoinBufferPartition(GraceWindowPartition):
     """One partition of the buffer in which a stream-stream join keeps its records.
 
     Fields:
-        segments: the cached time segments, by store key prefix.
+        segments: the cached time segments, by store key prefix. A segment holds the records of
+            one side of the join in one interval of event time.
 
     Raises:
-        ConfigError: the topics of buffered records have changed sides.
+        ConfigError: a topic with buffered records has moved to the other side of the join.
     """
 
     __slots__ = (
@@ -303,8 +313,12 @@ class JoinBufferPartition(GraceWindowPartition):
     ) -> list[tuple[JoinLookupPlan, int]]:
         """Plan where to buffer records with these timestamps, and where to search for matches.
 
-        Return (plan, count) pairs. Each plan covers the next ``count`` records. ``roles`` are the
-        join sides that the records belong to. Call `prefetch_rows` next.
+        ``roles`` are the sides of the join that the records belong to. Call `prefetch_rows` after
+        this method.
+
+        Consecutive records with close timestamps share a plan, so the result is a list of
+        (plan, count) pairs. For example, ``[(a, 3), (b, 2)]`` means that plan ``a`` applies to the
+        first three records, and plan ``b`` to the next two.
         """
         found: list[tuple[JoinLookupPlan, int]] = []
         since_ms = until_ms = start = 0
@@ -355,7 +369,11 @@ class JoinBufferPartition(GraceWindowPartition):
         return segment
 
     def prefetch_rows(self, plans: list[tuple[JoinLookupPlan, int]], texts: list[bytes]) -> None:
-        """Load the stored rows of these keys into the cache, before their records are joined."""
+        """Load the stored rows that a batch of records will need for joining into the cache.
+
+        ``texts`` holds the encoded key of each record, in order. Each item of ``plans`` is
+        ``(plan, count)``, and means that the next ``count`` records use that lookup plan.
+        """
         wanted: dict[JoinBufferTimeSegment, set[bytes]] = {}
         start = 0
         for plan, count in plans:
@@ -376,9 +394,13 @@ class JoinBufferPartition(GraceWindowPartition):
     def _cache_rows(
         self, segment: JoinBufferTimeSegment, found: Iterable[tuple[bytes, bytes, bytes | None]]
     ) -> list[bytes]:
-        """Cache stored rows in ``segment``, and return the record keys whose row is full.
+        """Cache rows that were read from the store, and return the keys that may have more rows.
 
-        Each item of ``found`` is (encoded record key, key in the cache, stored row or None).
+        The buffered records of one record key can span several rows. If a row is full, its record
+        key is returned, so that the caller reads that key's next row.
+
+        Each item of ``found`` is (encoded record key, key in ``segment``'s cache, stored row or
+        None).
         """
         more: list[bytes] = []
         for text, tail, row in found:
@@ -398,7 +420,7 @@ class JoinBufferPartition(GraceWindowPartition):
         return bool(self.changed_bytes or self.expired.keys or self.expiry.backlog)
 
     def changed_rows(self) -> PartitionRowChanges:
-        """Return the rows to which this epoch added records."""
+        """Return the join buffer's rows to which the current transaction has added records."""
         rows = PartitionRowChanges()
         for segment in self.segments.values():
             rows.store_keys += [b"%b%b]" % (segment.prefix, tail) for tail in segment.changed]
@@ -409,7 +431,9 @@ class JoinBufferPartition(GraceWindowPartition):
     def seal(self) -> PartitionRowChanges:
         """Return the changelog rows for the current transaction's additions and deletions.
 
-        If needed, the result includes a row that stores which topic is on which side of the join.
+        The buffer also stores which topic is on which side of the join, to detect a later
+        deployment that swaps the sides. If that entry is missing or outdated, it is written
+        along with the other rows.
         """
         rows = super().seal()
         if len(rows) and self.store.get(self.codec.name, SIDES_KEY) != self._sides:
@@ -449,7 +473,11 @@ class JoinBufferPartition(GraceWindowPartition):
     # -- expired blocks --
 
     def find_expired_blocks(self, watermark_ms: int) -> set[bytes]:
-        """Return the encoded (start, end) of each buffered time interval that has expired."""
+        """Return the blocks that have expired at this watermark and still hold records.
+
+        A block is a fixed interval of event time, whose records are buffered together. Each
+        block is returned as its encoded (start, end), which is the prefix of its store keys.
+        """
         name, horizon = self.codec.name, self.horizon_key(watermark_ms)
         found = {begin[:BOUNDS_BYTES] for begin in self.segments if begin < horizon}
         first: bytes | None = self.expiry.floor
@@ -461,7 +489,11 @@ class JoinBufferPartition(GraceWindowPartition):
         return found
 
     def delete_block(self, bounds: bytes, rows_max: int) -> int:
-        """Delete up to ``rows_max`` rows of the time interval ``bounds``, and return the count."""
+        """Delete up to ``rows_max`` rows of an expired block, and return how many were deleted.
+
+        A block holds the buffered records of one time interval. ``bounds`` is that interval in
+        encoded form, which is the prefix of the block's store keys.
+        """
         for side in JoinSide:
             self.segments.pop(b'%b["%b",' % (bounds, side.encode()), None)
         self._plans.clear()
@@ -492,9 +524,9 @@ class ExpiredJoinBufferBlocks(ClosedWindowCollector):
         self.closed_count += self.part.delete_block(row_key, self._rows_max - self.closed_count)
 
     def finish(self, *, is_left: bool) -> None:
-        """Note whether expired records may be left for a later transaction to delete.
+        """Set the partition's ``backlog`` flag if this transaction may have left expired records.
 
-        The answer is stored in the partition's ``backlog`` flag.
+        The flag makes a later transaction continue deleting them.
         """
         del is_left
         # Records remain if the transaction ran out of time or reached its row limit.
@@ -521,9 +553,10 @@ def _check_join_sides_unchanged(
 
 
 def list_stored_blocks(store: TaskStore, table: str) -> dict[int, list[int]]:
-    """Return the start times of a join buffer's stored time blocks, keyed by block length.
+    """List the blocks (fixed time intervals) for which a join buffer has stored records.
 
-    All times are in ms. This takes one store seek per block.
+    The result maps each block length to the start times of the blocks of that length, all in
+    ms. This takes one store seek per block.
     """
     starts_ms: dict[int, list[int]] = {}
     key = store.first_key(table)

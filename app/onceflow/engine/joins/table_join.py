@@ -67,9 +67,11 @@ class _TableBackedCodec(Codec):
 
 
 class JoinKeyCodec(_TableBackedCodec):
-    """Decodes the key of a table-table join result, which is a key of the left table.
+    """The codec for the keys of a table-table join's results.
 
-    The encoded key may begin with a hint that records its Python type.
+    Each result has the key of its entry in the left table, so the left table's codec decodes
+    the key. The key's JSON may be preceded by a type hint, which names a Python type that
+    JSON would lose (see `type_preserving_json`).
     """
 
     def _loads(self, s: bytes) -> Any:
@@ -148,7 +150,11 @@ def check_copartitioned(name: str, left: StoredTable, right: StoredTable) -> Non
 
 
 class JoinBackfillRestartRecord(NamedTuple):
-    """A changelog record that makes a table-table join recompute all its results."""
+    """A changelog record that makes a table-table join recompute all its results.
+
+    A worker writes this record when it takes over partitions, if an application version
+    without the join has run in the meantime. That version may have changed the joined tables.
+    """
 
     topic: str
     value: bytes
@@ -161,10 +167,14 @@ def restart_stale_backfills(
     counts: Mapping[str, int],
     starts: Mapping[Partition, PartitionStartPosition],
 ) -> None:
-    """Make table-table joins recompute their results if these may be out of date.
+    """Make table-table joins recompute their results if the application ran without them.
 
-    An application version without the join may have run and changed the joined tables. The worker
-    must then commit the join's ``backfill_records`` when it takes over the partitions.
+    Suppose that a join is removed from the application, and later added again. The joined
+    tables may have changed in between, so the join's stored results may be out of date. This
+    function detects that case during a partition takeover, and restarts the join's backfill.
+
+    The caller must commit each join's ``backfill_records`` as part of the takeover. These
+    changelog records make the restart durable.
     """
     of_joins = {str(topic) for join in joins for topic in join.topics}
     owners: dict[TaskId, set[Incarnation | None]] = defaultdict(set)
@@ -204,10 +214,11 @@ class TableJoin(ABC):
         state: the internal table that holds the join's state for each left entry.
         parts: the names of the join's internal agents and tables, as ``agent:name`` and
             ``table:name``.
-        witnesses: (topic, table) pairs. Each pairs a topic of the join with the internal table
-            whose tasks read that topic.
-        backfill_records: the changelog records that the next partition takeover must commit; see
-            `restart_stale_backfills`.
+        witnesses: pairs of an internal topic and an internal table that belong to the same
+            tasks. The topic's committed offsets reveal whether an application version without
+            this join has run. If so, the table is out of date, and its backfill must restart.
+        backfill_records: the changelog records that restart such backfills. The worker must
+            commit them when it takes over the partitions; see `restart_stale_backfills`.
         sources: the known input topics whose records change the joined tables.
     """
 
@@ -235,9 +246,11 @@ class TableJoin(ABC):
         self.registry.append(self)
 
     def register_description(self, by: str) -> None:
-        """Add a description of this join to the worker's list of declared joins.
+        """Add this join to the application's declared joins, `WorkerContext.joins`.
 
-        The argument ``by`` is a text that describes the join key.
+        ``by`` describes the join key: "key", the name of a foreign-key field, or "a function of
+        the left row". The join's kind and ``by`` are also saved with the join's state, so that a
+        changed definition can be detected.
         """
         left, right = ((f"table:{each.name}",) for each in (self.left, self.right))
         parts = *(f"topic:{topic}" for topic in self.topics), *self.parts
@@ -279,10 +292,10 @@ class TableJoin(ABC):
         return table
 
     async def create_topics(self, sources: Mapping[str, Collection[str]]) -> None:
-        """Create the join's internal topics.
+        """Create the join's internal topics, and record which input topics feed them.
 
-        ``sources`` maps each table name to its input topics. The watermarks of the join's topics
-        are derived from these input topics.
+        ``sources`` maps each table name to that table's input topics. The input topics of the
+        two joined tables determine the watermarks of the internal topics.
         """
         check_tables_joinable(
             self.name, self.left, self.right
@@ -432,8 +445,9 @@ A backfill joins the entries that the tables already contain. This many take abo
 def prefix_key_with_type_hint(key: bytes, *rows: bytes | None) -> bytes:
     """Prefix an encoded key with a hint of its Python type, for `JoinKeyCodec` to decode.
 
-    ``rows`` are the values stored for this key. The hint is copied from the first value that is not
-    None. If that value has no hint, the key is returned unchanged.
+    JSON does not preserve every key type, so a table may store a type hint in front of the
+    key's value. ``rows`` are such stored values for ``key``. The hint is copied from the
+    first row that is not None. If that row has no hint, the key is returned unchanged.
     """
     row = next((row for row in rows if row is not None), b"")
     return key if read_leading_hint(row) is None else row[: len(row) - len(row.lstrip())] + key
@@ -500,7 +514,11 @@ class BackfillingPartition(RawRowPartition):
         self.backfill_position = self._committed_position = b""
 
     def take_backfill_batch(self, rows: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-        """Return as many ``rows`` as one transaction may backfill, and advance past them."""
+        """Return the first ``rows``, up to the backfill's limit for one transaction.
+
+        The backfill position moves past the returned rows. If there are fewer rows than the
+        limit, the backfill is marked as complete.
+        """
         rows_max = env.limit("backfilled_rows", BACKFILL_ROWS_MAX)
         batch = list(islice(rows, rows_max))
         self.advance_backfill(batch[-1][0] if len(batch) == rows_max else None)
@@ -518,7 +536,11 @@ class BackfillingPartition(RawRowPartition):
 
 
 class JoinStatePartition(BackfillingPartition):
-    """One partition of a table-table join's internal state, such as digests of its results."""
+    """One partition of the internal table in which a table-table join keeps its state.
+
+    The table stores a hash of each key's last result, so that an unchanged result is not sent
+    again. It also stores the join's definition and the progress of its backfill.
+    """
 
     __slots__ = ("_terms",)
 
@@ -540,11 +562,13 @@ class JoinStatePartition(BackfillingPartition):
         """Return the keys whose join result must be recomputed, and advance the backfill.
 
         A backfill joins the entries that the tables already contain, one batch per transaction.
+        Until the backfill has passed a key, the tables do not show which result was last sent
+        for that key. A stored hash of that result is used instead.
 
         Returns:
-            A pair (keys, hashes). The keys are ``changed`` plus the backfill's next batch.
-            ``hashes`` covers only those keys that were not yet backfilled. It maps each to the hash
-            of its last result, or to None if no result was sent.
+            A pair (keys, hashes). ``keys`` is ``changed`` plus the backfill's next batch.
+            ``hashes`` has an item for each of these keys that the backfill had not passed
+            yet: the hash of the key's last result, or None if there is no such result.
         """
         start = self.backfill_position
         if start is None:
@@ -574,15 +598,19 @@ class JoinStatePartition(BackfillingPartition):
         rows: Iterable[bytes | None],
         unsure: Mapping[bytes, bytes | None],
     ) -> None:
-        """Add a join result to ``results``, unless an identical result was already emitted.
+        """Add a join result to ``results``, and store its hash as the key's last result.
+
+        During a backfill, a key may be joined again although its result has not changed. For
+        the keys in ``unsure``, a result that equals the last emitted result is therefore skipped.
 
         Args:
             results: the results to send, by key.
             pair: the new (left, right) result, or None to retract the previous result.
             key: the encoded key of the result.
-            rows: the values stored for ``key``, from which the key's type hint is copied.
-            unsure: maps keys to the hash of their last emitted result. Only these keys are checked
-                for an identical result.
+            rows: the stored values of ``key``. They carry a hint of the key's Python type,
+                which is copied to the result's key.
+            unsure: the hash of the last emitted result for each key that is not yet
+                backfilled, as returned by `find_affected_keys`.
         """
         digest = None if pair is None else _digest_pair(pair)
         if key in unsure:

@@ -1,12 +1,12 @@
 """The objects that a send returns, and the throttling of sends.
 
-When an agent sends while it processes a record, the send returns an `AcceptedSendResult`. The size
-limit of the transaction bounds the number of these sends.
+There are two kinds of sends:
 
-Sends from tasks, timers, commands and loaders have no input record, and each becomes a
-`PendingSend`. Such a send waits for a commit or in the Kafka client's queue, where space is
-limited. A loop of such sends might never yield to the event loop, so `SendThrottle` slows them
-down.
+- An agent sends while it processes an input record. The send returns an `AcceptedSendResult`.
+  These sends need no throttling, because the size of a transaction is limited.
+- A task, timer, command or loader sends without an input record. The send becomes a
+  `PendingSend`, which waits for a commit or in the Kafka client's queue. A loop of such sends
+  could fill the limited space and never yield to the event loop, so `SendThrottle` slows it down.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class AcceptedSendResult:
         return True
 
     def add_done_callback(self, callback: Callable[[Any], Any]) -> None:
-        """Call ``callback`` with this object at once."""
+        """Call ``callback`` with this object immediately, because the result is already known."""
         callback(self)
 
     def __await__(self) -> Generator[Any, None, RecordMetadata]:
@@ -75,7 +75,10 @@ class AcceptedSendResult:
 
 
 class AcceptedSendCache(dict[str, AcceptedSendResult]):
-    """One shared `AcceptedSendResult` per topic, for sends without an explicit partition."""
+    """Maps each topic to a reusable `AcceptedSendResult`, which is created on first use.
+
+    Sends to a topic that specify no partition all have the same result, so they share one object.
+    """
 
     def __missing__(self, topic: str) -> AcceptedSendResult:
         made = self[topic] = AcceptedSendResult(topic, None)
@@ -87,14 +90,15 @@ class PendingSend:
     """An uncommitted send from a timer, task or web view, which has no input record.
 
     Fields:
-        abort_flag: None unless a value on an in-memory channel caused the send. The flag shows
-            whether that value came from an aborted transaction.
-        position: the partition and offset from the latest delivery report. The transaction thread
-            sets it before the commit returns.
-        rejection: the broker's error if it rejected the send in the last attempt. The transaction
-            thread sets it.
-        rejection_count: the number of rejections. The send fails only at the second rejection.
-            Brokers reject whole batches, so another record may have caused the first.
+        abort_flag: for a send that was caused by a value on an in-memory channel, shows
+            whether the transaction that produced the value was aborted. None for other sends.
+        position: the partition and offset from the latest delivery report. The transaction
+            thread sets it before the commit returns.
+        rejection: the broker's error if it rejected the send in the last attempt. The
+            transaction thread sets it.
+        rejection_count: the number of rejections. The send fails only at the second
+            rejection. Brokers reject whole batches, so another record may have caused the
+            first rejection.
     """
 
     topic: str
@@ -140,9 +144,9 @@ class PendingSend:
 
     @property
     def is_repeated(self) -> bool:
-        """Whether reprocessing will repeat this send, which makes this copy obsolete.
+        """Whether this send is obsolete, because the transaction that caused it was aborted.
 
-        This is the case if the transaction that caused the send was aborted.
+        Reprocessing the input will make the same send again.
         """
         return self.abort_flag is not None and self.abort_flag.is_aborted
 

@@ -118,8 +118,9 @@ class OutputRecordSender(EpochListener):
     ) -> None:
         """Create the sender.
 
-        ``plain`` returns the non-transactional producer. ``read`` holds the app's input topics, and
-        may be filled later.
+        ``plain`` takes a topic name, and returns the non-transactional producer for that topic.
+        ``read`` holds the names of the app's input topics. The sender does not copy ``read``, so
+        the caller may add topics later.
         """
         self.gate = gate
         self.topic_creator = topic_creator
@@ -212,8 +213,13 @@ class OutputRecordSender(EpochListener):
     ) -> tuple[int | None, Any]:
         """Return the Kafka timestamp in ms and the headers for an output record.
 
-        ``timestamp`` is in seconds, and defaults to the time of the current input record. The
-        returned timestamp is None if the time is sent in a header.
+        ``timestamp`` is in seconds, and defaults to the time of the current input record.
+
+        The returned timestamp is None in two cases:
+
+        - There is neither a ``timestamp`` nor an input record with a known time.
+        - The time cannot serve as a Kafka timestamp in this topic, for example because it is too
+          old. The time is then added to the headers instead.
         """
         if headers is not None and topic in self.timestamps.read:
             # A record that comes back to a topic has a new time there.
@@ -239,9 +245,11 @@ class OutputRecordSender(EpochListener):
     def _can_use_as_timestamps(
         self, topic: str, times_ms: Sequence[int], origin: OutputTimestampOrigin
     ) -> bool:
-        """Return whether all these event times can be sent as Kafka timestamps, not in headers.
+        """Return whether every event time in ``times_ms`` can be sent as a Kafka timestamp.
 
-        Raise `SerializationError` if the broker would reject one of those timestamps.
+        False means that at least one of them has to go into an event time header instead, for
+        example because it is too old for the topic. Raise `SerializationError` if no header is to
+        be used, but the broker would reject one of the timestamps.
         """
         first_ms, last_ms = min(times_ms), max(times_ms)
         if first_ms < 0:
@@ -284,13 +292,17 @@ class OutputRecordSender(EpochListener):
         partition: int | None = None,
         time_class: type[float] = float,
     ) -> int:
-        """Send encoded records on behalf of the current record. Return the number accepted.
+        """Send several encoded records as output of the current input record.
 
-        ``time_class`` is `InheritedEventTime` if the times are those of input records.
+        Return how many records were sent, counted from the start. The caller must send the rest
+        with another call.
+
+        Pass `InheritedEventTime` as ``time_class`` if ``timestamps_ms`` was copied from input
+        records, rather than chosen by the application.
 
         Raises:
-            SerializationError, OutsideRecord, StaleAttempt, ConfigError: as for `send`. If a record
-                is too large, the records before it are already in the epoch.
+            SerializationError, OutsideRecord, StaleAttempt, ConfigError: as for `send`. If a
+                record is too large, the records before it are already in the transaction.
         """
         if topic not in self.existing:
             self._create_topic_in_background(topic)
@@ -331,9 +343,10 @@ class OutputRecordSender(EpochListener):
         )
 
     def _topic_rejection_error(self, topic: str, why: str) -> SerializationError:
-        """Return the error for a record that the topic's settings would reject.
+        """Return the error for a record that the topic's configuration would reject.
 
-        The next send reads those settings again, in case they have been fixed.
+        The topic is also removed from the cache of known topics. The next send then fetches its
+        configuration again, in case an operator has fixed it.
         """
         self.existing.discard(topic)
         return SerializationError(why)
@@ -358,7 +371,8 @@ class OutputRecordSender(EpochListener):
     ) -> TransactionalProducer:
         """Check that an agent may send for ``record``, and return the transactional producer.
 
-        Also update ``record.has_effects``.
+        Also note the send in ``record.has_effects``, which shows whether a failure of the record
+        requires an abort. See `admit_send_or_write` for ``savepoint_of`` and the errors.
         """
         transaction = self.transaction
         if transaction is None:
@@ -372,7 +386,10 @@ class OutputRecordSender(EpochListener):
         return transaction
 
     def _check_agent_context(self, reference: ref[Any] | None, topic: str) -> None:
-        """Raise `OutsideRecord` if an agent's send cannot be attributed to an input record.
+        """Raise `OutsideRecord` if an agent sends without an input record to tie the send to.
+
+        Such a send would be duplicated after an abort. For example, it may come from a task
+        that the agent started before its first record.
 
         One case is allowed: the agent's main task may send before it starts to read its stream.
         """
@@ -510,7 +527,11 @@ class OutputRecordSender(EpochListener):
         return sent
 
     def link_message_future(self, sent: Any, message: FutureMessage) -> None:
-        """Complete Faust's message future when ``sent`` is done, and call the user's callback."""
+        """Pass the result of a send on to the future that Faust uses to track the message.
+
+        ``sent`` is the awaitable that the send returned. When it is done, ``message`` gets
+        its result or error. After a successful send, the user's callback is also called.
+        """
 
         def complete(done: Any) -> None:
             if isinstance(done, asyncio.Future) and (done.cancelled() or done.exception()):
@@ -569,13 +590,14 @@ class OutputRecordSender(EpochListener):
         on_delivery: Callable[[Any, object], None] | None = None,
         at: tuple[int | None, int | None] = (None, None),
     ) -> bool:
-        """Add a record that the engine sends on behalf of an input record, such as a dead letter.
+        """Add a record of the engine's own, such as a dead letter, to ``transaction``.
 
-        ``at`` is its partition and timestamp, which default to the key's partition and the current
-        time. Blocks for up to five seconds until the producer's queue has space.
+        ``at`` is the record's (partition, timestamp). None selects the key's partition or the
+        current time, respectively. If the producer's queue is full, the call blocks for up to
+        five seconds.
 
         Returns:
-            Whether the transaction accepted the record. If not, the attempt will be aborted.
+            Whether the transaction accepted the record. If not, the transaction will be aborted.
 
         Raises:
             SerializationError: the record is too large.
@@ -597,8 +619,9 @@ class OutputRecordSender(EpochListener):
 
         Such a send has no input record. It comes from a timer, task, web view or in-memory channel.
 
-        Pass ``is_alone=True`` if no other kind of send was rejected. A rejected send from an
-        in-memory channel then stops the worker.
+        ``is_alone`` says that no other kind of send was rejected, so a `PendingSend` must be the
+        cause of the failure. If a rejected send came from an in-memory channel, this method then
+        stops the worker, because reprocessing would repeat that send forever.
         """
         rejected = [entry for entry in self.in_epoch if entry.rejection is not None]
         for entry in rejected if is_alone else ():
@@ -632,10 +655,13 @@ class OutputRecordSender(EpochListener):
             entry.resolve()
 
     def on_abort(self, ended: EpochEnded | None = None) -> None:
-        """After an abort, queue the sends of timers, tasks and web views again, in order.
+        """After an abort, queue the sends that have no input record again, in their order.
 
-        A send is dropped instead if reprocessing will repeat it. This applies to sends that a value
-        on an in-memory channel caused.
+        Reprocessing the input does not repeat the sends of timers, tasks and web views. They must
+        therefore be sent again in the next transaction.
+
+        A send that was caused by a value on an in-memory channel is dropped instead, if
+        reprocessing will repeat that send.
         """
         del ended
         self.sent = 0
@@ -655,9 +681,10 @@ class OutputRecordSender(EpochListener):
                 entry.resolve()
 
     def fail_in_doubt_sends(self) -> None:
-        """Fail the futures of a transaction's sends when it is unknown whether it committed.
+        """Fail the futures of sends whose transaction may or may not have committed.
 
-        This affects the sends without an input record (`PendingSend`), such as a timer's.
+        The futures raise `OutcomeUnknown`. This affects only sends that have no input record
+        (`PendingSend`), such as those from a timer or a web view.
         """
         entries, self.in_epoch = self.in_epoch, []
         self.sent = 0
@@ -714,8 +741,11 @@ def _classify_time_origin(time_class: type[float] | None) -> OutputTimestampOrig
 def can_send_batch(sender: OutputRecordSender) -> bool:
     """Return whether the caller may use `OutputRecordSender.send_batch`.
 
-    The caller must be processing an input record. Faust's ``on_produce_message`` signal must have
-    no receivers, because they may add headers and a batch cannot carry those.
+    Two conditions must hold:
+
+    - The caller is processing an input record of the current transaction.
+    - Nothing is connected to Faust's ``on_produce_message`` signal. A receiver of that signal
+      may add headers, which a batch cannot carry.
     """
     record = current_record()
     return (
@@ -750,9 +780,10 @@ def _fail_message_future(message: FutureMessage, sent: asyncio.Future[Any]) -> N
 
 
 def _noop_send_lost_callback(error: BaseException) -> None:
-    """Do nothing. This is the default ``on_send_lost`` when the process runs no worker.
+    """Do nothing. This is the ``on_send_lost`` callback until a worker starts.
 
-    The caller of the send still gets the error.
+    A worker installs a callback that stops the worker when a send is lost. Without a worker
+    there is nothing to stop. The caller of the send still gets the error.
     """
     del error
 

@@ -43,7 +43,10 @@ def check_topic_name(topic: str) -> None:
 
 
 def check_key_and_value_encoded(topic: str, key: Any, value: Any) -> None:
-    """Raise SerializationError if a key or value is neither bytes nor text, such as a number."""
+    """Raise `SerializationError` unless the key and the value are each bytes, text or None.
+
+    Any other type, such as a number, means that the topic has no serializer for it.
+    """
     for part, data in (("key", key), ("value", value)):
         if data is not None and not isinstance(data, (bytes, bytearray, str)):
             raise SerializationError(

@@ -1,13 +1,14 @@
 """Detects another program that uses the same app id and writes to the same changelogs.
 
-Such programs share one consumer group. If they read different topics, each may be assigned
-partition 3 of its topic. Each then updates a separate copy of partition 3 of their common tables,
-and overwrites the other's changes. A worker therefore checks who else owns its tasks, whichever
-topics they read.
+Programs with the same app id share one consumer group. Suppose that one reads ``orders``, the other
+reads ``payments``, and both have a table ``totals``. Kafka assigns partition 3 of ``orders`` to the
+first program, and partition 3 of ``payments`` to the second. Both then write partition 3 of
+``totals``, and overwrite each other's changes. A worker therefore checks whether another program
+owns one of its tasks, even through a topic that the worker does not read.
 
-A program that starts later exits before it has written anything. If the two programs start
-together, they both exit after half a minute. Their state is then inconsistent, and the application
-must be reset with ``onceflow reset``.
+If one program is already running, the second exits before it has written anything. If the two start
+together, both exit after half a minute. Their state is then inconsistent, and the application must
+be reset with ``onceflow reset``.
 """
 
 from __future__ import annotations
@@ -51,7 +52,11 @@ started program exit first.
 
 @dataclass(eq=False)
 class AppIdConflictDetector:
-    """Detects another program that uses the same app id and owns the same tasks."""
+    """Detects another program that uses the same app id and writes to the same tables.
+
+    If workers of both programs own the same task, they overwrite each other's changelog
+    records.
+    """
 
     context: WorkerContext
     state_registry: StatefulOperatorRegistry
@@ -69,7 +74,10 @@ class AppIdConflictDetector:
         return self.context.settings.session_timeout_ms / 1000
 
     async def wait_until_no_conflict(self) -> None:
-        """Wait until no other program owns the tasks that this worker takes over."""
+        """Wait until no other program with the same app id owns any of this worker's tasks.
+
+        Two owners of one task would overwrite each other's changes in the changelogs.
+        """
         timeout_s = None if self._has_worked else self._session_s + _MARGIN_S
         while await self.check_conflict(timeout_s):  # noqa: ASYNC110 - only Kafka knows its end
             await asyncio.sleep(_RECHECK_S)
@@ -139,11 +147,13 @@ class AppIdConflictDetector:
     async def _find_partitions_of_other_writers(
         self, partitions: set[Partition], tables: frozenset[str]
     ) -> set[Partition]:
-        """Return the ``partitions`` whose last owner was another writer of these ``tables``.
+        """Return the ``partitions`` whose last owner is another worker that writes to ``tables``.
 
-        The owner must be another worker that writes at least one of the tables, or whose tables are
-        unknown. A newly started program has not owned a partition yet, so it is not reported. That
-        program must exit, not this worker.
+        The last owner is the worker named in the partition's commit marker. It counts if it
+        writes to at least one of the tables, or if its tables are unknown.
+
+        A program that has only just started is not named in any commit marker, so it is not
+        reported. This is intended: the new program must exit, not this worker.
         """
         if not partitions:
             return set()

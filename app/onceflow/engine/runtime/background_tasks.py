@@ -34,10 +34,12 @@ inactive. The variable is set in those tasks.
 
 
 async def wait_until_active() -> None:
-    """In a task, timer or crontab, wait until this application version is the active version.
+    """Wait until this application version is active, if called from a task, timer or crontab.
 
-    During a blue/green upgrade, an inactive version discards requests to agents. Without this wait,
-    the caller would wait for a reply forever.
+    Call this before sending a request to an agent. During a blue/green upgrade, the inactive
+    version discards such requests, so the caller would wait for the reply forever.
+
+    Called from anywhere else, the function returns immediately.
     """
     if (wait := _until_active.get()) is not None:
         await wait()
@@ -82,9 +84,10 @@ class BackgroundTaskController:
     def _wrap_with_active_wait(
         self, task: Callable[[], Awaitable[Any]]
     ) -> Callable[[], Awaitable[Any]]:
-        """Wrap a background task so that it can wait for its app version to become active.
+        """Wrap a background task so that `wait_until_active` takes effect inside it.
 
-        The task does so by calling `wait_until_active`, during a blue/green upgrade. Outside a
+        During a blue/green upgrade, an inactive version discards requests to agents. So before a
+        task sends a request, `wait_until_active` waits until this version is active. Outside a
         wrapped task, that function returns immediately.
         """
 

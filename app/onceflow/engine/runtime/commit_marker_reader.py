@@ -46,7 +46,10 @@ class CommitMarkerReader:
         return await asyncio.shield(self.schedule_read(partitions))
 
     def schedule_read(self, partitions: Iterable[Partition]) -> MarkerReading:
-        """Add partitions to the next offset fetch, and return the shared future of that fetch."""
+        """Add partitions to the next request for committed offsets, and return its future.
+
+        All callers that join the same request get the same future.
+        """
         self._requested.update(partitions)
         if self._next is None:
             self._next = asyncio.get_running_loop().create_future()

@@ -373,9 +373,10 @@ class EngineComponents:
         return self.epochs
 
     def waits_for_kafka(self) -> bool:
-        """Return whether an agent's slowness may be caused by a wait for Kafka.
+        """Return whether agents may currently be blocked by Kafka.
 
         For example, the worker may be creating a topic, or the brokers may not be responding.
+        A record that takes too long during such a wait is not treated as failed.
         """
         return (
             self.topic_creator.is_ensuring_topic
@@ -497,8 +498,11 @@ class EngineComponents:
         )
 
     async def _replace_incarnation(self) -> None:
-        """Give the worker a new instance id (incarnation). Replace the producers and other
-        resources that are named after the old id.
+        """Give the worker a new instance id (incarnation).
+
+        A worker that loses partitions without releasing them is fenced in its sinks, and can
+        continue only as a new instance. The producers and other resources that are named after
+        the old id are replaced too.
         """
         context = self.context
         previous, context.incarnation = context.incarnation, new_worker_instance_id(env.token_bytes)

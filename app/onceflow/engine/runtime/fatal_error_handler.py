@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 
 
 class RaisingCrashEvent(asyncio.Event):
-    """An event whose `wait` raises the application's crash error once the event is set.
+    """An event that is set when the app crashes, and whose `wait` then raises the error.
 
-    It replaces the application's standard crash event.
+    It replaces Faust's own crash event when the app is embedded in another program.
     """
 
     def __init__(self, app: AppT) -> None:
@@ -50,7 +50,11 @@ def exit_on_fatal_error(
     error: BaseException,
     exit_code: int,
 ) -> None:
-    """Exit the process, or stop only the application if it is embedded in a host."""
+    """Exit the process with ``exit_code`` after a fatal error.
+
+    If the application runs inside another program, such as a web server, stop only the
+    application and leave the process running.
+    """
     if not context.is_embedded:
         env.exit(exit_code)
     app = context.app

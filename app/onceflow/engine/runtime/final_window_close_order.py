@@ -31,7 +31,11 @@ For example, the 10-second window that starts at 0 ends at 9.9.
 
 
 class DownstreamWatermarkLimiter:
-    """Limits the watermarks of tables that receive the results of other tables."""
+    """Holds back the watermarks of downstream tables at the end of a bounded run.
+
+    A downstream table receives the window results of another table. Its own windows must stay
+    open until those results have arrived.
+    """
 
     def __init__(
         self, context: WorkerContext, watermarks: TaskWatermarks, graph: DataflowGraph
@@ -62,7 +66,12 @@ class DownstreamWatermarkLimiter:
         return any(self._receivers.values())
 
     def iter_first_due_times(self) -> Iterator[tuple[Any, FeedingTopics, int]]:
-        """Yield (table, input topics, closing time of the next window) for each table partition."""
+        """Yield the next closing time of each table partition that has open windows or timers.
+
+        Each item is ``(table, topics, due_ms)``. ``topics`` are the input topics that drive the
+        table's watermark. ``due_ms`` is the watermark at which the partition's earliest window
+        closes or its earliest timer fires.
+        """
         watermarks = self._watermarks
         limit_ms = watermarks.wall_ms() + self._context.settings.clock_ahead_ms
         for task in watermarks.tasks_with_watermarks():
@@ -74,10 +83,14 @@ class DownstreamWatermarkLimiter:
                     yield table, watermarks.feeding_topics(table, task), due_range.first_ms
 
     def compute_watermark_limits_ms(self) -> dict[FeedingTopics, int]:
-        """Return the maximum watermark for downstream tables, keyed by their input topics.
+        """Return how far the watermarks of downstream tables may advance.
 
-        Each limit is just before the earliest result that an upstream window may still emit. The
-        limits assume that all results emitted so far have been processed.
+        A table is downstream if it receives the results of another table's windows. Its
+        watermark must stop just before the earliest result that may still arrive, or that
+        result would be late. The limits assume that all results emitted so far have been
+        processed.
+
+        The keys of the dict are the sets of input topics of the downstream tables.
         """
         limits_ms: dict[FeedingTopics, int] = {}
         for table, feeds, first_ms in self.iter_first_due_times():

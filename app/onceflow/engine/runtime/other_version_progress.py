@@ -95,19 +95,21 @@ class PeerVersionTracker:
         )
 
     def reset_read_limits(self) -> None:
-        """Pause the input of the standby version in a blue/green upgrade, after a rebalance.
+        """After a rebalance, pause the input of the standby version in a blue/green upgrade.
 
-        The standby keeps copies of the active version's tables. It resumes reading once these
-        copies have been checked again.
+        The standby may read each input partition only up to a limit, so that it does not get ahead
+        of the active version, or of its own copies of that version's tables. This method sets all
+        limits to offset 0. `refresh` raises them again once it has rechecked the progress.
         """
         self._pending = None
         self._upgrade.limits = dict.fromkeys(self._upgrade.limits, 0)
 
     async def refresh(self, role: UpgradeRole, other_metadata: MetadataRecords) -> None:
-        """Read the progress of the other application version in a blue/green upgrade.
+        """Read how far the other application version of a blue/green upgrade has got.
 
-        Then update the upgrade plan, and the offsets up to which this version may read. Call this
-        before this version's ``role`` takes effect.
+        From that progress, update the upgrade plan and the offsets up to which this version may
+        read. ``role`` is this version's role. Call this method before that role takes effect.
+        ``other_metadata`` holds the other version's metadata records.
 
         Raises:
             ConfigError: this application version cannot build correct state.
@@ -154,10 +156,11 @@ class PeerVersionTracker:
         return {each: at for each, at in found.items() if each.topic in read or not read}
 
     async def _fetch_log_starts(self) -> dict[Partition, ActiveVersionPosition]:
-        """Return the log start offsets of the input partitions that are not being read yet.
+        """Return the log start offsets of the partitions that the standby reads after cutover.
 
-        This is for the standby version of a blue/green upgrade. The offsets are fetched each time,
-        because retention may advance them.
+        The new version in a blue/green upgrade may have input topics that the active version lacks.
+        While it is the standby, it may defer reading those topics. The offsets are fetched on every
+        call, because retention may advance them in the meantime.
         """
         plan = self._upgrade.plan
         topics = plan.expendable_topics - plan.skipped
@@ -168,11 +171,15 @@ class PeerVersionTracker:
         }
 
     async def _advance_read_limits(self, limits: Mapping[Partition, int]) -> None:
-        """Let the standby version of a blue/green upgrade read its input up to ``limits``.
+        """Let the standby read its input up to ``limits``, once its copied tables catch up.
 
-        The limits apply only once the standby's copies of the active version's tables have caught
-        up. The standby's agents then see every table entry that the active version had at the same
-        record.
+        In a blue/green upgrade, ``limits`` are the offsets that the active version has committed.
+        The standby's agents may read tables that the standby copies from the active version. If
+        a copy lagged behind, an agent could miss an entry that the active version saw for the
+        same record.
+
+        This method does not wait for the changelog copies. If they are behind, a later call
+        applies the limits.
         """
         if self._pending is None:
             if limits == self._upgrade.limits or not self._upgrade.is_role_verified:

@@ -25,10 +25,14 @@ def to_client_error(error: OnceflowError) -> Unanswered:
 
 
 def build_response(shape: RowDecoder, query: StateQuery, parts: list[ResponseJson]) -> ResponseJson:
-    """Merge the query results of several partitions into the response for the client.
+    """Merge the query results of several partitions into one response for the client.
 
-    The response has ``value`` if the table has one value per key, and ``rows`` otherwise. A key
-    found in several partitions always gets ``rows``, with ``is_split`` set.
+    The response has one of two forms:
+
+    - A single ``value``, if the table has one value per key and at most one partition has the
+      key.
+    - A list of ``rows`` otherwise. ``is_split`` is true if the rows come from several
+      partitions.
     """
     rows = [row for part in parts for row in part["rows"]]
     having = [part for part in parts if part["rows"]] or parts[:1]
@@ -51,7 +55,11 @@ def build_response(shape: RowDecoder, query: StateQuery, parts: list[ResponseJso
 def build_value_response(
     query: StateQuery, value: Any, partition: int | None, as_of: Any
 ) -> ResponseJson:
-    """Build the response for a single value; ``partition`` is None if the key has no entry."""
+    """Build the response to a query for a table that has one value per key.
+
+    If the key has no entry, ``value`` and ``partition`` are None. ``as_of`` tells the client
+    how up to date the result is.
+    """
     return {
         "table": query.table,
         "key": query.key,

@@ -132,13 +132,17 @@ class QueryService(EpochListener):
     def on_commit(self, ended: EpochEnded) -> None:
         """Clear the query caches, and wake the queries that wait for a commit.
 
-        Also mark the worker's metadata in the offset backup topic as committed.
+        The transaction may have written metadata records to the offset backup topic. Mark those
+        records as committed, so that they are not written again.
         """
         self.offset_backup.mark_metadata_committed()
         self.on_abort(ended)
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Clear the caches and wake waiting queries: the worker may have lost their partitions."""
+        """Clear the caches, and wake the queries that are waiting for a transaction to end.
+
+        The worker may have lost partitions, so those queries must not keep waiting for a commit.
+        """
         del ended
         self._targets.clear()
         self._after.clear()
@@ -318,7 +322,12 @@ class QueryService(EpochListener):
     async def _query_key(
         self, target: QueryTarget, query: StateQuery, until_s: float
     ) -> list[ResponseJson]:
-        """Query the key's partition, and then any other partitions that may hold the key."""
+        """Query a key in the partition that it hashes to, and in the others if necessary.
+
+        An entry is stored in the partition of the input record that wrote it, which can be any
+        partition. So the others are queried if the first has no entry for the key, or if the
+        table is known to have entries outside their key's partition.
+        """
         count = target.partition_count
         first = get_key_partition(target.shape, query, count)
         parts = await self._query_partitions(target, query, [first], until_s)
@@ -333,7 +342,10 @@ class QueryService(EpochListener):
         )
 
     def is_scattered(self, table: str) -> bool:
-        """Return whether a table has entries outside the partitions that their keys map to."""
+        """Return whether a table is known to store a key outside the partition it hashes to.
+
+        A query for a key of such a table may have to search the other partitions too.
+        """
         return table in self.directory.scattered or table in self.tasks.scattered
 
     async def _query_page(
@@ -375,7 +387,11 @@ class QueryService(EpochListener):
     async def _query_partitions(
         self, target: QueryTarget, query: StateQuery, numbers: Collection[int], until_s: float
     ) -> list[ResponseJson]:
-        """Return the response of each partition's owner, in order, retrying until the deadline."""
+        """Query the worker that owns each of the table partitions ``numbers``.
+
+        Return the responses in the order of ``numbers``. Partitions without a response are retried
+        until the deadline ``until_s``.
+        """
         if len(numbers) == 1 and self.is_partition_local(target, *numbers):
             part = await self._query_local_store(target, query, *numbers, until_s=until_s)
             if part is not None:
@@ -437,9 +453,13 @@ class QueryService(EpochListener):
     async def _wait_for_owners(
         self, target: QueryTarget, read: ReadConsistency, numbers: list[int], until_s: float
     ) -> bool:
-        """Wait until the background searches for these partitions' new owners have ended.
+        """Wait until the background searches for the new owners of some partitions have ended.
 
-        Return False if the deadline ``until_s`` passes first. Otherwise return True.
+        When a partition is reassigned, a background task searches for the worker that now owns
+        it. This method waits for the running searches of the partitions in ``numbers``, except
+        for partitions that can be read locally.
+
+        Return False if the deadline ``until_s`` passes first, and True otherwise.
         """
         tasks = [
             TaskId(target.partition_count, n)
@@ -549,9 +569,11 @@ class QueryService(EpochListener):
     def build_freshness_info(
         self, copy: StoredTablePartition, task: TaskId, *, is_here: bool
     ) -> ResponseJson:
-        """Return the ``as_of`` part of a query response, which shows how current ``copy`` is.
+        """Return the ``as_of`` part of a query response, which shows how current the data is.
 
-        ``is_here`` is whether this worker owns the partition.
+        ``copy`` is the local copy of the table partition that served the query. ``is_here`` is
+        whether this worker owns that partition. An owner reports its committed input offsets, and
+        any other worker reports the age of its copy.
         """
         here = self.tasks.open.get(task)
         as_of: ResponseJson = {
@@ -575,7 +597,12 @@ class QueryService(EpochListener):
         return as_of
 
     def _format_committed_offsets(self, task: TaskId) -> str:
-        """Format the last committed offsets of a task's inputs as an ``after=`` value."""
+        """Return an ``after=`` value that names the last records that a task has committed.
+
+        The value has one ``topic:partition:offset`` item per input partition, such as
+        ``orders:0:41,refunds:0:7``. Each offset is the committed offset minus one. Partitions
+        without committed records are left out.
+        """
         committed = self.inbox.machine.committed_offsets
         inputs = sorted(self.tasks.open[task].partitions)
         at = ((p, committed.get(p, 0)) for p in inputs if not p.topic.endswith(LEADER_SUFFIX))
@@ -599,7 +626,12 @@ class QueryService(EpochListener):
         return (await self._latest.read([partition]))[partition].offset or 0
 
     async def _verify_task_ownership(self, task: TaskId, until_s: float) -> bool:
-        """Check with Kafka that this worker owns a task and has all its committed state."""
+        """Return whether this worker still owns a task, so that it may answer a query.
+
+        The owner is read from Kafka, from the metadata of the task's committed offset. If this
+        worker's latest commit may not be in the state store yet, wait for it. Return False if that
+        wait lasts beyond ``until_s``.
+        """
         source = self.get_ownership_check_partition(task)
         marker = None if source is None else (await self.stable.read([source]))[source].marker
         while (
@@ -612,10 +644,10 @@ class QueryService(EpochListener):
         return proof is PartitionOwnershipStatus.OURS
 
     def get_ownership_check_partition(self, task: TaskId) -> Partition | None:
-        """Return the input partition to check in order to learn which worker owns ``task``.
+        """Return an input partition of ``task`` whose commit marker shows the task's owner.
 
-        The owner is stored in the metadata of that partition's committed offset. Return None if the
-        task is not open on this worker.
+        A commit marker is the metadata of a committed offset, and names the worker instance that
+        committed it. Return None if the task is not open on this worker.
         """
         here = self.tasks.open.get(task)
         return None if here is None else min(here.partitions)
@@ -726,7 +758,11 @@ class QueryService(EpochListener):
             return []
 
     def _forget_owner(self, target: QueryTarget, numbers: Iterable[int]) -> None:
-        """Forget which workers own these partitions, because those workers may have stopped."""
+        """Remove the cached owners of the partitions ``numbers`` of the queried table.
+
+        Call this when a query could not be forwarded to the owner. That worker may have stopped,
+        or lost the partitions.
+        """
         for number in numbers:
             self._owners.pop(TaskId(target.partition_count, number), None)
 
@@ -787,10 +823,11 @@ def _build_row_filter(query: StateQuery) -> RowFilter:
 def _extend_filter_to_equal_keys(
     row_filter: RowFilter, query: StateQuery, copy: StoredTablePartition, shape: RowDecoder
 ) -> RowFilter:
-    """Return ``row_filter``, set to match the key in the query's ``equal_to=`` parameter.
+    """Return a copy of ``row_filter`` that selects the key in the query's ``equal_to=``.
 
-    Keys that are equal in Python may have different encodings in the store, and the filter matches
-    them all. Without ``equal_to=``, the filter is returned unchanged.
+    Keys that are equal in Python may be stored as different bytes. So this function searches
+    the table partition ``copy`` for all encodings of the key, and the new filter matches each
+    of them. Without ``equal_to=``, ``row_filter`` is returned unchanged.
     """
     if not query.equal_to:
         return row_filter

@@ -1,16 +1,19 @@
 """Keeps the names of repartition topics stable, whatever flags a worker starts with.
 
-`Stream.group_by` names its topics when the agents start, according to the upgrade role that is
-stored in Kafka.
+`Stream.group_by` names its topics when the agents start. By then it can use the upgrade role
+that is stored in Kafka.
 
-`App.group_by` names its topics earlier, when the application is imported. Joins and their
-changelogs are named after these topics. The names have one of two forms. The *long* form repeats
-the application id, and is used if the application was first started with ``after=`` or ``--into``.
-Otherwise the *short* form is used.
+`App.group_by` names its topics when the application is imported, before anything is read from
+Kafka. Joins and their changelogs are named after these topics. The names have one of two forms:
 
-The topics that already exist in Kafka determine the correct form. If the other form was chosen at
-import, the CLI restarts its process with the environment variable `FORM_VARIABLE` set. An
-application that was not started by the CLI raises an error instead.
+- The *long* form starts with ``<app id>-<app id>``. It is used if the application was first
+  started with ``after=`` or ``--into``.
+- The *short* form starts with ``<app id>``, and is used otherwise.
+
+A later start may have other flags, so the import may choose the wrong form. The topics that
+already exist in Kafka reveal that mistake. The CLI then restarts its process, with the correct
+form in the environment variable `FORM_VARIABLE`. An application that was not started by the
+CLI raises an error instead.
 """
 
 from __future__ import annotations
@@ -48,19 +51,24 @@ def _uses_long_names(context: WorkerContext) -> bool:
 
 
 def get_group_by_topic_prefixes(context: WorkerContext) -> tuple[str, str]:
-    """Return the (current, alternative) name prefix of `App.group_by` repartition topics.
+    """Return both possible name prefixes of the repartition topics of `App.group_by`.
 
-    One prefix is ``<app id>``, and the other is ``<app id>-<app id>``.
+    The short prefix is ``<app id>``, and the long one is ``<app id>-<app id>``. The prefix
+    that this process uses comes first.
     """
     short = str(context.app.conf.id)
     return (f"{short}-{short}", short) if _uses_long_names(context) else (short, f"{short}-{short}")
 
 
 def _find_required_name_form(context: WorkerContext, existing: Collection[str]) -> str:
-    """Return the naming scheme to switch to, so that the existing repartition topics are used.
+    """Return the form of name that this worker must use to find its repartition topics.
 
-    The result is "long" (names contain the app id twice), "short" (once), or "" if no switch is
-    needed.
+    A change is needed only if no topic exists under its current name, and at least one exists
+    under its alternative name. ``existing`` lists the topics that exist in Kafka.
+
+    Returns:
+        "long" (names contain the app id twice), "short" (names contain it once), or "" if the
+        current names are right.
     """
     names = context.other_names
     others = {*names.values()} - context.repartition_topics
@@ -70,9 +78,11 @@ def _find_required_name_form(context: WorkerContext, existing: Collection[str]) 
 
 
 async def check_repartition_names(context: WorkerContext, clients: KafkaClients) -> None:
-    """Raise `ConfigError` if the repartition topics exist only under another naming scheme.
+    """Raise `ConfigError` if this worker would use the wrong names for repartition topics.
 
-    The scheme depends on whether the application was first started with ``after=``.
+    The names of `App.group_by` topics have a long and a short form; see the module docstring.
+    If the topics exist in Kafka only in the form that this worker does not use, the worker
+    would leave their records unread.
     """
     names, existing = context.other_names, dict[str, object]()
     if names:
@@ -89,10 +99,13 @@ async def check_repartition_names(context: WorkerContext, clients: KafkaClients)
 
 
 def adopt_repartition_names(components: EngineComponents, command: Sequence[str] = ()) -> None:
-    """Restart this CLI process if needed, so that it uses the existing repartition topics.
+    """Restart this CLI process if its repartition topic names differ from those in Kafka.
 
-    The new process runs ``command``, by default the current command line. This function blocks
-    while it queries Kafka. If Kafka does not respond, the topic names stay unchanged.
+    The names are chosen when the application is imported, so only a new process can change
+    them. The new process runs ``command``, by default the current command line.
+
+    This function blocks while it queries Kafka. If Kafka does not respond, the names stay
+    unchanged.
     """
     own, names = f"{components.app.conf.id}-", components.context.other_names
     agents = () if components.context.has_other_version else components.app.agents.values()
@@ -119,8 +132,10 @@ def adopt_repartition_names(components: EngineComponents, command: Sequence[str]
 
 
 def may_need_other_repartition_names(context: WorkerContext) -> bool:
-    """Return whether the repartition topics may exist in Kafka under different names.
+    """Return whether it is worth asking Kafka which names the repartition topics have.
 
-    Only then is it worth connecting to Kafka to check.
+    The names depend on whether the application was first started with ``after=``. This process
+    may have been started without that option, and so have chosen the wrong names. The result
+    is True if the app's ``version`` is above 1 and no predecessor is configured.
     """
     return context.app.conf.version > 1 and not context.settings.predecessor

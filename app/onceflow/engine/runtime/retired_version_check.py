@@ -68,9 +68,11 @@ async def read_version_metadata(
 async def check_new_id_not_retired(
     context: WorkerContext, clients: KafkaClients, topic_creator: TopicCreator
 ) -> None:
-    """Check that an app id that looks new does not belong to a retired application version.
+    """Check that a new-looking app id is not that of a retired application version.
 
-    The metadata of the application's other versions lists the retired ids.
+    ``onceflow upgrade finish`` deletes a retired version's metadata, so its id looks unused.
+    This function therefore reads the metadata of the application's other versions, which lists
+    the retired ids.
 
     Raises:
         ConfigError: the id is retired. The exit code is 2.

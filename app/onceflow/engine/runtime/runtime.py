@@ -81,8 +81,9 @@ If the event loop later hangs, recent values are then still available.
 
 
 def get_punctuator(app: AppT) -> DueCallbackPunctuator | None:
-    """Return the component that fires due windows and timers between records. Return None if the
-    app needs no such component.
+    """Return the punctuator, or None if the app does not need one.
+
+    The punctuator fires due windows and timers between records.
     """
     punctuator = get_runtime(app).punctuator
     return punctuator if punctuator.is_needed else None
@@ -257,7 +258,12 @@ class EngineRuntime(EngineComponents):
         self.gate.loop.close(str(error))
 
     async def _load_rescale_state(self) -> None:
-        """Read the rescale state; raise if a rescale in progress blocks this worker."""
+        """Read the progress of any rescale from Kafka, and check that this worker may start.
+
+        Raises:
+            DataAtRisk: A rescale is moving table entries between partitions.
+            ConfigError: This is a bounded run, and a rescale is not finished.
+        """
         rescale = self.context.rescale = await self.offset_backup.read_rescale_state()
         if rescale is None:
             return
@@ -382,9 +388,12 @@ class EngineRuntime(EngineComponents):
     async def describe_topics(self, names: list[str]) -> list[str]:
         """Prepare topics, producers and outbox sinks before the worker subscribes to ``names``.
 
+        The application may depend on a topic whose name Kafka does not allow. An agent that needs
+        such a topic cannot run, but the other agents can.
+
         Returns:
-            The topics to subscribe to. An input topic is left out if its agent needs a topic with
-            an invalid name.
+            The topics to subscribe to: ``names`` without the input topics of agents that cannot
+            run.
 
         Raises:
             NameRefused: a table, join or bounded run needs a topic with an invalid name.
@@ -468,8 +477,8 @@ class EngineRuntime(EngineComponents):
     def _trim_repartition_topics(self) -> None:
         """Delete processed records from the repartition topics, which have unlimited retention.
 
-        This runs at most once per `TRIM_INTERVAL_S`. The first run also warns about unread records
-        in internal topics that no stream reads.
+        This runs at most once per `TRIM_INTERVAL_S`. The first run also warns if an internal
+        topic has lost its reader, for example to a renamed agent, but still has unread records.
         """
         now_s = env.monotonic()
         if now_s - self._trimmed_s < TRIM_INTERVAL_S:
@@ -533,13 +542,21 @@ def _log_cleanup_failure(task: asyncio.Task[Any]) -> None:
 
 
 def _may_repartition(agent: Any) -> bool:
-    """Return whether an agent reads a topic and may forward records to other agents."""
+    """Return whether an agent may repartition records into a topic that other agents read.
+
+    The answer comes from inspecting the agent's code for ``group_by`` and ``through`` calls.
+    Only agents that read a topic count.
+    """
     is_read = bool(get_topic_names(agent.channel)) and not agent.isolated_partitions
     return is_read and agent.referenced_objects.may_feed_others
 
 
 def _tune_gc() -> None:
-    """Make full garbage collections rare, and exclude existing objects with `gc.freeze`."""
+    """Reduce the time that the worker spends on garbage collection.
+
+    `gc.freeze` excludes all objects that exist now from later collections. Higher thresholds
+    make those collections rarer, especially the full ones.
+    """
     preload_arrow_if_imported()
     gc.collect(1)  # older objects were collected while their number grew
     gc.freeze()

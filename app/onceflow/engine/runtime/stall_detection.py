@@ -90,9 +90,15 @@ class WorkerStallMonitor:
             self._exit_task = asyncio.ensure_future(self._exit_if_brokers_respond(why))
 
     def _collect_waiting_work(self) -> dict[Partition | str, WaitingItemStatus]:
-        """Return each item of unfinished work, with a progress value and the cause of its wait.
+        """Return the work that is waiting, so that the stall check can watch its progress.
 
-        An item is a partition, the group join, or the uncommitted sends from outside agents.
+        The result can have an item for:
+
+        - each partition that has input to process, or is still being taken over;
+        - joining the consumer group;
+        - the uncommitted sends that were made outside of agents.
+
+        Each item has the cause of its wait, and a value that changes when it makes progress.
         """
         intake = self.intake
         if intake.poll is None or self.context.is_stopping:

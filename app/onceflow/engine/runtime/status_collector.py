@@ -230,9 +230,9 @@ class StatusCollector(EpochListener):
             )
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Update the per-topic count of produced records when a transaction ends.
+        """Add the records produced in the ended transaction to the per-topic metric.
 
-        This runs after an abort, and `on_commit` calls it too.
+        Committed transactions count in the same way, so `on_commit` calls this method too.
         """
         del ended
         for topic, records in self._runtime.sender.take_produced_counts():
@@ -288,7 +288,10 @@ class StatusCollector(EpochListener):
         return now_s - self._committing[1]
 
     def _iter_partition_lags(self) -> Iterator[tuple[InputPartition, tuple[int, float] | None]]:
-        """Yield each displayed partition with its lag in records and seconds, if known."""
+        """Yield each assigned partition that the status shows, together with its lag.
+
+        The lag is a pair ``(records, seconds)``, or None if it is unknown.
+        """
         runtime = self._runtime
         committed, inputs = runtime.inbox.machine.committed_offsets, runtime.intake.inputs
         for partition in runtime.membership.assigned:
@@ -337,7 +340,11 @@ class StatusCollector(EpochListener):
     def _describe_partition_state(
         self, at: InputPartition, of_task: TaskState
     ) -> tuple[PartitionState, str]:
-        """Return the state of a partition, and why it waits."""
+        """Return a partition's state for the status page, and a text that explains any wait.
+
+        ``of_task`` is the state of the partition's task. It decides the result if nothing is
+        holding back the partition itself.
+        """
         if at.is_held_by_sink:
             return PartitionState.HELD, "a sink is not accepting its rows"
         if at.retry is not None:
@@ -403,7 +410,7 @@ class StatusCollector(EpochListener):
             )
 
     def _iter_remote_in_doubt_transactions(self) -> Iterator[InDoubtTransactionRow]:
-        """Yield the in-doubt transactions of other workers from the transaction log."""
+        """Yield the in-doubt transactions that the coordinator lists for other workers."""
         if self.coordinator_view is None or self._runtime.coordinator_reports.scope is None:
             return
         from onceflow.coordinator.transaction_log_client import build_in_doubt_row  # noqa: PLC0415 - see above
@@ -437,7 +444,7 @@ class StatusCollector(EpochListener):
 
 
 def _describe_retry(at: InputPartition) -> str:
-    """Explain why a partition is backing off between two attempts."""
+    """Return the status page's text for a partition that waits to retry a failed record."""
     if not at.failed or at.fails_since_ms is None:
         return "a record failed and will be retried after a backoff"
     (_, agent), tried = min(at.failed.items())

@@ -96,9 +96,10 @@ class DownstreamWindowFinder:
     def find_closing_schedules(
         self, topics: Iterable[str]
     ) -> dict[str, frozenset[WindowClosingSchedule]]:
-        """Return the times at which windows may close, for the windows that each topic feeds.
+        """Return ``{topic: closing schedules of the windows that the topic feeds}``.
 
-        The result is keyed by topic. A topic is left out if its records reach no window.
+        A schedule gives the event times at which windows may close, such as every full minute.
+        A topic is left out if its records reach no window.
         """
         self._readers = defaultdict(set)
         for cursor in self.gate.cursors:
@@ -135,7 +136,12 @@ class DownstreamWindowFinder:
         return frozenset(found)
 
     def _is_used_by_single_agent(self, table: Any, owner: str) -> bool:
-        """Return whether only the agent ``owner`` uses a table, and that agent reads one topic."""
+        """Return whether the agent ``owner`` is a table's only user, and reads only one topic.
+
+        The result is False if the engine uses the table too. That is the case for an
+        aggregate, a materialized table, a side of a table join, and a table that depends on
+        the watermark or has a window callback.
+        """
         if (
             table in self.state_registry.aggregates
             or table.follows_clock
@@ -157,7 +163,13 @@ class DownstreamWindowFinder:
 
 
 def _get_output_topics(reached: Any) -> list[str]:
-    """Return the topics that a topic, agent or table sends records to."""
+    """Return the topics that may receive records when an agent uses the object ``reached``.
+
+    - For a topic, this is the topic itself.
+    - For another agent, these are that agent's input topics.
+    - For a table, this is its topic for late records, if any. A windowed aggregate also has
+      topics for its results.
+    """
     if isinstance(reached, TopicT | AgentT):
         return get_topic_names(reached.channel if isinstance(reached, AgentT) else reached)
     outputs = reached.outputs.values() if isinstance(reached, WindowedAggregate) else ()
@@ -165,7 +177,11 @@ def _get_output_topics(reached: Any) -> list[str]:
 
 
 def _get_closing_schedule(table: Any) -> WindowClosingSchedule:
-    """Return the event times at which a table's windows can close, as an origin and a step."""
+    """Return the event times at which a table's windows can close.
+
+    Fixed-size windows with a grace period close at regular intervals, one window step apart.
+    All other tables, such as those with session windows, get the schedule `EACH_SECOND`.
+    """
     if isinstance(table, WindowedAggregate):
         spec = table.spec
         is_fixed = spec.gap_ms is None and table.follows_clock
@@ -253,10 +269,11 @@ class BoundedRunDriver:
             await self._wait_for_progress({"worker startup": 1})
 
     async def _count_unread_records(self, ends: Mapping[Partition, int]) -> dict[str, int]:
-        """Return the work that remains before the offsets ``ends``, keyed by a display name.
+        """Return the work that remains before the offsets ``ends``; empty if there is none.
 
-        Each partition maps to its number of unread records. Each join with unsent results maps to
-        1.
+        For example, ``{"orders[0]": 12, "join totals": 1}`` means that one partition has 12 unread
+        records, and that a join has unsent results. The number for a join is always 1. If Kafka
+        does not respond, the result is ``{"Kafka is unavailable": 1}``.
         """
         clients = self.clients
         try:
@@ -284,9 +301,11 @@ class BoundedRunDriver:
             return {"Kafka is unavailable": 1}
 
     async def _find_pending_sinks(self) -> dict[str, int]:
-        """Return ``{display name: 1}`` for each sink that still has rows to write.
+        """Return the sink work that a bounded run must wait for before it exits.
 
-        A bounded run waits for its sinks only at the very end.
+        The result has the form that `_wait_for_progress` logs: it maps a description, such as
+        ``"sink orders"``, to a count, which is always 1 here. It is empty once all rows are
+        written. If Kafka is unavailable, the only entry says so.
         """
         appliers = self.outbox_sinks.appliers.items()
         try:
@@ -299,9 +318,10 @@ class BoundedRunDriver:
         return left
 
     async def _close_all_windows(self) -> None:
-        """Take over all partitions, and close all remaining windows of a bounded run.
+        """Close the windows that are still open at the end of a bounded run.
 
-        The procedure is repeated if this worker loses a partition in the meantime.
+        This worker first waits until the other workers have left and it owns all partitions.
+        If it no longer owns all partitions after closing the windows, it starts again.
         """
         is_whole = False
         while not is_whole:
@@ -313,9 +333,11 @@ class BoundedRunDriver:
             is_whole = not self._find_unowned_partitions()
 
     async def _wait_for_ttl_expiry(self) -> None:
-        """Wait until entries past their event-time TTL are deleted, and the results are processed.
+        """Wait until tables with an event-time TTL have deleted their expired entries.
 
-        The watermark is not advanced, so unexpired entries remain.
+        If the expiry writes records to the application's own input topics, wait until those are
+        processed too. This method does not advance the watermark, so entries that have not expired
+        yet remain.
         """
         tables = [
             each
@@ -420,9 +442,16 @@ class BoundedRunDriver:
     ) -> dict[FeedingTopics, int]:
         """Wait until emitted window results are processed, then return the watermark limits.
 
-        ``awaited`` are the topics that carry these results. A downstream table reads the results,
-        and its watermark must not pass its limit. The limits are keyed by each such table's input
-        topics.
+        One table's window results can reach a downstream table through a topic. The downstream
+        table's watermark needs a limit, so that its windows stay open for results that are
+        still to come.
+
+        Args:
+            chained: Computes the limits.
+            awaited: The topics that carry the results.
+
+        Returns:
+            Each downstream table's limit in milliseconds, keyed by that table's input topics.
         """
         if not chained.has_downstream_tables or not awaited:
             return {}
@@ -440,10 +469,11 @@ class BoundedRunDriver:
         return before | {each: min(at_ms, before.get(each, at_ms)) for each, at_ms in after.items()}
 
     def _last_session_end_ms(self) -> int:
-        """Return a watermark at which every session window of the input read so far has closed.
+        """Return a watermark high enough to close every session of the input read so far.
 
-        The timer index cannot provide this time, because it lists only the first session of each
-        key.
+        The result is the highest input watermark, plus the longest delay between a session's last
+        record and its closing. The exact time cannot be looked up in the timer index. A key may
+        have several sessions, and the index lists only the first.
         """
         delays_ms = [
             part.close_delay_ms
@@ -458,9 +488,10 @@ class BoundedRunDriver:
         return max(watermarks_ms, default=0) + max(delays_ms, default=0)
 
     def _count_open_windows(self, last_ms: int) -> dict[str, int]:
-        """Return ``{label: count}`` of the windows, sessions and timers due by ``last_ms``.
+        """Count the windows, sessions and timers due by ``last_ms``, for the progress log.
 
-        The count is for the progress log, and is recomputed only once per log interval.
+        The result has one item: ``{"open windows, sessions and timers": count}``. Counting
+        scans the state stores, so a nonzero count is reused until the next log line is due.
         """
         if not self._open_windows or env.monotonic() - self._logged_s > LOG_INTERVAL_S:
             self._open_windows = sum(
@@ -472,7 +503,11 @@ class BoundedRunDriver:
         return {"open windows, sessions and timers": self._open_windows}
 
     def _may_have_chained_tables(self) -> bool:
-        """Return whether one event-time table may consume the window results of another table."""
+        """Return whether the results of one event-time table might feed another such table.
+
+        For example, closed one-minute windows may be aggregated into one-hour windows. The answer
+        is a cautious guess: it is True whenever the application has several such tables.
+        """
         tables = [
             each
             for each in self.state_registry.list_state_sources()
@@ -486,15 +521,21 @@ class BoundedRunDriver:
         return len([each for each in tables if id(each) not in of_joins]) > 1
 
     def _has_feedback_topic(self) -> bool:
-        """Return whether the app has sent records to one of its own input topics. Repartition
-        topics do not count.
+        """Return whether the application has sent records to one of its own input topics.
+
+        Repartition topics do not count.
         """
         return bool(
             self.produced & self.context.partition_counts.keys() - self.graph.origins.keys()
         )
 
     async def _wait_for_progress(self, left: Mapping[str, int]) -> None:
-        """Sleep briefly and periodically log the remaining work; raise if the run has stalled."""
+        """Sleep briefly while the bounded run still has work left.
+
+        ``left`` maps each thing that the run is waiting for to the amount that remains. It is
+        logged at intervals. Raise `StandsStill` if the run has made no progress for
+        `STALL_TIMEOUT_S`.
+        """
         now_s = env.monotonic()
         offsets = sum(self.inbox.machine.committed_offsets.values())
         progress = dict(left), offsets, self.stores.restored, self.inbox.commits
@@ -519,10 +560,12 @@ class BoundedRunDriver:
 def _limit_closing_to_first_results(
     closing: WindowClosingTargetWatermark, chained: DownstreamWatermarkLimiter
 ) -> None:
-    """Keep the watermark from passing the next window close of a columnar aggregate.
+    """Lower the target watermark, so that downstream windows wait for an aggregate's results.
 
-    Otherwise downstream windows could close before the aggregate's results reach them. The limit is
-    set on ``closing``, the watermark's target at the end of a bounded run.
+    At the end of a bounded run, the watermark advances in steps to close the remaining windows.
+    ``closing`` is the target of the current step. If that step closes a window of a
+    `WindowedAggregate`, the results may flow through a topic into further windows. The step must
+    end before those downstream windows close.
     """
     for table, feeds, first_ms in chained.iter_first_due_times():
         if isinstance(table, WindowedAggregate) and first_ms <= closing.get_watermark_limit_ms(

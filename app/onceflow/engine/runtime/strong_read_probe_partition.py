@@ -1,15 +1,15 @@
 """Chooses the partition for the test commit (probe) of a strong read.
 
-A strong read is a linearizable state query. It commits a test offset and reads it back, to prove
-that the offsets it fetched are current; see `kafka.committed_offsets`.
+A strong read is a linearizable state query. It commits a test offset and reads it back, to
+prove that the offsets it fetched are current; see `kafka.committed_offsets`.
 
-If the ACLs allow it, the test offset is committed for a partition of ``__consumer_offsets``. That
-topic is preferred because earlier onceflow releases ignore Kafka's internal topics. With any other
-topic, the ``lag`` command of those releases would count the test offset, and their ``rescale``
-command might add partitions to the topic.
+The test offset must belong to some topic partition. There are two choices:
 
-Otherwise the application's offset backup topic is used, because it is the only topic that needs no
-additional ACL.
+1. A partition of ``__consumer_offsets``, if the ACLs allow it. Earlier onceflow releases
+   ignore Kafka's internal topics. With any other topic, their ``lag`` command would count
+   the test offset, and their ``rescale`` command might add partitions to the topic.
+2. Otherwise, a partition of the application's offset backup topic. This is the only topic
+   that needs no additional ACL.
 """
 
 from __future__ import annotations
@@ -29,10 +29,11 @@ if TYPE_CHECKING:
 
 
 class ProbePartitionSelector:
-    """Chooses the partition for the test commit (probe) of a strong read.
+    """Chooses the partition for which a strong read commits its test offset (the *probe*).
 
-    A strong read commits a test offset and reads it back, to prove that the offsets it fetched are
-    current.
+    A strong read is an interactive query that must see all earlier commits. It needs the group's
+    latest committed offsets, but a replaced group coordinator may serve stale offsets. The read
+    therefore commits a probe first. If the fetched offsets include the probe, they are current.
     """
 
     def __init__(
@@ -45,9 +46,10 @@ class ProbePartitionSelector:
         """Whether the ACLs allow reading ``__consumer_offsets``; None until this is checked."""
 
     async def choose_probe_partition(self) -> CoordinatorProbePartition:
-        """Return the partition for which the next strong read commits a test offset (probe).
+        """Return the partition for the test commit (probe) of the next strong read.
 
-        Reading that offset back proves that the fetched offsets are current.
+        This is a partition of ``__consumer_offsets`` if the ACLs allow it, and otherwise a
+        partition of the offset backup topic.
         """
         witness = self._get_backup_probe_partition()
         if witness is None:
@@ -64,9 +66,10 @@ class ProbePartitionSelector:
         return witness
 
     async def repair_legacy_probe(self) -> None:
-        """Overwrite an invalid test offset (probe) that onceflow release c43723ae committed.
+        """Overwrite the committed test offset (probe) if its metadata is not a commit marker.
 
-        Earlier releases exit when they read that offset, so it would prevent a rollback to them.
+        onceflow release c43723ae commits probes with such metadata. Workers of earlier releases
+        exit when they read it, so the application could not be downgraded to those releases.
         """
         clients, witness = self._clients, self._get_backup_probe_partition()
         if witness is not None and self._membership.assigned:  # Only a member may commit.

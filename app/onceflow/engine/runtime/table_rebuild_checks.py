@@ -62,10 +62,11 @@ async def check_no_input_before_rescale(
     topic_creator: TopicCreator,
     other: str,
 ) -> None:
-    """Check that a new app version does not rebuild tables from records older than a rescale.
+    """Check that a new app version will not rebuild tables from input older than a rescale.
 
-    Such records would split a key's state between two partitions. ``other`` is the previous
-    application version.
+    ``other`` is the id of the previous application version. If that version was rescaled, a
+    key's old and new records may be in different input partitions. Rebuilding a table from
+    both would split the key's state between two partitions.
 
     Raises:
         ConfigError: an input topic still has records from before a rescale. The exit code is 2.

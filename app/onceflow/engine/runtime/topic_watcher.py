@@ -71,9 +71,10 @@ class TopicChangeWatcher:
         self._running_check: asyncio.Task[None] | None = None
 
     async def pin_topic_ids(self, read: Iterable[str], outboxes: Iterable[str]) -> None:
-        """Record and check the ids of the input (``read``), outbox and changelog topics.
+        """Remember the ids of the application's topics, to detect later if one is recreated.
 
-        Later checks use these ids to detect a topic that was deleted and recreated.
+        This covers the input topics (``read``), the outbox topics and the changelog topics. If
+        an id was stored earlier, it is checked against the topic's current id.
         """
         self._read.update(read)
         self._outboxes = frozenset(outboxes)
@@ -213,8 +214,8 @@ class TopicChangeWatcher:
     async def run_final_check(self) -> None:
         """Check once more for changed topics and an app id conflict, before the worker exits.
 
-        This prevents a successful exit after a topic has changed. The check is skipped if Kafka
-        does not respond in time.
+        A topic may have changed since the last periodic check. The worker must then fail instead
+        of exiting successfully. The check is skipped if Kafka does not respond in time.
         """
         with suppress(TimeoutError, Unreachable):
             async with asyncio.timeout(TOPICS_FINAL_CHECK_S):

@@ -47,7 +47,10 @@ log = EventLogger(__name__)
 
 
 class TopicRole(StrEnum):
-    """The purpose of a topic. A topic with several purposes gets the first matching member."""
+    """The purpose of a topic.
+
+    If several roles apply to a topic, the topic gets the role that is listed first here.
+    """
 
     CHANGELOG = "changelog"
     REPARTITION = "repartition"
@@ -538,14 +541,15 @@ def find_orphaned_topics(runtime: EngineComponents, topics: Iterable[str]) -> fr
 def find_blocked_input_topics(
     runtime: EngineComponents, impossible: Mapping[str, NameRefused]
 ) -> frozenset[str]:
-    """Return the input topics of the agents that depend on a topic with an invalid name.
+    """Return the input topics that cannot be read because an agent needs an invalid topic.
 
-    These agents cannot run, and an error is logged. ``impossible`` maps each invalid name to its
-    error.
+    ``impossible`` maps each invalid topic name to its error. An agent that reads or writes such
+    a topic cannot run, so all of that agent's input topics are blocked. An error is logged for
+    each invalid name.
 
     Raises:
-        NameRefused: a table or join needs an invalid topic, or a table is materialized from an
-            affected input topic.
+        NameRefused: a table or join needs an invalid topic, or a table is materialized from a
+            blocked topic.
     """
     edges, unread = describe_topology(runtime).with_joins_collapsed().edges, frozenset[str]()
     for name, error in impossible.items():

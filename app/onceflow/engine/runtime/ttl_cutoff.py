@@ -1,4 +1,4 @@
-"""Determines which committed entries of a running worker's tables have expired."""
+"""Computes a table's TTL cutoff: committed entries not written since then have expired."""
 
 from __future__ import annotations
 
@@ -13,9 +13,13 @@ def get_ttl_ms(source: object) -> int | None:
 
 
 def compute_ttl_cutoff_ms(watermarks: TaskWatermarks, source: object, number: int) -> int | None:
-    """Return the TTL cutoff: committed entries last written at or before it have expired.
+    """Return the write time up to which the committed entries of a table have expired.
 
-    Return None if the table has no TTL, or its partition ``number`` has no watermark yet.
+    ``source`` is the table, and ``number`` is its partition. The cutoff is the committed
+    watermark minus the TTL. For a TTL in wall-clock time, it is the current time minus the TTL.
+    An entry has expired if it was last written at or before the cutoff.
+
+    Return None if the table has no TTL, or if a watermark is needed and there is none yet.
     """
     if not isinstance(source, StoredTable) or source.kind.ttl_ms is None:
         return None

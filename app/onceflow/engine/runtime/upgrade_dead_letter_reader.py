@@ -46,10 +46,11 @@ The result is empty if the version's offset backup topic does not exist.
 
 
 class AppVersionHistoryEntry(NamedTuple):
-    """Describes an application version that is or was active in a blue/green upgrade.
+    """An application version that is active now, or was active before a blue/green upgrade.
 
-    It holds the version's agent names and metadata records. ``metadata`` is empty if the version's
-    topics were deleted.
+    ``agents`` maps the agent names in that version to their names in the caller's version.
+    ``metadata`` holds that version's metadata records. It is empty if the version's topics
+    were deleted.
     """
 
     agents: AgentNames
@@ -82,7 +83,8 @@ def _read_to_end(
 def get_previously_active_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
     """Return the application versions that were active earlier, according to ``metadata``.
 
-    The result has the form ``{version id: {agent's name in that version: its current name}}``.
+    Agents may have been renamed since then, so each version comes with a map of its agents'
+    names: ``{version id: {name in that version: current name}}``.
     """
     info, former = find_version_info(metadata), find_former_versions(metadata)
     if info.after:  # Release c43723ae records only the direct predecessor.
@@ -91,9 +93,11 @@ def get_previously_active_versions(metadata: MetadataRecords) -> dict[str, Agent
 
 
 def load_version_history(context: WorkerContext, metadata: MetadataRecords) -> None:
-    """Load the formerly active versions from this version's metadata into the upgrade state.
+    """Load the list of previously active application versions into ``context.upgrade``.
 
-    Call this before the upgrade role in ``metadata`` takes effect.
+    In a blue/green upgrade, the standby skips the records that an active version has
+    dead-lettered, so it must know those versions. ``metadata`` holds this version's metadata
+    records. Call this function before applying the upgrade role found in those records.
     """
     app, lineage = context.app, context.upgrade.lineage
     lineage.set_identity(str(app.conf.id), app.agents, metadata)
@@ -103,10 +107,16 @@ def load_version_history(context: WorkerContext, metadata: MetadataRecords) -> N
 async def read_version_history(
     read: MetadataReader, version: str, metadata: MetadataRecords, renamed: AgentNames
 ) -> dict[str, AppVersionHistoryEntry]:
-    """Return an application version and all versions that were active before it.
+    """Return ``version`` and all versions that were active before it, most recent first.
 
-    The most recent version comes first. Agents may have been renamed since ``version``. ``renamed``
-    maps their names in ``version`` to their names in the caller's version.
+    The result is keyed by application id. An upgrade may rename agents, so each entry maps the
+    agent names of its version to the names in the caller's version.
+
+    Args:
+        read: Fetches the metadata records of an earlier version.
+        version: The application id to start from.
+        metadata: The metadata records of ``version``.
+        renamed: Maps agent names in ``version`` to agent names in the caller's version.
     """
     found = {version: AppVersionHistoryEntry(_add_unrenamed_agents(renamed, metadata), metadata)}
     waiting = [version]
@@ -132,7 +142,10 @@ def _add_unrenamed_agents(renamed: AgentNames, metadata: MetadataRecords) -> Age
 
 
 class DeadLetterReader:
-    """Reads the dead-letter queue of one version incrementally."""
+    """Reads the dead-letter queue of one application version.
+
+    Each read continues where the previous read ended.
+    """
 
     def __init__(self, clients: KafkaClients, version: str) -> None:
         self.version = version
@@ -166,10 +179,13 @@ class DeadLetterReader:
 
 
 class StandbySkippedRecordTracker:
-    """Tracks the records that a standby version must skip during an upgrade.
+    """Tracks the input records that the standby version of a blue/green upgrade must skip.
 
-    These are the records that an active version dead-lettered. They are stored in
-    `UpgradeState.left_out`.
+    A record that the active version dead-lettered had no effect in that version. The
+    standby skips the record too, so that replaying it from the dead-letter queue does not
+    count it twice. The same goes for the dead letters of formerly active versions.
+
+    The offsets to skip are stored in `UpgradeState.left_out`.
     """
 
     def __init__(self, clients: KafkaClients, upgrade: UpgradeState) -> None:
@@ -227,9 +243,11 @@ class StandbySkippedRecordTracker:
     async def _read_inactive_version_dead_letters(
         self, other: str, other_metadata: MetadataRecords
     ) -> DeadLetterReader:
-        """Read the dead-letter queues of all application versions that were active earlier.
+        """Load the dead letters of all formerly active versions, replacing any loaded before.
 
-        Return a reader for the dead-letter queue of ``other``, the version that is active now.
+        ``other`` is the id of the application version that is active now. Its dead-letter
+        queue is not read here. Instead, return a new reader for that queue, which the caller
+        keeps polling.
         """
         clients, upgrade = self._clients, self._upgrade
         read = partial(_read_version_metadata, clients)

@@ -114,10 +114,10 @@ def _filter_names_by_kind(kind: str, nodes: Iterable[str]) -> frozenset[str]:
 
 
 def _get_topic_label(topic: str, context: WorkerContext) -> str:
-    """Return the topic's name, or "an internal topic" for a repartition topic.
+    """Return a name for a topic that can be compared between application versions.
 
-    The names of repartition topics differ between application versions, so they must not be
-    compared.
+    This is normally the topic's own name. Repartition topics are named differently in each
+    version, so they are all called "an internal topic".
     """
     return "an internal topic" if topic in context.repartition_topics else topic
 
@@ -248,9 +248,10 @@ def _build_agent_processor(
 def _build_callback_processors(
     state: StatefulOperatorRegistry, graph: DataflowGraph
 ) -> Iterator[DataflowProcessor]:
-    """Yield a `DataflowProcessor` for each table or aggregate that has output of its own.
+    """Yield a `DataflowProcessor` for each table or aggregate that acts without an agent.
 
-    Such output comes from a callback, or consists of window results or late records.
+    A table or aggregate does so if it sends window results or late records to a topic. It
+    also does so if it has a callback that sends records or uses tables.
     """
     for source in state.list_state_sources():
         own, used, reached = frozenset({str(source.name)}), list[Any](), list[Any]()

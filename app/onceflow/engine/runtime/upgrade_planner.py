@@ -86,17 +86,18 @@ class StandbyPlanner:
         metadata: MetadataRecords,
         predecessor_metadata: MetadataRecords | None,
     ) -> None:
-        """Decide whether to copy or rebuild the previous application version's tables.
+        """Set this application version's manifest, when a worker starts.
 
-        The decision is final once this version has been active in a blue/green upgrade. Also set
-        the manifest, which is this version's published description of its tables, agents and
-        topics.
+        The *manifest* is a version's published description of its tables, agents and topics.
+        In a blue/green upgrade, it also says whether the previous version's tables are copied
+        or rebuilt. The settings decide this only until this version first becomes active.
+        After that, the stored manifest decides.
 
         Args:
             role: this version's upgrade role.
             metadata: this version's metadata records.
-            predecessor_metadata: the previous version's metadata records. None unless this version
-                is its standby.
+            predecessor_metadata: the previous version's metadata records, if this version is
+                the standby for that version. Otherwise None.
 
         Raises:
             ConfigError: the previous version's tables cannot be copied.
@@ -162,10 +163,10 @@ class StandbyPlanner:
             )
 
     def _resolve_rebuild_setting(self) -> tuple[str, ...]:
-        """Return the table names in the ``rebuild`` setting.
+        """Return the names of the tables and joins that the ``rebuild`` setting selects.
 
-        If a name refers to an internal table, the name of the join or table that owns it is
-        returned instead.
+        The setting may name an internal table, such as a join's buffer. That name is replaced with
+        the name of the join or table that owns the internal table.
         """
         tables, rebuild = (
             build_table_definitions(self._context, self._state_registry),
@@ -180,9 +181,11 @@ class StandbyPlanner:
         return tuple(sorted({tables[name].owner or name for name in rebuild}))
 
     def _inherit_partition_counts(self, pairing: UpgradeVersionPair) -> None:
-        """Give new internal topics the partition counts of the previous application version.
+        """Give this version's internal topics the partition counts that the active version has.
 
-        A rescale may have changed those counts.
+        The counts are taken from the active version, because a rescale may have changed them. They
+        are used when the repartition topics and changelogs are created. The changelogs of rebuilt
+        tables with known input topics do not inherit a count.
         """
         predecessor = pairing.active
         rebuilt = (
@@ -258,7 +261,9 @@ class StandbyPlanner:
         other_metadata: MetadataRecords,
         shared: Collection[str],
     ) -> None:
-        """Decide which topics this version reads and which agents it runs while not active.
+        """Decide which topics this version reads and which agents it runs as the standby.
+
+        The standby is the inactive version in a blue/green upgrade.
 
         Args:
             role: the role to prepare for.
@@ -267,7 +272,8 @@ class StandbyPlanner:
             shared: the topics that both versions read.
 
         Raises:
-            ConfigError: this version cannot have correct state.
+            ConfigError: this version's state would be wrong. For example, some tables were
+                already filled under an earlier plan that the new plan contradicts.
         """
         context, upgrade = self._context, self._upgrade
         topics = context.partition_counts.keys() - context.repartition_topics - {*shared}
@@ -316,8 +322,9 @@ def _match_join_table_names(
 ) -> dict[str, str]:
     """Map the names of internal join tables to their names in the other application version.
 
-    These names are generated, and may contain the application id. Two names are paired only if they
-    differ in nothing but that id.
+    A join table's name is generated, and may contain the application id. The same table can
+    therefore have a different name in each version. Two names are paired if they are equal
+    once the ``app_ids`` are removed.
     """
 
     def strip_app_ids(name: str) -> str:

@@ -189,9 +189,10 @@ class UpgradeRoleWatcher:
     async def _read_peer_metadata(self, role: UpgradeRole) -> MetadataRecords:
         """Return the metadata records of the other application version in a blue/green upgrade.
 
-        The result is empty if there is no other version. An active version does not depend on the
-        other one. It therefore also gets an empty result if the other version's topic is missing or
-        inaccessible.
+        The result is empty if there is no other version.
+
+        While this version is active, it must keep running without the other version. The result
+        is then also empty if the other version's offset backup topic is missing or inaccessible.
         """
         if not role.other:
             return {}
@@ -265,7 +266,9 @@ class UpgradeRoleWatcher:
     async def prepare_partition_takeover(self) -> None:
         """Run the blue/green upgrade checks before this worker takes over partitions.
 
-        No records are processed until the upgrade role has been read again after the takeover.
+        If the offset backup is enabled, this call also pauses processing. Processing resumes once
+        the takeover has committed, and this version's role (such as active or shadow) has been
+        read again from Kafka.
 
         Raises:
             ConfigError: the upgrade cannot write to the offset backup topic, or would produce wrong
@@ -304,10 +307,13 @@ class UpgradeRoleWatcher:
             self.inbox.spawn(self._verify_role_after_takeover(self._claims))
 
     async def _verify_role_after_takeover(self, claim: int) -> None:
-        """Wait for a partition takeover to commit, reread the upgrade role, and resume processing.
+        """Resume processing after a partition takeover, once the upgrade role has been reread.
 
-        ``claim`` is the takeover's sequence number. Processing stays paused if a newer takeover has
-        started.
+        This method first waits for the takeover to commit. It then reads this version's role in
+        a blue/green upgrade again.
+
+        Takeovers are numbered, and ``claim`` is the number of this takeover. If a newer takeover
+        has started in the meantime, processing stays paused.
         """
         await self.get_epochs().ready.wait()
         await self._retry_while_offsets_pending(
@@ -399,10 +405,10 @@ class UpgradeRoleWatcher:
             await self._check_sink_delivery()
 
     async def _fetch_internal_end_offsets(self) -> Mapping[Partition, int]:
-        """Return the end offsets of the internal topics that this version reads in stage READY.
+        """Return the end offsets of the internal topics that this version reads while READY.
 
-        READY is the last stage of a blue/green cutover before the new application version becomes
-        active.
+        READY is the last stage of a blue/green cutover before this version becomes active. In
+        that stage, the topics are read only up to these offsets (`UpgradeState.ready_limits`).
         """
         fetched = [
             p

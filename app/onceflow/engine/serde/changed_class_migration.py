@@ -23,18 +23,19 @@ def restore_with_changed_class(
     detail: Any,
     restore_field: Callable[[str, Any], Any],
 ) -> Any:
-    """Create an object from data that was stored for another version of its class.
+    """Restore an object whose class has changed since the object was stored.
 
-    If a required field is missing, or none of the data fits the class, return the data as an
-    `AttributeDict` instead.
+    If a required field is missing, or none of the data fits the current class, return the
+    data as an `AttributeDict` instead.
 
     Args:
         layout: describes the current class, and creates its instances.
         known_names: the member names that the current class's JSON may contain.
         stored: the stored attributes, by name.
-        detail: a bit mask of the stored fields that were not set explicitly, or None.
-        restore_field: takes a field name and a value that was stored under another name, and
-            restores that value.
+        detail: a bit mask, or None. Bit N is 1 if the Nth item of ``stored`` was not set
+            explicitly, but came from a default.
+        restore_field: restores a value that was stored under another name, such as an
+            alias of its field. It receives the field's current name and the stored value.
     """
     unset = {name for at, name in enumerate(stored) if (detail or 0) >> at & 1}
     state: dict[str, Any] = {}
@@ -60,10 +61,13 @@ def restore_with_changed_class(
 def _iter_extra_members(
     layout: InstanceStateAccessor, known_names: Container[str], stored: dict[str, Any]
 ) -> Iterator[tuple[str, Any]]:
-    """Yield an object's stored extra attributes, which its class does not declare as fields.
+    """Yield the stored attributes to restore in addition to the class's declared fields.
 
-    A former field that was removed from the class is not treated as an extra attribute, unless the
-    class accepts extra fields.
+    These are attributes that were stored as undeclared, with the prefix `ATTRIBUTE` or `EXTRA`,
+    and that the class still does not declare.
+
+    ``stored`` may also hold a field that has since been removed from the class. That field is
+    dropped, unless the class accepts extra fields. It is then yielded with the prefix `EXTRA`.
     """
     for name, member in stored.items():
         if name.startswith((ATTRIBUTE, EXTRA)):

@@ -42,9 +42,14 @@ class AttributeDict(dict[str, Any]):
 class _InstanceOnlyMethod:
     """A descriptor for a method that is visible on instances but not on their class.
 
-    On the class, the method could be mistaken for a field's default value. The method could also
-    interfere with methods of the class, such as ``__getattr__``. If the class defines any method
-    listed in ``rivals``, this method is hidden on instances too.
+    It adds dict methods, such as ``keys``, to a model class. If such a method were visible on the
+    class, it could be mistaken for the default value of a field with the same name.
+
+    The method is hidden on an instance too, in two cases:
+
+    - The instance has an attribute with the same name.
+    - The class defines one of the methods in ``rivals``, such as ``__getattr__``, with which this
+      method could interfere.
     """
 
     def __init__(self, name: str, function: Callable[..., Any], *rivals: str) -> None:

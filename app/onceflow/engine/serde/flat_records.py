@@ -30,9 +30,10 @@ _ENCODING_ATTRIBUTES = (
 
 
 def build_flat_record_encoder(model: type[Any]) -> FlatRecordEncoder | None:
-    """Return a `FlatRecordEncoder` for the Faust record class ``model``, not its subclasses.
+    """Return a `FlatRecordEncoder` for instances of the Faust record class ``model``.
 
-    Return None if the class cannot use one, for example because it customizes its JSON.
+    Do not use the encoder for instances of subclasses. Return None if the class cannot have
+    such an encoder, for example because it customizes its JSON.
     """
     if not _writes_fields_unchanged(model):
         return None

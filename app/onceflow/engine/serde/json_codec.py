@@ -244,7 +244,11 @@ def get_faust_model_options(model: Any) -> ModelOptions:
 
 
 def _prepare_decimal(self: Any, value: Any, *, coerce: bool | None = None) -> Any:
-    """Coerce a value as Faust's decimal field does, but preserve its digits."""
+    """Replace Faust's ``DecimalField.prepare_value``, keeping a number's digits as written.
+
+    For example, the float ``19.99`` becomes ``Decimal("19.99")``, not ``19.98999...``. As in
+    Faust, the value is converted only if the field coerces values.
+    """
     return to_decimal(value) if self.should_coerce(value, coerce) else value
 
 
@@ -365,7 +369,12 @@ def is_record_without_conversions(record: type[Any]) -> bool:
 
 
 def is_direct_json_field(record: Any, name: str) -> bool:
-    """Return whether a record field maps directly to a JSON member of the same name."""
+    """Return whether the field ``name`` can be read from raw JSON, without building a model.
+
+    ``record`` is the model class. It must be a Faust `Record` that takes the field from
+    the JSON member of the same name. Anything that could change the value rules this out,
+    such as a default other than None, a coercion or a custom ``__init__``.
+    """
     if not (isinstance(record, type) and issubclass(record, Record)) or has_custom_decoding(record):
         return False
     options = get_faust_model_options(record)
@@ -390,7 +399,10 @@ def get_unconverted_field_names(record: type[Any]) -> list[str] | None:
 
 
 def has_field_defaults(record: type[Any]) -> bool:
-    """Return whether Faust replaces null with a default in any field of a record class."""
+    """Return whether any field of a Faust record class has a default other than None.
+
+    Faust replaces a null in such a field with the default.
+    """
     return any(each is not None for each in get_faust_model_options(record).defaults.values())
 
 

@@ -1,18 +1,27 @@
-"""Computes and applies patches that restore the details that a table value's JSON omits.
+"""Computes and applies patches that restore the details that a value's JSON omits.
 
-A table value has two representations. Other programs and earlier releases read its plain JSON. Its
-*state* is the data from which the exact Python value is restored (see `object_serialization`). The
-two are usually equal, so a patch holds only the differences:
+A table value has two representations:
 
-- ``0``: the JSON is the state.
+- Its plain JSON, which other programs and earlier releases read.
+- Its *state*, from which the exact Python value is restored (see `object_serialization`).
+
+The two are usually equal, so only their differences are stored. A patch turns the JSON
+into the state, and has one of these forms:
+
+- ``0``: the state equals the JSON.
 - ``["=", scalar]``: the state is this scalar.
-- ``["t", name, detail, patch]``: the state is a `TypeTaggedValue`.
-- ``["l", [count, patch], ...]``: the state is a list. Each patch applies to the next ``count``
-  items.
-- ``["d", step, ...]``: the state is a dict. The steps go through the members of the JSON object. A
-  number skips that many members. ``[count, patch]`` patches the next ``count`` members. ``[name,
-  patch]`` patches and renames the next member. ``{name: patch}`` adds a member that the JSON does
-  not have.
+- ``["t", name, detail, patch]``: the state is a `TypeTaggedValue`, and ``patch`` gives its
+  data.
+- ``["l", [count, patch], ...]``: the state is a list. Each patch applies to the next
+  ``count`` items.
+- ``["d", step, ...]``: the state is a dict.
+
+The steps of a dict patch go through the members of the JSON object in order:
+
+- ``count`` skips that many members, which the state does not have.
+- ``[count, patch]`` patches the next ``count`` members.
+- ``[name, patch]`` patches the next member, and renames it to ``name``.
+- ``{name: patch}`` adds a member that the JSON does not have.
 """
 
 from __future__ import annotations
@@ -43,9 +52,11 @@ class TypeTaggedValue:
 
 
 def compute_json_patch(part: Any, state: Any) -> Any:
-    """Return a patch that turns a value's plain JSON (``part``) into ``state``.
+    """Return a patch with the details that a table value loses when written as plain JSON.
 
-    ``state`` is the data from which the exact Python value can be restored.
+    ``part`` is the plain JSON form of the value, or of a value nested in it. ``state`` is the
+    data from which the exact Python value can be restored. Applying the patch to ``part``
+    gives ``state``. The module docstring describes the patch format.
     """
     cls = state.__class__
     if cls is TypeTaggedValue:
@@ -92,10 +103,10 @@ def _diff_dict(part: Any, state: dict[str, Any]) -> Any:
 
 
 def _append_patch_step(steps: list[Any], patch: Any) -> None:
-    """Append the patch of one list item or dict member to ``steps``.
+    """Add the patch for the next list item or dict member to ``steps``.
 
-    Steps are run-length encoded. If the previous step has the same patch, its count is increased
-    instead.
+    A step ``[count, patch]`` applies one patch to ``count`` consecutive items. So if the last
+    step has the same patch, its count is increased. Otherwise a new step is appended.
     """
     last: Any = steps[-1] if steps else None
     is_run = last.__class__ is list and last[0].__class__ is int
@@ -122,9 +133,10 @@ def _list_members(part: Any) -> list[tuple[Any, Any]]:
 
 
 def apply_json_patch(part: Any, patch: Any) -> Any:
-    """Apply a patch from `compute_json_patch` to the decoded JSON ``part``.
+    """Apply a patch from `compute_json_patch` to ``part``, a value's parsed JSON.
 
-    The result is the data from which the exact Python value can be restored.
+    Plain JSON omits details of a Python value, such as its class or time zone. The patch
+    adds these details back, so that the exact value can be restored from the result.
     """
     if patch == NO_PATCH:
         return part

@@ -1,13 +1,16 @@
 """Builds the encoders and decoders for record keys.
 
-A topic without a key serializer has string keys. A key of another type is written as JSON. If that
-JSON is a string, its quotes are dropped, so a `UUID` gives the same bytes as Java's
-``UUIDSerializer``. `json_key_quoting` determines which applications keep the quotes.
+A topic without a key serializer has string keys. A key that is not a string is written as JSON.
+If the result is a JSON string, the quotes are dropped. For example, a `UUID` then gives the same
+bytes as Java's ``UUIDSerializer``. Some applications must keep the quotes; see
+`json_key_quoting`.
 
-A repartition topic has the declared types of its source topic, but its keys come from the key
-function of ``group_by``. Such a key is decoded as the source's key type if re-encoding gives the
-same bytes. Otherwise it is decoded as text or JSON. If neither way would restore the key, the
-record also carries the key in a header.
+A repartition topic inherits the declared types of its source topic. But its keys come from the key
+function of ``group_by``, so they may have any type. Such a key is restored in one of three ways:
+
+- It is decoded as the declared key type, if encoding the result gives the same bytes again.
+- Otherwise it is decoded as text or JSON.
+- If neither way would restore the original key, the sender also puts the key in a header.
 """
 
 from __future__ import annotations
@@ -83,9 +86,12 @@ RAW = (None, "raw")
 
 
 def is_typed_key_without_serializer(registry: Any, kind: Any, serializer: Any) -> bool:
-    """Return whether a topic has no key serializer and a key type that Faust cannot decode.
+    """Return whether a topic's keys default to JSON, because only a key type is declared.
 
-    ``kind`` is the key type.
+    This is the case if both conditions hold:
+
+    - The key serializer is unset or ``"raw"``. An unset ``serializer`` defaults to the app's.
+    - Faust cannot decode the key type ``kind``, such as `UUID` or a dataclass.
     """
     return (serializer or registry.key_serializer) in RAW and needs_model_reader(kind)
 
@@ -116,7 +122,10 @@ def build_key_decoder(registry: Any, kind: Any, serializer: Any) -> Callable[[by
 
 
 def _build_json_key_decoder(model: ModelReader) -> Callable[[bytes | None], Any]:
-    """Return a JSON decoder that also accepts Faust's ``b'...'`` notation for bytes."""
+    """Return a function that decodes a JSON record key into the type of ``model``.
+
+    Bytes inside the key may be written as base64, or as Faust writes them: ``"b'ann'"``.
+    """
     read = _accept_write_only_fields(model.kind, build_model_decoder(model, KeyDecodeError, None))
 
     def decode(raw: bytes | None) -> Any:
@@ -135,7 +144,11 @@ def _is_pydantic_dataclass(kind: Any) -> bool:
 
 
 def _get_unreadable_computed_fields(kind: Any) -> set[str]:
-    """Return the computed fields that a pydantic model writes but rejects when reading."""
+    """Return the computed fields that prevent a pydantic model from reading its own JSON.
+
+    Pydantic writes computed fields to the JSON. A model with ``extra="forbid"`` then rejects
+    them as unknown fields. For any other type, the result is empty.
+    """
     if not is_pydantic_model(kind) or kind.model_config.get("extra") != "forbid":
         return set()
     return {field.alias or name for name, field in kind.model_computed_fields.items()}
@@ -144,9 +157,14 @@ def _get_unreadable_computed_fields(kind: Any) -> set[str]:
 def _accept_write_only_fields(
     kind: Any, read: Callable[[bytes | None], Any]
 ) -> Callable[[bytes | None], Any]:
-    """Wrap a key decoder so that a pydantic class can read back its own JSON.
+    """Wrap the key decoder ``read``, so that the pydantic class ``kind`` accepts its own JSON.
 
-    Such a class may write computed fields or field aliases, and then reject them when it reads.
+    Some pydantic classes reject the JSON that they wrote themselves. The wrapper corrects two
+    such cases before it calls ``read``:
+
+    - A class that forbids extra fields rejects its own computed fields. These are removed.
+    - A dataclass may write a field under its name but expect its alias, or the reverse. The
+      value is supplied under both.
     """
     # A model that forbids extra fields rejects its own computed fields.
     computed = _get_unreadable_computed_fields(kind)
@@ -397,9 +415,10 @@ def _build_typed_key_encoder(
 
 
 def build_key_header(topic: str, key: Any) -> tuple[str, bytes]:
-    """Return a Kafka header that holds a repartitioned record's key with its Python type.
+    """Return a Kafka header that preserves a key's Python type across a repartition topic.
 
-    `decode_key_header` restores the key from this header.
+    The header is needed if decoding the record's key bytes would not give back the original
+    key. It holds the key together with its type, and `decode_key_header` restores the key.
     """
     cls: type[Any] = key.__class__
     is_named = isinstance(key, Enum) or has_fields(cls)
@@ -428,10 +447,13 @@ def _key_round_trips(key: Any, row: bytes) -> bool:
 
 
 def decode_key_header(topic: str, header: bytes) -> Any:
-    """Decode the key that `build_key_header` stored in a record header.
+    """Restore a repartitioned record's key, with its Python type, from a record header.
 
-    Return None if the header was written for another topic. If the key's class cannot be found in
-    an imported module, the key is returned as plain JSON data.
+    `build_key_header` creates the header. Return None if the header was written for another
+    topic.
+
+    The key's class is looked up only in modules that are already imported. If the class is not
+    found, the key is returned as plain JSON data.
     """
     if not header.startswith(topic.encode() + b" "):
         return None

@@ -59,12 +59,15 @@ def encode_key_json(key: Any) -> bytes:
 
 
 class _KeyFieldEqualityRules(NamedTuple):
-    """Describes which fields of a class affect its equality and its JSON.
+    """Describes where a key class's equality and its JSON encoding may disagree.
+
+    Table keys are stored as JSON, so two keys should have the same JSON exactly if they are
+    equal.
 
     Fields:
         ignored: the fields that equality ignores.
-        hidden: the fields that equality compares but JSON omits, with their defaults.
-        has_serializers: whether the class has custom serializers.
+        hidden: the fields that equality compares but JSON omits, mapped to their defaults.
+        has_serializers: whether the class has custom serializers, which may omit data too.
     """
 
     ignored: frozenset[str] = frozenset()
@@ -74,9 +77,11 @@ class _KeyFieldEqualityRules(NamedTuple):
 
 @cache
 def _get_field_rules(cls: Any) -> _KeyFieldEqualityRules | None:
-    """Return which fields of a key class are left out of its equality or its JSON.
+    """Return how the fields of a key class differ between its equality and its JSON.
 
-    Return None unless the class compares its instances field by field, as a dataclass does.
+    The result lists the fields that ``==`` ignores, and the fields that ``==`` compares but the
+    JSON omits. This applies only to classes that compare their instances field by field, as a
+    dataclass does. Return None for any other class.
     """
     if issubclass(cls, ModelT):
         options = get_faust_model_options(cls)
@@ -125,10 +130,13 @@ def _get_key_field_values(key: Any) -> dict[str, Any]:
 
 
 def check_key_lossless(key: Any) -> None:
-    """Check that a key's JSON contains everything that distinguishes it from other keys.
+    """Check that encoding a key as JSON loses nothing that identifies the key.
+
+    For example, a dataclass may have a field that ``==`` compares but the JSON omits. Two
+    different keys could then have the same JSON, and would be treated as one key.
 
     Raises:
-        SerializationError: the JSON omits a part that equality compares.
+        SerializationError: the JSON omits such a field, or masks a secret with asterisks.
     """
     cls = key.__class__
     if cls in _ATOMS or (cls is tuple and _ATOMS.issuperset(map(type, key))):
@@ -151,7 +159,11 @@ def check_key_lossless(key: Any) -> None:
 
 
 def _check_json_has_all_key_fields(key: Any, fields: _KeyFieldEqualityRules) -> list[Any]:
-    """Check that a key's JSON omits no field that distinguishes the key from other keys.
+    """Check that a key's JSON contains everything that identifies the key.
+
+    Suppose that ``==`` compares a field that the JSON omits. Two different keys could then have
+    the same JSON, and would be treated as one key. `SerializationError` is raised if the JSON
+    of ``key`` loses information in this way.
 
     Return the values of the fields that ``==`` compares.
     """
@@ -219,9 +231,12 @@ _SPELLING_COUNTS: Final[Mapping[type[Any], KeyEncodingCount]] = {
 
 
 def count_equal_key_encodings(key: Any) -> KeyEncodingCount:
-    """Return whether ``key`` and the keys equal to it have one JSON encoding or several.
+    """Classify a key by whether an equal key could have different JSON.
 
-    For example, a string has `ONE`. A float has `MANY`, because 1.0 equals 1.
+    - `ONE`: no. An example is a string.
+    - `INTEGERS`: only if an equal non-integer is also used as a key, such as 1.0 for 1.
+    - `MANY`: yes. An example is a `Decimal`, because 1.5 equals 1.50. Floats count as
+      `MANY` too.
     """
     known = _SPELLING_COUNTS.get(key.__class__)
     if known is not None:
@@ -262,10 +277,11 @@ def get_key_classes(key: Any) -> Any:
 
 
 def contains_enum_or_model(classes: Any) -> bool:
-    """Return whether a key's classes include an enum or a model class, such as a dataclass.
+    """Return whether a key is or contains an enum or a model, such as a dataclass.
 
-    ``classes`` is a result of `get_key_classes`. A key's JSON does not reveal that it came from
-    such a class.
+    ``classes`` describes the key, and is a result of `get_key_classes`. Such keys need care,
+    because their JSON does not show their class. For example, instances of two dataclasses
+    with the same fields can have the same JSON.
     """
     if isinstance(classes, tuple):
         return any(map(contains_enum_or_model, cast("tuple[Any, ...]", classes)))
@@ -286,28 +302,45 @@ IGNORED: Final[Any] = object()
 
 
 class OrderedKeyMembers(NamedTuple):
-    """A part of a key that is encoded as a JSON object with a fixed member order."""
+    """A key, or a part of a key, that is encoded as a JSON object with a fixed member order.
+
+    An example is a dataclass, whose fields are always written in the same order. Equal dicts,
+    in contrast, can list their members in different orders.
+    """
 
     named: Mapping[str, Any]
 
 
 class SetKeyMembers(NamedTuple):
-    """A part of a key that is a set, so its members can be encoded in any order."""
+    """The members of a set that is used as a key, or as part of a key.
+
+    A set is encoded as a JSON array. Equal sets may list their members in different orders.
+    """
 
     parts: list[Any]
 
 
 class FixedJsonKeyPart(NamedTuple):
-    """A part of a key that has exactly one JSON encoding."""
+    """A part of a key that can be encoded as JSON in only one way, namely as ``text``.
+
+    Other parts can have several encodings. For example, a set's members may be in any order.
+    """
 
     text: bytes
 
 
 def get_key_structure(key: Any) -> Any:
-    """Break a key down into the parts of its JSON, so that equal keys can be searched for.
+    """Break a key down into parts that show which JSON encodings an equal key can have.
 
-    For example, a set becomes a `SetKeyMembers`, whose members may be encoded in any order. Other
-    results are an `OrderedKeyMembers`, a `FixedJsonKeyPart`, a dict, a list or a scalar.
+    Equal keys may have different JSON. For example, the members of a set can be written in
+    any order. A search of the store for a key must consider all of these encodings.
+
+    The result is one of:
+
+    - a `SetKeyMembers`, for a set;
+    - an `OrderedKeyMembers`, for a JSON object with a fixed member order;
+    - a `FixedJsonKeyPart`, for a value with exactly one encoding;
+    - a dict, a list or a scalar.
     """
     if key is IGNORED or isinstance(
         key, OrderedKeyMembers | SetKeyMembers | FixedJsonKeyPart | dict
@@ -329,9 +362,10 @@ def get_key_structure(key: Any) -> Any:
 
 
 def expand_faust_model_key(key: Any) -> Any:
-    """Convert a key that is a Faust model to a structure that mirrors the model's JSON.
+    """Break a Faust model key down into the parts of its JSON. Return other keys as is.
 
-    Other keys are returned unchanged. The result can be passed to `get_key_structure`.
+    Equal keys can have different JSON, as ``1`` and ``1.0`` do. To find all of them, a search
+    of the state store works on a key's parts. The result can be passed to `get_key_structure`.
     """
     return (
         _match_key_part_to_json(key, read_json(write_json(key))) if isinstance(key, ModelT) else key
@@ -339,9 +373,11 @@ def expand_faust_model_key(key: Any) -> Any:
 
 
 def _match_key_part_to_json(key: Any, json_part: Any) -> Any:
-    """Return the structure (see `get_key_structure`) of one component of a composite key.
+    """Break one component of a composite key into parts, as `get_key_structure` does for a key.
 
-    ``json_part`` is the JSON that was written for this component as part of the whole key.
+    ``key`` is the component, such as one field of a model. ``json_part`` is that component's
+    place in the whole key's JSON. It is needed because a model may encode a field differently
+    than the value would be encoded on its own.
     """
     fields, text = _get_field_rules(key.__class__), encode_key_json(json_part)
     if fields is None:
@@ -391,7 +427,11 @@ def _is_json_encodable(part: Any) -> bool:
 
 
 def encode_canonical_key(key: Any) -> bytes:
-    """Return JSON that is the same for all equal keys."""
+    """Encode a key as JSON in a canonical form, so that equal keys give the same bytes.
+
+    For example, the members of dicts and sets are sorted, and timezone-aware datetimes are
+    converted to UTC.
+    """
     key = get_key_structure(key)
     if isinstance(key, FixedJsonKeyPart):
         return key.text
@@ -421,8 +461,8 @@ def encode_canonical_key(key: Any) -> bytes:
 def is_canonicalizable_number(key: Any) -> bool:
     """Return whether a key is a number that can be normalized, as in 1.50 to 1.5.
 
-    The number must be finite, and a `Decimal` must be within `DIGITS_MAX` digits of the decimal
-    point.
+    The number must be finite. A `Decimal` must also not be extremely large or small: its
+    exponent in scientific notation must be strictly between ``-DIGITS_MAX`` and `DIGITS_MAX`.
     """
     if isinstance(key, Decimal):
         return key.is_finite() and abs(key.adjusted()) < DIGITS_MAX
@@ -438,9 +478,11 @@ def _encode_canonical_number(number: float | Decimal) -> bytes:
 
 
 def serialize_key_structure(key: Any) -> bytes:
-    """Serialize a key, so that another process can search a store for keys equal to it.
+    """Serialize a key, so that another process can search its store for equal keys.
 
-    Only the key's structure is kept; see `get_key_structure`.
+    Keys that are equal in Python may be stored as different bytes. For example, the members of
+    a set may be in any order. So the result describes the parts of the key instead of one
+    encoding; see `get_key_structure`.
     """
     return encode_typed_value(_pack_structure(expand_faust_model_key(key)))[0]
 
@@ -461,9 +503,11 @@ def _pack_structure(key: Any) -> list[Any]:
 
 
 def deserialize_key_structure(row: bytes) -> Any:
-    """Decode a key that `serialize_key_structure` serialized.
+    """Decode the output of `serialize_key_structure`.
 
-    The result is a stand-in for the original key, with the same possible JSON encodings.
+    The result is the key's structure (see `get_key_structure`), not the original key object.
+    It has the same possible JSON encodings as the key, so it can be used to search a store
+    for equal keys.
     """
     return _unpack_structure(*decode_typed_value(row))
 

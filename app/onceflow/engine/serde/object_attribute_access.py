@@ -203,7 +203,8 @@ class _FaustRecordStateAccessor(InstanceStateAccessor):
 class _PydanticStateAccessor(InstanceStateAccessor):
     """Reads and restores the fields of a pydantic model.
 
-    It also stores a bit mask of the fields that were not set explicitly.
+    pydantic tracks which fields were set explicitly (``model_fields_set``). To restore that
+    too, this class saves a bit mask of the fields that were left unset.
     """
 
     def __init__(self, cls: Any, fields: dict[str, ClassFieldDescription]) -> None:

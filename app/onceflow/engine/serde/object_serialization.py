@@ -69,14 +69,18 @@ _ALL_FACTORIES: Final = FACTORIES | {"Decimal": Decimal, "Counter": Counter, "de
 
 
 class UnstorableError(TypeError):
-    """Raised when a value cannot be stored, because part of it could not be restored later."""
+    """Raised for a value with a part that could not be restored once it was stored."""
 
     def __init__(self, value: Any) -> None:
         super().__init__(f"an object of class {type(value).__qualname__} cannot be restored")
 
 
 class UnresolvedAnnotationError(ConfigError):
-    """Raised if a stored entry depends on an annotation that cannot be evaluated."""
+    """Raised if a table entry cannot be read because the type of a field is unknown.
+
+    The field's annotation cannot be evaluated at run time. For example, it uses a name that
+    is imported only under ``if TYPE_CHECKING``.
+    """
 
 
 class StateCodec:
@@ -99,7 +103,10 @@ class StateCodec:
         return value
 
     def read(self, data: Any, detail: Any = None) -> Any:
-        """Restore a value from stored data. ``detail`` holds extras such as a time zone."""
+        """Convert stored JSON data back to a value.
+
+        ``detail`` is stored information that ``data`` itself lacks, such as a datetime's time zone.
+        """
         del detail
         if data.__class__ is list:
             return [restore_from_state(each, ANY) for each in data]
@@ -108,14 +115,15 @@ class StateCodec:
         return data
 
     def form_for_class(self, cls: Any) -> StateCodec | None:
-        """Return the codec for a value whose class ``cls`` differs from the declared type.
+        """Return the codec for a value of class ``cls``, found where another type was declared.
 
-        Return None if instances of that class cannot be restored.
+        For example, ``cls`` may be a subclass of the declared type. Return None if instances of
+        ``cls`` cannot be restored from stored data.
         """
         return _get_class_form(cls) if _is_restorable_class(cls) else None
 
     def inner_codecs(self) -> Iterable[StateCodec]:
-        """Return the converters of this type's items or fields."""
+        """Return the codecs of this type's items or fields."""
         return ()
 
     def declared_classes(self) -> list[Any]:
@@ -139,8 +147,11 @@ ANY: Final = StateCodec()
 class _UnresolvedTypeCodec(StateCodec):
     """The codec for a field whose type annotation cannot be evaluated at run time.
 
-    Values other than None, int and bool are stored with their class name. Reading such a value
-    without a class name raises `UnresolvedAnnotationError`.
+    That happens, for example, if the type is imported only under ``if TYPE_CHECKING``.
+
+    None, int and bool values are stored as they are. Any other value is stored with its class
+    name, so that it can be restored without the annotation. If the stored data has no class
+    name, reading such a value raises `UnresolvedAnnotationError`.
     """
 
     keeps = _NULL | {int, bool}
@@ -159,7 +170,10 @@ class _UnresolvedTypeCodec(StateCodec):
 
 
 def capture_state(value: Any, form: StateCodec) -> Any:
-    """Convert a value to JSON data (its state) from which it can be restored exactly.
+    """Return a value's *state*: JSON data from which the value can be restored exactly.
+
+    ``form`` is the codec for the value's declared type. Where that type is not enough to restore
+    a part of the value, the part is wrapped in a `TypeTaggedValue`.
 
     Raises:
         UnstorableError: a part of the value cannot be restored.
@@ -204,7 +218,10 @@ def _capture_state_with_class_name(value: Any, form: StateCodec) -> Any:
 
 
 def _convert_to_plain_json_data(value: Any) -> Any:
-    """Convert an unsupported object to plain JSON data, for a table without a type."""
+    """Convert an object whose class cannot be restored to plain JSON data.
+
+    This is the fallback where a table declares no type for the object.
+    """
     if isinstance(value, tuple | dict):
         return tuple(value) if isinstance(value, tuple) else dict(value)
     plain = to_builtin_scalar(value)
@@ -241,10 +258,11 @@ def _resolve_tagged_form(state: TypeTaggedValue, form: StateCodec) -> StateCodec
 
 
 def _wrap_inner_state(state: Any) -> Any:
-    """Return the data to store for a wrapper object, such as an enum member.
+    """Return the data to store for an object that wraps one value, such as an enum member.
 
-    ``state`` is the stored form of the value inside the wrapper. If it is a `TypeTaggedValue`, it
-    is wrapped in a second one, so that its class name is not mistaken for the wrapper's.
+    ``state`` is the stored form of the inner value, and is usually returned unchanged. But
+    if ``state`` is a `TypeTaggedValue`, its tag describes the inner value, and a reader
+    would apply that tag to the outer object. To prevent this, an empty tag is put around it.
     """
     # Without a second tag, the inner value's class name would be mistaken for the wrapper's.
     return TypeTaggedValue("", None, state) if state.__class__ is TypeTaggedValue else state
@@ -385,8 +403,9 @@ class SequenceCodec(StateCodec):
 class _MappingCodec(StateCodec):
     """Converts a dict or a `TypedDict` to storable data, and back.
 
-    The data is wrapped in a `TypeTaggedValue` if more details must be stored. These are a special
-    key format (see `_encode_keys`) and the factory of a `defaultdict`.
+    Sometimes the data alone is not enough to restore the dict. The keys may be in a special format
+    (see `_encode_keys`), or the dict may be a `defaultdict` with a factory. The data is then
+    wrapped in a `TypeTaggedValue`, which names the key format and the factory.
     """
 
     def __init__(
@@ -427,13 +446,15 @@ class _MappingCodec(StateCodec):
         )
 
     def _encode_keys(self, value: Any) -> tuple[str | None, Iterable[str] | None]:
-        """Return the pair (key format, keys as strings) for storing a dict as JSON.
+        """Choose how to store a dict's keys in JSON, whose object keys must be strings.
 
-        The formats are:
+        Returns:
+            One of these (format, keys as strings) pairs:
 
-        - None: the declared key type can restore the keys from strings.
-        - "int": the keys are integers, although the declared key type is not ``int``.
-        - "pairs": the dict is stored as a list of [key, value] pairs. The second result is None.
+            - ``(None, strings)`` if the declared key type is enough to restore the keys.
+            - ``("int", strings)`` if the keys are integers, but are not declared as ``int``.
+            - ``("pairs", None)`` otherwise. The dict must then be stored as a list of
+              ``[key, value]`` pairs.
         """
         classes = {*map(type, value)}
         if not classes or (self._has_text_keys and classes == {str}):
@@ -536,7 +557,10 @@ UNTYPED: Final = UntypedValueCodec()
 
 
 class _DictAsModelCodec(_MappingCodec):
-    """Converts a dict that was assigned where a model class is declared."""
+    """The codec for a plain dict in a place where the declared type is a model class.
+
+    The dict is read back as an `AttributeDict`, so that both ``row["x"]`` and ``row.x`` work.
+    """
 
     def read(self, data: Any, detail: Any = None) -> Any:
         return AttributeDict(super().read(data, detail))
@@ -566,7 +590,10 @@ class ModelStateCodec(StateCodec):
 
     @cached_property
     def _keeps(self) -> frozenset[Any]:
-        """The classes whose objects can be stored unchanged in any field of this model."""
+        """The scalar types, such as ``str``, that need no conversion in any field of the model.
+
+        If all stored values have these types, ``read`` does not have to convert them one by one.
+        """
         return _SCALARS.intersection(*(form.keeps for form in self._forms.values()))
 
     def write(self, value: Any) -> Any:
@@ -758,7 +785,10 @@ _BUILT_IN: Final[dict[str, Any]] = {
 
 @cache
 def _is_restorable_class(cls: Any) -> bool:
-    """Return whether instances of ``cls`` can be restored even if that type is not declared."""
+    """Return whether a stored instance of ``cls`` can be restored with its class intact.
+
+    This matters when a value's class differs from the type that was declared for it.
+    """
     return (
         cls in _BUILT_IN.values()
         or issubclass(cls, (enum.Enum, *_BASES))
@@ -817,9 +847,10 @@ def _find_class(name: str, form: StateCodec) -> Any:
 
 
 def _find_renamed_class(data: Any, form: StateCodec) -> Any:
-    """Guess the new class of stored data whose class name no longer exists.
+    """Guess the class of a stored object whose class has been renamed.
 
-    Return None unless exactly one of the declared classes and their subclasses fits the data.
+    The candidates are the classes that ``form`` declares, and their subclasses. If exactly one
+    candidate fits the stored ``data``, return that class. Otherwise return None.
     """
     if data.__class__ is not dict:
         fitting = [

@@ -1,6 +1,7 @@
 """Converts values that are stored as one JSON scalar, such as times, decimals and bytes.
 
-The stored scalar usually equals the value's plain JSON. The table entry then needs no additional
+For example, a date is stored as an ISO 8601 string. The scalar usually equals what the
+table entry's plain JSON already contains. Only if the two differ does the entry need extra
 data to restore the value; see `json_type_patches`.
 """
 

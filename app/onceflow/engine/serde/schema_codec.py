@@ -1,15 +1,17 @@
 """Serializes keys and values in Schema Registry formats, as in ``value_serializer="avro"``.
 
-A global Faust codec cannot do this, because writing depends on the topic, and reading depends on
-the schema id in each value. The codec that is registered with Faust, `SchemaRegistryFormatMarker`,
-is therefore only a placeholder. Each topic that uses it creates one `SchemaSerde` for its keys and
-another for its values.
+A Faust codec is global, but here the schema for writing depends on the topic, and the
+schema for reading depends on the id in each value. The codec that is registered with
+Faust, `SchemaRegistryFormatMarker`, is therefore only a placeholder. Each topic that uses
+it creates one `SchemaSerde` for its keys and another for its values.
 
-If a record has its schema id in a header, the id is prepended to the value. The value then stays
-readable in dead-letter records, joins and forwarded records.
+Some producers put the schema id in a record header. That id is prepended to the value, so
+that the value can be decoded without the header: in dead-letter records, joins and
+forwarded records.
 
-Keys are partitioned and stored without their schema id. Java producers differ: they hash the id
-together with the key, so a new key schema changes the partitioning of all their keys.
+The schema id of a key is left out when the key is stored, or hashed to choose a
+partition. Java producers hash the id together with the key. With them, a new key schema
+changes the partitioning of all keys.
 """
 
 from __future__ import annotations
@@ -70,10 +72,19 @@ The Schema Registry schema later decides which of these fields are written, and 
 
 
 class SchemaAwareCodec(Codec):
-    """A codec for values that carry a Schema Registry id, either directly or in a nested value."""
+    """A codec whose encoded values contain Schema Registry ids.
+
+    The id is usually at the start of the value. In a join result, the left and the right
+    value may each have their own id.
+    """
 
     def iter_schema_payloads(self, values: Sequence[bytes | None]) -> Iterable[bytes | None]:
-        """Return the encoded values, or their nested parts, that may begin with a schema id."""
+        """Return the byte strings in ``values`` that may begin with a schema id.
+
+        The worker uses them to find the schemas that it must fetch before decoding. By default,
+        they are the values themselves. The codec for a join's results returns the left and
+        right values inside each pair instead.
+        """
         return values
 
 
@@ -103,7 +114,10 @@ class SchemaRegistryFormatMarker(SchemaAwareCodec):
 
 
 def install_schema_formats() -> None:
-    """Register the formats with Faust, unless the app has codecs with the same names."""
+    """Register the serializer names "avro", "protobuf" and "json-schema" with Faust.
+
+    If the app has registered its own codec under one of these names, that codec is kept.
+    """
     for name, kind in FORMATS.items():
         faust_codecs.codecs.setdefault(name, SchemaRegistryFormatMarker(kind=kind))
 
@@ -131,7 +145,12 @@ def get_schema_aware_codec(serializer: Any) -> SchemaAwareCodec | None:
 
 
 def check_forwarding_serializers(source: Any, target: Any) -> None:
-    """Check that values forwarded unchanged from ``source`` are readable in ``target``."""
+    """Check that the serializer of ``target`` can read values copied from ``source``.
+
+    ``group_by()`` and ``through()`` copy values between topics without encoding them again.
+    Raise `ConfigError` if the two serializers differ and at least one of them uses schemas.
+    The ``raw`` serializer is compatible with all others.
+    """
     before, after = [each.schema.value_serializer for each in (source, target)]
     if (
         before == after
@@ -230,7 +249,10 @@ class SchemaSerde:
             raise ValueError(message) from error
 
     def _read_protobuf(self, value: bytes) -> Any:
-        """Parse a Protobuf message into the declared class, which must match its schema."""
+        """Parse a Protobuf record value into the message class that the topic declares.
+
+        Decoding fails if the value's schema shows that it was written as another message type.
+        """
         from onceflow.schemas.protobuf import parse_message  # noqa: PLC0415 - an extra
 
         schemas, wanted = self._schemas, self._kind.DESCRIPTOR.full_name
@@ -262,7 +284,7 @@ class SchemaSerde:
         return self.write(value)
 
     def build_writer_spec(self) -> SchemaWriterSpec:
-        """Describe this topic's keys or values, so that a writer schema can be chosen."""
+        """Return the details needed to choose a writer schema for this topic's keys or values."""
         is_message = _is_protobuf_message(self._codec, self._kind)
         return SchemaWriterSpec(
             self._topic,
@@ -276,7 +298,10 @@ class SchemaSerde:
         )
 
     async def prepare_writer(self, value: Any) -> None:
-        """Get the schema for writing from the Schema Registry, if encoding ``value`` needs it."""
+        """Get the writer schema from the Schema Registry, so that ``value`` can be encoded.
+
+        Do nothing if the schema is already known, or if ``value`` is None or bytes.
+        """
         if self.write is None and value is not None and value.__class__ is not bytes:
             self.write = await asyncio.to_thread(
                 self._schemas.create_writer, self.build_writer_spec()
@@ -310,7 +335,7 @@ class TopicSchemaSerdes(NamedTuple):
         return None if found == (None, None) else found
 
     async def prepare_writers(self, key: Any, value: Any) -> None:
-        """Resolve the writer schemas that this key and value need."""
+        """Get the schemas for encoding this key and value from the Schema Registry, if needed."""
         if self.keys is not None:
             await self.keys.prepare_writer(key)
         if self.values is not None:
@@ -366,9 +391,9 @@ def to_plain_data(value: Any, form: SerializerInputTypes = _PLAIN) -> Any:
 def _get_record_members(record: ModelT, records: Mapping[str, str] | None) -> Any:
     """Return a Faust record's fields as a dict, for a Schema Registry serializer.
 
-    ``records`` maps Python type names to the schema's record names. If it is not empty, the dict
-    also gets the record's type name under the key `UNION_TYPE`. That name selects one type of an
-    Avro union.
+    An Avro union can allow several record types, and the serializer must know which one to
+    write. ``records`` maps Python type names to the schema's record names. If that mapping is
+    not empty, the dict also holds the type name of ``record``, under the key `UNION_TYPE`.
     """
     members = dict(record.to_representation())
     members.pop("__faust", None)
@@ -379,10 +404,11 @@ def _get_record_members(record: ModelT, records: Mapping[str, str] | None) -> An
 
 
 def _resolve_union_type(members: dict[Any, Any], records: Mapping[str, str]) -> dict[Any, Any]:
-    """Return a copy of ``members`` that names its type as the Avro schema does.
+    """Return a copy of a record's fields, with its type name translated for Avro.
 
-    The type name is under the key `UNION_TYPE`, and selects one type of a union. ``records`` maps
-    type names to their names in the schema. If the type is unknown, the key is removed.
+    To select one type of an Avro union, a dict names that type under the key `UNION_TYPE`.
+    ``records`` maps such names to the schema's record names, as in ``Order`` to
+    ``shop.Order``. If the name is not in ``records``, the copy has no `UNION_TYPE` key.
     """
     known = records.get(members[UNION_TYPE])
     own = {name: each for name, each in members.items() if name != UNION_TYPE}

@@ -40,7 +40,8 @@ A deletion cannot be mistaken for a row, because rows are never encoded as lists
 def split_yielded_rows(value: Any) -> Sequence[Any]:
     """Split a value that was yielded to a sink into single rows and deletions.
 
-    An invalid value is returned as the only item, so that the sink rejects it later.
+    If the value is invalid, no error is raised here. The result is then ``[value]``, so that
+    the sink rejects the value later.
     """
     try:
         return to_rows_or_deletions(value)
@@ -53,7 +54,10 @@ def _encode_deletion(item: Any) -> Any:
 
 
 def _convert_column_value(value: Any) -> Any:
-    """Convert the objects inside a column value to the form that the sinks write."""
+    """Convert objects such as dataclasses in a column's value to plain dicts and lists.
+
+    The sinks convert such objects in the same way.
+    """
     is_nested = isinstance(value, dict | list | tuple) or has_fields(value.__class__)
     return _AS_IN_SINKS(value) if is_nested and may_contain_custom_objects(value) else value
 

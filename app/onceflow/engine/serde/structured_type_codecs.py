@@ -33,7 +33,11 @@ _FAUST_TYPES = (None, int, float, Decimal, str, bytes)
 
 
 def needs_model_reader(kind: Any) -> bool:
-    """Return whether Faust cannot read a type, so that it needs a `ModelReader`."""
+    """Return whether values of the type ``kind`` must be decoded by a `ModelReader`.
+
+    This is the case for dataclasses, for example, and for other types that Faust cannot
+    decode. Protobuf messages are an exception, because their schema's codec decodes them.
+    """
     # Schemas read Protobuf's messages.
     is_known = hasattr(kind, "from_data") or hasattr(kind, "DESCRIPTOR") or kind in _FAUST_TYPES
     return not (is_known or isinstance(kind, str))
@@ -42,10 +46,13 @@ def needs_model_reader(kind: Any) -> bool:
 def get_model_reader(
     kind: Any, origin: ModelDataOrigin = ModelDataOrigin.EXTERNAL
 ) -> ModelReader | None:
-    """Return the reader for a type; None if Faust can decode the type itself.
+    """Return the `ModelReader` that decodes values of type ``kind``, such as a dataclass.
+
+    Return None if the type needs no such reader. For example, Faust itself decodes ``str``
+    and `faust.Record` classes.
 
     Raises:
-        ConfigError: no library can read the type.
+        ConfigError: none of the supported libraries can decode the type.
     """
     return (
         _get_cached_reader(_TypeIdentityCacheKey(kind), origin)
@@ -57,8 +64,8 @@ def get_model_reader(
 class _TypeIdentityCacheKey:
     """A cache key that compares type annotations with ``is`` rather than ``==``.
 
-    An annotation may be unhashable. Also, ``int | str`` equals ``str | int``, although the order
-    differs.
+    An annotation itself is unsuitable as a key, for two reasons. It may be unhashable. And
+    ``int | str`` equals ``str | int``, so the cache would ignore the order of a union's members.
     """
 
     def __init__(self, kind: Any) -> None:

@@ -1,8 +1,11 @@
 """Encodes the values of topics whose value type is a class, container or union.
 
-If only other programs read the topic, only an object's public fields are encoded, as in Faust. If
-this application also reads the topic with such a type, all fields are encoded. A value is then
-rejected if decoding would change it.
+Such a type is called *structured*. Examples are a dataclass and ``list[Order]``. The encoding
+depends on who reads the topic:
+
+- If this application reads the topic with a structured type, all fields of an object are
+  encoded. A value is rejected if the application would decode it as a different value.
+- Otherwise only an object's public fields are encoded, as in Faust.
 """
 
 from __future__ import annotations
@@ -55,9 +58,10 @@ _JSON_VALUES = (*_JSON_SCALARS, dict, list)
 
 
 def needs_topic_value_encoder(kind: Any) -> bool:
-    """Return whether a type is a non-Faust type with declared fields or item types.
+    """Return whether values of type ``kind`` need this module's encoder instead of Faust's.
 
-    Dataclasses and ``list[Order]`` qualify. A bare ``dict`` does not.
+    That is the case if Faust cannot read the type, and the type declares its fields or item types.
+    Dataclasses and ``list[Order]`` qualify. Faust models and a bare ``dict`` do not.
     """
     return needs_model_reader(kind) and is_structured_type(kind)
 
@@ -95,8 +99,10 @@ def find_reader_schema(app: AppT, topic: str) -> SchemaT | None:
 def get_schema_for_sends(app: AppT, schema: SchemaT, topic: str) -> SchemaT:
     """Return the Faust schema to use when sending to a topic.
 
-    If the sender gave only the topic's name, use the schema that the app declares for that topic
-    elsewhere, provided that its value type is structured, such as a dataclass.
+    ``schema`` is the sender's own schema, and is normally returned. But a sender that gives
+    only the topic's name has no value type or serializer. The app may declare the same topic
+    elsewhere with a structured value type, such as a dataclass. The schema of that
+    declaration is then returned instead.
     """
     if schema.value_type is not None or schema.value_serializer:
         return schema
@@ -138,7 +144,8 @@ def _is_untyped_annotation(kind: Any) -> bool:
 class TopicValueEncoder:
     """Encodes the values of a topic that has a structured value type, such as a dataclass.
 
-    If the application also reads the topic, a value is rejected if decoding would change it.
+    If the application also reads the topic, it must get back the value that it sent. The
+    encoder then rejects a value that would be different after encoding and decoding.
 
     Args:
         app: the application.
@@ -283,10 +290,17 @@ def _contains_instance_of(value: Any, classes: tuple[type[Any], ...]) -> bool:
 def _find_round_trip_difference(
     reader: _DeclaredInputType, sent: Any, got: Any, place: str, *, is_declared_json: bool = False
 ) -> str | None:
-    """Return the path of the first difference between ``sent`` and its decoded copy, or None.
+    """Return the path of the first field that changed in encoding and decoding, or None.
 
-    Expected type conversions are ignored. ``place`` is the path of ``sent``. ``is_declared_json``
-    is True inside a field that is declared with a JSON type, such as ``str``.
+    A path looks like ``Order.items.0.price``. Expected type conversions do not count as changes.
+
+    Args:
+        reader: the type with which the application reads the topic.
+        sent: the original value, or a part of it.
+        got: the decoded copy of ``sent``.
+        place: the path of ``sent``.
+        is_declared_json: whether ``sent`` is inside a field that is declared with a JSON type,
+            such as ``str``. An object such as a UUID may then arrive as plain JSON.
     """
     if sent.__class__ in _JSON_SCALARS and sent == got:
         return None
@@ -337,9 +351,11 @@ def _to_comparable_json(value: Any) -> bytes:
 
 @lru_cache(CLASSES_CACHED_MAX)
 def _get_fields_lost_in_round_trip(cls: Any) -> frozenset[str]:
-    """Return the fields of a pydantic model that do not survive encoding and decoding.
+    """Return the fields of a pydantic model whose values serialization may lose.
 
-    Such a field may arrive with its default value, which is data loss and not a type conversion.
+    Such a field is excluded from the output, or is written under one alias and read under
+    another. After decoding, the field may hold its default value. The caller must report that
+    change as data loss, and not accept it as a type conversion.
     """
     if not hasattr(cls, "__pydantic_fields__"):
         return frozenset()
@@ -351,7 +367,12 @@ def _get_fields_lost_in_round_trip(cls: Any) -> frozenset[str]:
 
 
 def _find_lost_private_attr(sent: Any, got: Any, place: str) -> str | None:
-    """Return the path of a pydantic private attribute that serialization lost, or None."""
+    """Return the path of a pydantic private attribute that serialization lost, or None.
+
+    ``got`` is the result of encoding and decoding the model ``sent``. An attribute is lost if
+    it has its default value in ``got``, but another value in ``sent``. ``place`` is the path of
+    ``sent``, and is the prefix of the result.
+    """
     if not hasattr(sent, "__pydantic_private__") or not sent.__pydantic_private__:
         return None
     arrived: Mapping[str, Any] = got.__pydantic_private__ or {}
@@ -370,7 +391,9 @@ def _find_lost_private_attr(sent: Any, got: Any, place: str) -> str | None:
 def _get_json_typed_fields(cls: Any) -> frozenset[str]:
     """Return the names of the fields that are declared with JSON types, such as ``str``.
 
-    The result is empty for pydantic models, because they validate their fields.
+    Such a field may still hold another object, such as a UUID, which then arrives as plain
+    JSON. The round-trip check accepts that difference. The result is empty for pydantic
+    models, because they validate their fields.
     """
     if not has_fields(cls) or is_pydantic_model(cls) or is_pydantic_v1(cls):
         return frozenset()
@@ -387,9 +410,10 @@ def _is_json_type(kind: Any) -> bool:
 
 
 def _pair_sent_and_received_parts(sent: Any, got: Any) -> list[tuple[Any, Any, Any]] | None:
-    """Pair up the fields or items of a sent value and of its decoded copy.
+    """Pair each field or item of ``sent`` with the same part of ``got``, its decoded copy.
 
-    Each result is (name, sent part, received part). Return None if the values differ in shape.
+    Return a list of (field name, key or index; part of ``sent``; part of ``got``). Return None
+    if the parts cannot be paired, for example for scalars or for lists of different lengths.
     """
     if isinstance(sent, list | tuple | deque) and isinstance(got, list | tuple | deque):
         sent, got = (dict(enumerate(cast("list[Any]", each))) for each in (sent, got))

@@ -101,7 +101,12 @@ def _build_record_decoder(model: type[Any], slow: Callable[[bytes | None], Any])
 
 
 def _decodes_as_model(model: type[Any], metadata: Any) -> bool:
-    """Return whether Faust decodes a value as ``model``, given its ``__faust`` metadata."""
+    """Return whether Faust would decode a JSON value as an instance of ``model``.
+
+    ``metadata`` is the value's ``__faust`` field, which names the model that wrote the value.
+    If that is a different model, and it has the option ``allow_blessed_key`` or
+    ``polymorphic_fields``, Faust uses it in place of ``model``.
+    """
     if metadata.__class__ is not dict:
         return False
     named = MODELS.get(metadata.get("ns"))

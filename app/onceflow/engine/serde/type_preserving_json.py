@@ -181,12 +181,12 @@ _READERS: dict[str, Callable[[Any], Any]] = {
 def encode_typed_value(value: Any, given: type[Any] | None = None) -> tuple[bytes, Any]:
     """Encode a table value as JSON, plus hints that preserve its Python types.
 
-    ``given`` is the Faust model that the table declares. Without a declared model, the model's name
-    is taken from the JSON.
+    ``given`` is the Faust model that the table declares for its values. If it is None, a model
+    is identified by the ``__faust`` field in its JSON.
 
     Returns:
-        The bytes, and a copy of the value if encoding happened to create one (otherwise None). The
-        copy equals the result of `decode_typed_value`.
+        A pair (bytes, copy). ``copy`` equals what `decode_typed_value` returns for the bytes,
+        so the caller need not decode them. It is None unless encoding created a copy anyway.
 
     Raises:
         TypeError: a part of the value has no JSON representation.
@@ -214,9 +214,10 @@ def encode_typed_value(value: Any, given: type[Any] | None = None) -> tuple[byte
 
 @lru_cache(CLASSES_CACHED_MAX)
 def _get_flat_record_encoder(cls: type[Any]) -> FlatRecordEncoder | None:
-    """Return the `FlatRecordEncoder` of a Faust record class, or None if it has none.
+    """Return the `FlatRecordEncoder` of a Faust record class, or None if it is unsuitable.
 
-    Also return None if Faust might not decode the class's instances exactly.
+    A class is unsuitable if it customizes its JSON, for example. It is also unsuitable if
+    Faust's decoder might change its values, as happens when the class coerces its fields.
     """
     encode = build_flat_record_encoder(cls)
     return None if encode is None or _get_defaulted_fields(cls) is None else encode
@@ -225,8 +226,12 @@ def _get_flat_record_encoder(cls: type[Any]) -> FlatRecordEncoder | None:
 def _write_with_round_trip(value: Any, given: type[Any] | None) -> tuple[bytes, Any]:
     """Encode a table value as JSON, and decode it again to check that nothing is lost.
 
-    If something is lost, add hints that restore it. Return the bytes and a decoded copy that the
-    caller can reuse. The copy may be None.
+    For example, a tuple comes back as a list. In such a case, hints that restore the value
+    are added to the JSON.
+
+    Returns:
+        The encoded value, and the decoded copy from the check, which saves the caller from
+        decoding again. The second item is None if there is no usable copy.
     """
     cls = value.__class__
     is_model = cls not in _BUILT_IN and isinstance(value, ModelT)
@@ -288,7 +293,8 @@ def decode_typed_value(row: bytes, given: type[Any] | None = None) -> Any:
 def has_hints_or_nested_models(row: bytes) -> bool:
     """Return whether an encoded Faust model has a type hint or contains other models.
 
-    Faust's decoder would ignore the hint and the nested models.
+    Such a model needs `decode_typed_value`. Faust's own decoder would not apply the hint or
+    restore the nested models.
     """
     return has_type_hint(row) or row.count(_MODEL_BYTES) > 1
 
@@ -296,8 +302,10 @@ def has_hints_or_nested_models(row: bytes) -> bool:
 def _write_with_hints(value: Any, given: type[Any] | None) -> bytes:
     """Encode a value as JSON, plus the hints that are needed to restore it exactly.
 
-    A type hint names the types that JSON loses. A state hint adds further details, such as a time
-    zone.
+    There are two kinds of hint, and each is added only if it is needed:
+
+    - A *type hint* names the Python types that JSON loses, such as tuple or datetime.
+    - A *state hint* holds further details, such as a time zone or a private attribute.
     """
     row = write_with_type_hint(value, given)
     may_need_state = _MODEL_BYTES in row or _TIME in row or _MODEL_HINT in row or given is not None
@@ -328,10 +336,15 @@ def _includes_class_metadata(value: Any) -> bool:
 
 
 def _get_state_hint_codec(data: Any, state: Any, given: type[Any] | None) -> StateCodec:
-    """Return the codec that can restore a table value from ``state``, its complete data.
+    """Return the codec that restores a table value from ``state``.
 
-    `_write_with_hints` used the same codec to produce ``state``. ``data`` is the value's decoded
-    JSON. ``given`` is the table's declared Faust model, or None.
+    It must be the same codec that `_write_with_hints` chose when it stored the value.
+
+    Args:
+        data: the value's plain JSON, already parsed.
+        state: the data from which the exact Python value is restored. It includes details
+            that the JSON omits, such as the name of a time zone.
+        given: the table's declared Faust model, or None.
     """
     if state.__class__ is TypeTaggedValue and state.name:
         return UNTYPED if given is None else get_state_codec(given)
@@ -346,8 +359,11 @@ def _accept_any_class(cls: Any) -> bool:
 def _needs_state_hint(value: Any, is_expected: Callable[[Any], bool]) -> bool:
     """Return whether restoring a value takes more than its JSON and its type names.
 
-    For example, a datetime may need its time zone's name. The callback ``is_expected`` takes a
-    class, and returns True if its instances normally need no such extra data.
+    For example, a datetime may also need the name of its time zone. Such details are stored
+    in a *state hint*.
+
+    ``is_expected(cls)`` returns whether instances of ``cls`` can normally be restored without
+    a state hint.
     """
     cls = value.__class__
     if cls is datetime or cls is time:
@@ -366,7 +382,11 @@ def _needs_state_hint(value: Any, is_expected: Callable[[Any], bool]) -> bool:
 
 
 def _is_altered_by_faust_decoding(value: Any) -> bool:
-    """Return whether a Faust model might change when Faust encodes and decodes it."""
+    """Return whether Faust might decode a model's JSON into a different value.
+
+    For example, a field that is None comes back as the field's default. The model's class may
+    also run code during decoding, such as coercions or ``__post_init__``.
+    """
     names = _get_defaulted_fields(value.__class__)
     # Faust puts a field's default in the place of null.
     return names is None or (bool(names) and None in map(value.__dict__.get, names))
@@ -374,10 +394,12 @@ def _is_altered_by_faust_decoding(value: Any) -> bool:
 
 @cache
 def _get_defaulted_fields(model: Any) -> tuple[str, ...] | None:
-    """Return the names of a Faust model's fields whose default is not None.
+    """Return the names of a Faust model's fields that have a default other than None.
 
-    Return None if Faust's decoder might not restore the model exactly, for example because it
-    coerces values.
+    Faust decodes a null in such a field as the default, so a value of None would be lost.
+
+    Return None if Faust's decoder might change the model in other ways too, for example
+    because it coerces values.
     """
     if not issubclass(model, Record):
         return ()
@@ -405,10 +427,11 @@ def _get_defaulted_fields(model: Any) -> tuple[str, ...] | None:
 
 
 def add_state_hint(row: bytes, state: Any, kind: bytes) -> bytes:
-    """Add a state hint to the JSON in ``row``, and return the new bytes.
+    """Return the JSON in ``row`` with a state hint added.
 
-    A state hint is a patch that turns the JSON into ``state``, the value's complete data. It is
-    encoded as whitespace, and begins with the prefix ``kind``.
+    JSON loses details of a value, such as a time zone. ``state`` is the value's complete data, and
+    the hint is a patch that turns the JSON into ``state``. The hint begins with the prefix
+    ``kind``. It is encoded as whitespace, so other JSON readers skip it.
     """
     hint = kind + _encode_patch(_compute_row_patch(row, state))
     if row[:1] in b"{[":
@@ -417,7 +440,10 @@ def add_state_hint(row: bytes, state: Any, kind: bytes) -> bytes:
 
 
 def _compute_row_patch(row: bytes, state: Any) -> Any:
-    """Return the patch that turns the JSON in ``row`` into the value's exact ``state``."""
+    """Return the patch that adds to the JSON in ``row`` the details that JSON has lost.
+
+    Applying the patch gives ``state``, the data from which the value can be restored exactly.
+    """
     if state.__class__ is TypeTaggedValue:
         return ["t", state.name, state.detail, _compute_row_patch(row, state.data)]
     try:
@@ -441,10 +467,13 @@ def _encode_patch(patch: Any) -> bytes:
 
 
 def apply_stored_state_hint(row: bytes, kind: bytes) -> tuple[Any] | None:
-    """Decode the JSON in ``row``, and apply the patch (state hint) that is stored with it.
+    """Decode the JSON in ``row``, and apply the state hint that is stored with it.
 
-    `add_state_hint` writes this patch. Return the patched data in a 1-tuple, or None if ``row`` has
-    no state hint with the prefix ``kind``.
+    A state hint is a patch that restores details that the JSON lacks, such as a time zone. It
+    begins with a prefix that identifies its kind; see `add_state_hint`.
+
+    Return None if ``row`` has no state hint with the prefix ``kind``. Otherwise return the
+    patched data in a 1-tuple, because the data itself may be None.
     """
     row = row.lstrip()
     if row[1:3] == kind and row[:1] in b"{[":
@@ -464,9 +493,10 @@ def apply_stored_state_hint(row: bytes, kind: bytes) -> tuple[Any] | None:
 
 
 def count_state_hints(row: bytes) -> int:
-    """Count the state hints (patches encoded as whitespace) in stored bytes.
+    """Return how many state hints the stored bytes ``row`` contain.
 
-    The bytes may contain several values, and each value may have a hint.
+    A state hint is whitespace in a value's JSON that encodes details which JSON would lose,
+    such as a time zone. ``row`` may contain several values, each with its own hint.
     """
     kinds = (BY_TYPE, _BY_ROW)
     starts = (
@@ -483,10 +513,13 @@ _cached_patch = lru_cache(_HINTS_CACHED)(_read_patch)
 
 
 def write_with_type_hint(value: Any, given: type[Any] | None = None) -> bytes:
-    """Encode a value as Faust's JSON, followed by a hint naming the types that JSON loses.
+    """Encode a value as Faust's JSON, followed by a type hint if the value needs one.
 
-    Further details, such as time zone names, are not stored. They would need a second hint, the
-    state hint.
+    The type hint names the Python types that cannot be recovered from the JSON alone. Further
+    details, such as time zone names, are not stored; `add_state_hint` can add them.
+
+    ``given`` is the class that the value is expected to have, if known. A Faust model of any
+    other class always gets a hint.
     """
     row, hint = write_table_json(value), build_type_hint(value)
     if given is not None and isinstance(value, ModelT):
@@ -519,7 +552,11 @@ def has_type_hint(row: bytes) -> bool:
 
 
 def read_trailing_hint(row: bytes) -> Any:
-    """Decode the type hint in the trailing whitespace of a stored value, or return None."""
+    """Return the type hint of a stored value, or None if the value has none.
+
+    The hint names the Python types that JSON cannot express. It is encoded as whitespace
+    after the value's JSON.
+    """
     return _decode_hint(row[len(row.rstrip()) :])
 
 
@@ -533,7 +570,10 @@ def read_leading_hint(row: bytes) -> Any:
 
 
 def _decode_hint(blanks: bytes) -> Any:
-    """Decode a type hint that is encoded as whitespace; return None for other whitespace."""
+    """Decode a type hint, which is JSON that is encoded as whitespace characters.
+
+    Return None if ``blanks`` is ordinary whitespace and holds no hint.
+    """
     try:
         return orjson.loads(_decode_whitespace(blanks))
     except orjson.JSONDecodeError:
@@ -550,11 +590,17 @@ def _decode_whitespace(blanks: bytes) -> bytes:
 def build_type_hint(value: Any) -> Any:
     """Return a type hint: the type information that is lost when a value is written as JSON.
 
-    The hint is None if nothing is lost. For a scalar, it is a type name. For a container, it is a
-    list of the container's name, the hints of its members, and the hints of its keys.
+    The hint is None if nothing is lost. Otherwise its form depends on the value:
+
+    - For a scalar, it is a string, such as ``"datetime"``.
+    - For a sequence or a set, it is ``[type name, member hints]``.
+    - For a mapping, it is ``[type name, value hints, key hints]``.
+
+    The hints of members, values and keys are run-length encoded. For example, a tuple of two
+    datetimes has the hint ``["tuple", [2, "datetime"]]``.
 
     Raises:
-        ValueError: two keys of a mapping are the same in JSON.
+        ValueError: two keys of a mapping are the same in JSON, such as ``1`` and ``"1"``.
     """
     value = to_builtin_scalar(value)
     cls = value.__class__
@@ -607,9 +653,10 @@ def _build_mapping_hint(value: dict[Any, Any]) -> Any:
 
 
 def _build_model_hint(value: ModelT) -> Any:
-    """Return the type information that a Faust model's JSON loses.
+    """Return the type hint to store with a Faust model, or None if no hint is needed.
 
-    Return None if Faust can restore the model from the JSON alone.
+    The hint is the list ``[model name, hints for the fields]``. No hint is needed if Faust can
+    restore the model from its JSON alone.
     """
     options = get_faust_model_options(value)
     plain = cast("dict[str, Any]", value.to_representation())
@@ -639,7 +686,11 @@ def _run_length_encode(hints: Iterable[Any]) -> list[Any] | None:
 
 
 def _run_length_decode(runs: list[Any] | None) -> Iterator[Any]:
-    """Expand the result of `_run_length_encode`, then yield None forever."""
+    """Yield the type hints encoded in ``[count, hint, count, hint, ...]``.
+
+    This reverses `_run_length_encode`. After the last hint, the iterator yields None ("no
+    hint") forever.
+    """
     runs = runs or []
     each = (repeat(hint, count) for count, hint in zip(runs[::2], runs[1::2], strict=True))
     return chain(chain.from_iterable(each), repeat(None))

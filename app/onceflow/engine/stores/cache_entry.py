@@ -25,15 +25,16 @@ class TableCacheEntry:
     Fields:
         store_key: the encoded key in the state store.
         row: the encoded value. None if the key is absent, or if ``value`` is not encoded yet.
-        value: the decoded value, or ABSENT for a missing key. An immutable value is returned by
-            every read. A mutable value is returned only by the first read after a write, and later
-            reads decode ``row`` again.
-        fresh: whether ``value`` may be returned without decoding ``row``.
+        value: the decoded value, or ABSENT for a missing key. If the value is immutable, every
+            read returns this same object. If it is mutable, only the first read after a write
+            does. Later reads decode a new object from ``row``.
+        fresh: whether a read may return ``value`` without decoding ``row``.
         dirty: whether the current transaction changed the entry.
-        mark: a hint that records the key's Python type. It is stored in front of the encoded value,
-            and is usually empty.
-        owner: the class of the key that created the entry. For a composite key, it is a tuple of
-            classes (see `get_key_classes`). None if the entry was read from the store.
+        mark: a hint about the key's Python type, usually empty. It is stored in front of the
+            encoded value.
+        owner: the class of the key that created the entry, or a tuple of classes for a
+            composite key (see `get_key_classes`). None if the entry was read from the store.
+            It helps to detect keys of different classes that have the same JSON.
     """
 
     __slots__ = ("dirty", "fresh", "mark", "owner", "row", "store_key", "value")

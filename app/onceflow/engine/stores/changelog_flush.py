@@ -1,9 +1,11 @@
 """Writes a transaction's table changes to the changelog topics, just before the commit.
 
-One changelog record is produced per changed key. The same changes are collected for the local state
-stores. The code calls this step *sealing*. Tables and columnar aggregates take part by implementing
-`EpochChangeSource`. A store's next changelog offset comes from the delivery report of the last
-record in its changelog partition.
+The code calls this step *sealing*. It produces one changelog record per changed key. It
+also collects the same changes, so that they can be applied to the local state stores after
+the commit. Tables and columnar aggregates take part by implementing `EpochChangeSource`.
+
+Each state store remembers the changelog offset up to which it is complete. The new offset
+comes from the delivery report of the last record sent to the store's changelog partition.
 """
 
 from __future__ import annotations
@@ -77,7 +79,7 @@ class EpochChangeSource(Protocol):
 
     @property
     def changelog_topic_name(self) -> str:
-        """The name of its changelog topic."""
+        """The name of the changelog topic of the table or aggregate."""
         ...
 
     def seal(self) -> dict[int, PartitionRowChanges]:
@@ -92,8 +94,8 @@ class EpochStoreChanges:
         changes: maps (table, partition number) to the changes to apply.
         positions: maps (table, partition number) to the next changelog offset. Delivery reports
             fill this dict on the transaction thread, before the commit returns.
-        is_committed: whether Kafka has committed the transaction and ``changes`` contains the
-            offsets.
+        is_committed: whether `attach_changelog_offsets` has been called. That method runs after
+            Kafka has committed the transaction, and copies ``positions`` into ``changes``.
     """
 
     __slots__ = ("changes", "is_committed", "positions", "records")

@@ -1,8 +1,8 @@
 """Finds a stored table key that equals a given key but has a different JSON encoding.
 
 For example, ``1`` and ``1.0`` are equal keys with different encodings. As in a `dict`, an entry
-keeps the form of the key that created it. Faust and earlier releases therefore write and look up
-the same bytes.
+keeps the form of the key that created it. Keys are not normalized, so the stored bytes are the same
+that Faust and earlier onceflow releases write and look up.
 
 If a key is not found under its own encoding, the sorted store keys are searched like a trie. For
 each part of the key, the search follows only the encodings that occur in the store. That takes a
@@ -65,10 +65,11 @@ The scan looks for keys of other types that can equal an integer, such as ``1.0`
 
 
 def iter_equal_keys(key: Any, head: bytes, seek: Seek) -> Iterator[bytes]:
-    """Yield each JSON encoding under which a key equal to ``key`` is stored.
+    """Find the stored keys that equal ``key`` in Python, whatever their JSON encoding.
 
-    For example, the key ``1`` may be stored as ``1.0``. Only store keys that begin with ``head``
-    are searched. Each result is ``head`` plus the encoding, and is a prefix of a store key.
+    For example, the key ``1`` may be stored as ``1.0``. Only store keys that begin with
+    ``head`` are searched. For each encoding found, yield ``head`` plus that encoding. The
+    result is a prefix of a store key, and not necessarily a whole store key.
     """
     for text in _iter_equal_key_encodings(expand_faust_model_key(key), head, seek):
         if seek(text, text + END) is not None:
@@ -135,7 +136,11 @@ def _iter_unordered_member_encodings(
 
 
 def _filter_stored_prefixes(texts: Iterable[bytes], head: bytes, seek: Seek) -> Iterator[bytes]:
-    """Yield ``head + text`` for each of the ``texts``, if a stored key begins that way."""
+    """Yield each prefix ``head + text`` with which at least one stored key begins.
+
+    ``head`` is the beginning of an encoded key. ``texts`` are the possible encodings of the
+    key's next part, such as ``1`` and ``1.0``.
+    """
     wanted = sorted({head + text for text in texts})
     stop = max((text + END for text in wanted), default=b"")
     found: bytes | None = b""
@@ -168,7 +173,11 @@ def _get_cached_decimal_encodings(number: Decimal) -> tuple[bytes, ...]:
 
 
 def _iter_equal_decimal_encodings(number: Decimal) -> Iterator[bytes]:
-    """Yield the JSON of each decimal that equals a number: ``"1.5"``, ``"1.50"`` and so on."""
+    """Yield the ways to write ``number`` as a JSON key: ``"1.5"``, ``"1.50"`` and so on.
+
+    These decimals are equal in Python, but their store keys differ. `DIGITS_MAX` limits the
+    number of trailing zeros.
+    """
     sign, digits, exponent = cast("tuple[int, tuple[int, ...], int]", number.as_tuple())
     if not number:
         for each in range(-DIGITS_MAX, DIGITS_MAX):
@@ -200,9 +209,11 @@ def _encode_in_all_time_zones(instant: datetime) -> tuple[bytes, ...]:
 
 
 def _iter_json_values_after_prefix(head: bytes, seek: Seek) -> Iterator[bytes]:
-    """Yield each distinct JSON value that follows the prefix ``head`` in a store key.
+    """Yield ``head`` plus each distinct JSON value that follows ``head`` in a store key.
 
-    Each result includes the prefix.
+    For example, with the store keys ``[1,"a"]``, ``[1,"b"]`` and ``[2,"a"]``, the head ``[``
+    yields ``[1`` and ``[2``. This serves as a wildcard for a field that is ignored when keys
+    are compared.
     """
     found = seek(head, head + END)
     while found is not None:
@@ -217,10 +228,13 @@ def _iter_json_values_after_prefix(head: bytes, seek: Seek) -> Iterator[bytes]:
 
 
 def iter_equal_set_prefixes(key: Any, bounds: bytes, seek: Seek) -> Iterator[bytes]:
-    """Find the sets that a set table stores under ``key`` or an equal key.
+    """Yield the store key prefix of each set that a set table has under ``key``.
 
-    For each set, yield the prefix that its members' store keys share. ``bounds`` is a window's
-    encoded start and end, and only that window is searched.
+    A set table stores one row per member, and the rows of one set share a prefix. There may
+    be several matching sets, because equal keys such as ``1`` and ``1.0`` are encoded
+    differently.
+
+    ``bounds`` is a window's encoded start and end. Only that window is searched.
     """
     start = len(build_set_key_prefix(b"", bounds))
     found = seek(bounds, bounds + END)
@@ -235,8 +249,9 @@ def iter_equal_set_prefixes(key: Any, bounds: bytes, seek: Seek) -> Iterator[byt
 def has_same_quote_count(text: bytes, other: bytes) -> bool:
     """Return whether two JSON-encoded keys contain the same number of quote characters.
 
-    If the counts differ, only decoding can show whether the keys are equal. For example, ``"1"``
-    equals ``1`` if it is a decimal, but not if it is a string.
+    This is a cheap test for two keys that look equal but are encoded differently. If one key
+    has more quotes, only decoding can show whether the keys are equal. For example, the JSON
+    ``"1"`` equals ``1`` if it encodes a ``Decimal``, but not if it encodes a string.
     """
     return text.count(b'"') == other.count(b'"')
 
@@ -249,9 +264,11 @@ def committed_key_seeker(store: TaskStore, table: str) -> Seek:
 class SortedKeyView:
     """A sorted view of a table partition's stored and cached keys, for finding equal keys.
 
-    Equal keys can have different encodings, such as ``1`` and ``1.0``. The view gradually scans the
-    store for float and decimal keys. If there are none, looking up an integer needs no search for
-    other encodings.
+    Keys that are equal in Python can have different encodings, such as ``1`` and ``1.0``. If
+    ``1`` is not found, the table must therefore also search for ``1.0``.
+
+    That search is unnecessary if the partition has no float or decimal keys. To find out, the
+    view scans a little more of the store on each lookup of an integer.
     """
 
     def __init__(
@@ -273,9 +290,12 @@ class SortedKeyView:
         """
 
     def may_have_other_key_encoding(self, variety: KeyEncodingCount) -> bool:
-        """Return whether an equal key may be stored with a different JSON encoding.
+        """Return whether a key may be stored under a different JSON encoding.
 
-        ``variety`` says whether the key being looked up has one possible encoding or several.
+        For example, the key ``1`` may be stored as ``1.0``, because the two are equal in
+        Python. ``variety`` says how many encodings the key being looked up can have. For an
+        integer key, the result is True until a scan of the store has ruled out such encodings.
+        Each call scans a few more keys.
         """
         if variety is not KeyEncodingCount.INTEGERS:
             self._is_mixed |= variety is KeyEncodingCount.MANY
@@ -290,10 +310,11 @@ class SortedKeyView:
         return self._is_mixed or self._survey_position is not None
 
     def record_cached_key(self, store_key: bytes) -> None:
-        """Note whether a newly cached key could equal an integer, as ``1.0`` does.
+        """Check whether a newly cached key may be a float or decimal that equals an integer.
 
-        The view also scans the store for such keys. That scan is not enough, because an entry can
-        stay cached after it is deleted from the store.
+        If the partition has a key such as ``1.0``, a lookup of ``1`` must search for other
+        encodings. The view scans the store for such keys. But that scan misses an entry that was
+        deleted from the store and is still cached, so cached keys are checked here.
         """
         if self._survey_position is not None and not self._is_mixed:
             self._is_mixed = _MAY_BE_INTEGER.search(store_key[self._head_bytes :]) is not None

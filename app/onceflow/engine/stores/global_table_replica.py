@@ -85,7 +85,7 @@ class GlobalTableReplica:
             )
 
     def position(self, number: int) -> int:
-        """Return the next changelog offset of a partition."""
+        """Return the offset from which to continue reading changelog partition ``number``."""
         return self.store.changelog_position(str(number)) or 0
 
     def get(self, store_key: bytes, skipped: Container[int]) -> bytes | None:
@@ -150,9 +150,11 @@ class GlobalTableReplica:
     def apply_local_commit(
         self, number: int, before: int, change: TableChanges, now_ms: int
     ) -> None:
-        """Write changes that this worker has just committed directly into the replica.
+        """Apply this worker's own commit to the replica, without waiting for the changelog.
 
-        ``before`` is the changelog offset of partition ``number`` before the commit.
+        ``before`` is the offset of the changelog partition ``number`` before the commit. A
+        replica that has not reached ``before`` is left unchanged, and reads the changes from
+        the changelog later.
         """
         position = change.position
         invariant(
@@ -296,7 +298,11 @@ class GlobalReplicaManager:
     def apply_local_commit(
         self, table: str, number: int, before: int, change: TableChanges
     ) -> None:
-        """Apply this worker's committed changes to the replica, if ``table`` is a global table."""
+        """Apply this worker's committed changes to the replica of a global table.
+
+        ``number`` is the changed partition, and ``before`` is its changelog offset before the
+        commit. Do nothing if ``table`` is not a global table.
+        """
         replica = self.by_table.get(table)
         if replica is not None:
             replica.apply_local_commit(number, before, change, wall_ms())
@@ -323,7 +329,10 @@ class GlobalReplicaManager:
 
 
 def get_replica_manager(app: AppT) -> GlobalReplicaManager:
-    """Return the replica manager of an app whose broker is ``onceflow://``."""
+    """Return the object that manages this worker's copies of the app's global tables.
+
+    The app's broker must be ``onceflow://``.
+    """
     return get_component_registry(app)[GlobalReplicaManager]
 
 

@@ -10,8 +10,10 @@
 - The application's keys have a different type than the stored keys. For example, adding a
   ``key_type`` changes a topic's keys from bytes to strings (`warn_if_key_type_changed`).
 
-Only the first such key or scan is logged per table. Lookups are not slowed down. A failed lookup
-leaves a cache entry, and the newest of these entries are checked after the commit.
+For each table, only the first affected key or scan is logged.
+
+The checks do not slow down lookups. A lookup that finds nothing leaves an entry in the table's
+cache anyway. The newest of these entries are checked later, after the commit.
 """
 
 from __future__ import annotations
@@ -38,7 +40,11 @@ _PER_PARTITION_KEY = to_changelog_key(GRACE_KEY)
 
 
 class MultiPartitionKeyDetector:
-    """Warns once per table if several partitions write the same key."""
+    """Warns, once per table, if records from different partitions write the same key.
+
+    Each partition then keeps its own value for the key, so no partition has the total. The
+    usual fix is a ``group_by`` on the table's key.
+    """
 
     def __init__(self, table: str) -> None:
         self._table = table
@@ -117,9 +123,11 @@ def iter_misplaced_records(
 
 
 def find_misplaced_key(run: RecordRun, count: int) -> tuple[str, int] | None:
-    """Search a sample of records for a key that hashes to a different partition.
+    """Find a record whose key hashes to another partition than the one that it is in.
 
-    Return the key and the partition that it hashes to, or None.
+    Only the first ``PLACEMENT_SAMPLE_SIZE`` records of ``run`` are checked. ``count`` is the
+    topic's partition count. Return (key as text, partition that the key hashes to), or None
+    if there is no such record.
     """
     for index, chosen in iter_misplaced_records(run, count, PLACEMENT_SAMPLE_SIZE):
         return (run.keys[index] or b"").decode(errors="backslashreplace"), chosen
@@ -127,7 +135,11 @@ def find_misplaced_key(run: RecordRun, count: int) -> tuple[str, int] | None:
 
 
 def warn_if_keys_in_wrong_partition(run: RecordRun, count: int) -> None:
-    """Warn if the first records of a topic are not in the partitions that their keys hash to."""
+    """Warn if a topic's producer seems to use a different partitioner than onceflow.
+
+    The check hashes the keys of the first records in ``run``, and compares each result with
+    the record's actual partition. ``count`` is the topic's partition count.
+    """
     found = find_misplaced_key(run, count)
     if found is not None:
         key, belongs_to = found
@@ -170,7 +182,12 @@ _LOOKUP_ADVICE: Final = (
 
 
 class MisroutedReadDetector:
-    """Warns once per table if a read misses entries because they are in another partition."""
+    """Warns if an agent's read of a table misses entries that are in another partition.
+
+    An agent sees only the table partition of its current record. So a key lookup may fail although
+    the key exists, and an iteration covers only a part of the table. Each of these two warnings is
+    logged once per table.
+    """
 
     def __init__(self) -> None:
         self._has_warned_lookup = self._has_warned_scan = False
@@ -183,7 +200,11 @@ class MisroutedReadDetector:
         """The number of cache entries that each partition had at the last check."""
 
     def warn_partial_scan(self, part: TablePartition, count: int) -> None:
-        """Warn once that an agent iterates over only one of ``count`` partitions."""
+        """Warn once that an agent that iterates over this table sees only part of it.
+
+        The agent sees only the partition of its current record. ``count`` is the table's
+        partition count. If it is 1, the agent sees everything, and no warning is logged.
+        """
         if self._has_warned_scan or count == 1:
             return
         self._has_warned_scan = True
@@ -205,16 +226,18 @@ class MisroutedReadDetector:
         count: int,
         missed: Callable[[Any], Iterable[bytes]] | None = None,
     ) -> None:
-        """Warn if a key that a lookup did not find is stored in another partition.
+        """Warn if a lookup missed a key only because it searched the wrong partition.
 
-        The check covers the lookups of the transaction that has just committed.
+        A lookup searches only the current record's partition. This method looks in the table's
+        other partitions for keys that the last committed transaction did not find. It checks a
+        limited number of keys, and warns only once.
 
         Args:
-            parts: the table's partitions on this worker. Their changes must not be marked as
-                committed yet.
+            parts: the table's partitions on this worker. Call this method before their changes
+                are marked as committed.
             count: the table's partition count.
-            missed: takes a partition, and returns the store keys of its failed lookups. With None,
-                these keys are taken from the partition's cache.
+            missed: a function that takes a table partition, and returns the store keys that were
+                not found there. With None, these keys are taken from the partition's cache.
         """
         if self._has_warned_lookup:
             return
@@ -233,9 +256,10 @@ class MisroutedReadDetector:
             self._warn_if_key_on_other_worker(parts, count, *unfound)
 
     def _iter_recent_misses(self, part: TablePartition) -> Iterator[bytes]:
-        """Yield the keys that recent lookups did not find in this table partition.
+        """Yield the store keys that recent lookups did not find in this table partition.
 
-        Only the newest lookups since the previous call are considered.
+        A failed lookup leaves an ABSENT entry in the partition's cache. This method checks the
+        entries that were cached since its previous call, newest first, up to ``_CELLS_MAX``.
         """
         count, seen = len(part.by_store_key), self._seen.get(part.number, 0)
         self._seen[part.number] = count
@@ -251,7 +275,11 @@ class MisroutedReadDetector:
         part: TablePartition,
         store_key: bytes,
     ) -> None:
-        """Warn if a key that was not found hashes to a partition on another worker."""
+        """Warn if a key was not found here, and hashes to another worker's partition.
+
+        A table's keys need not be the record keys, and their hash then means nothing. So the
+        warning is logged only if a sample of the keys in ``part`` all hash to that partition.
+        """
         key = _extract_record_key(part, store_key)
         chosen = partition_for(key, count)
         if chosen is None or chosen in parts:
@@ -302,10 +330,16 @@ Composite keys and metadata keys begin this way. The check for a changed key typ
 def warn_if_key_type_changed(
     part: TablePartition, rows: PartitionRowChanges, bounds_bytes: int
 ) -> bool:
-    """Warn if the first keys written to a partition have a different type than the stored keys.
+    """Warn if a table's new keys have a different type than the keys in its store.
 
-    ``rows`` holds the writes. ``bounds_bytes`` is the length of the window bounds at the start of
-    each store key, or 0 for a table without windows.
+    This can happen after a topic's ``key_type`` has changed. Lookups then miss the existing
+    entries.
+
+    Args:
+        part: the table partition to check.
+        rows: the first writes to that partition since the worker opened it.
+        bounds_bytes: the length of the window bounds at the start of each store key, or 0
+            for a table without windows.
 
     Returns:
         whether a warning was logged.

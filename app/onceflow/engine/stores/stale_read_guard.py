@@ -1,9 +1,11 @@
 """Rejects unsafe table reads in async I/O (``ahead=``) and timestamp (``time=``) functions.
 
-A ``time=`` function must not read any table. An ``ahead=`` function runs before the agent, so it
-sees only committed state. That is fine for reference data that other records write. It is wrong if
-the function's own input records also write the table. The function would then miss the writes of
-preceding records, and its result would depend on the timing of commits.
+A ``time=`` function must not read any table.
+
+An ``ahead=`` function runs before the agent has processed the preceding records, and sees
+only committed state. It may read a table that is filled from other topics, such as reference
+data. It must not read a table that the records of its own topic update. It would miss the
+updates of preceding records, so its result would depend on the timing of commits.
 """
 
 from __future__ import annotations
@@ -19,8 +21,9 @@ log = EventLogger(__name__)
 class AsyncCallTableReadGuard:
     """Prevents stale table reads in async I/O (``ahead=``) functions.
 
-    Such a function runs before earlier records are processed. It must therefore not read a table
-    that is updated from the same topic.
+    An ``ahead=`` function runs for a record before the agent has processed the preceding
+    records. If those records update a table, the function would not see their updates. So a
+    topic's ``ahead=`` function must not read a table that the same topic's records update.
     """
 
     def __init__(self, table: str) -> None:
@@ -29,9 +32,15 @@ class AsyncCallTableReadGuard:
         self._writing: set[str] = set()
 
     def check_read(self, event: AheadEvent) -> None:
-        """Raise `ConfigError` if an ``ahead=`` or ``time=`` function must not read the table.
+        """Check a read of the table by an ``ahead=`` or ``time=`` function.
 
-        The first allowed read per topic logs a warning.
+        Raise `ConfigError` if the read is not allowed:
+
+        - A ``time=`` function may never read a table.
+        - An ``ahead=`` function may not read a table that is written while records of the same
+          topic are processed.
+
+        Other reads are allowed, but the first such read for each topic logs a warning.
         """
         if isinstance(event, TimestampExtractorEvent):
             raise ConfigError(
@@ -55,9 +64,11 @@ class AsyncCallTableReadGuard:
             )
 
     def check_write(self, topic: str) -> None:
-        """Remember that this table is written while processing ``topic``.
+        """Remember that a record of ``topic`` writes to this table.
 
-        Raise `ConfigError` if the topic's async I/O (``ahead=``) function reads the table.
+        Raise `ConfigError` if an async I/O (``ahead=``) function also reads the table for that
+        topic's records. The function sees only committed state, so it would miss the writes of
+        preceding records.
         """
         self._writing.add(topic)
         if topic in self._reading:

@@ -33,10 +33,11 @@ class _MemberIdFile(Struct):
     """The contents of the file that stores a worker's static member id.
 
     Attributes:
-        made: the application, host and inode for which the id was generated; "" for an id from the
-            settings.
-        topics: maps each subscribed topic to its partition count. Empty before the member first
-            joins the group, and None while the subscription is changing.
+        made: the application id, the host name and the file's inode at the time when the
+            member id was generated. If they no longer match, for example because the file
+            was copied, the id is not used. It is "" for an id from the settings.
+        topics: maps each subscribed topic to its partition count. Empty before the member
+            first joins the group, and None while the subscription is changing.
     """
 
     made: str
@@ -73,7 +74,11 @@ class StaticMemberId:
         return configured_id
 
     def _try_lock_id_file(self, path: Path) -> bool:
-        """Lock an id's file, and return whether this worker may use the id."""
+        """Try to reserve the member id whose file is ``path``, and return whether that worked.
+
+        It fails if a running worker holds the file's lock. It also fails if the id was
+        generated for another application, host or inode, as in a copied data directory.
+        """
         file = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         is_ours = False
         try:
@@ -93,9 +98,15 @@ class StaticMemberId:
         return is_ours
 
     def begin_subscription(self, topics: Mapping[str, int]) -> bool:
-        """Record that the worker is about to subscribe to these topics.
+        """Return whether the group may hand this worker an outdated partition assignment.
 
-        Return whether the previous process with this id had a different subscription.
+        Call this before subscribing. ``topics`` maps each topic to its partition count.
+
+        A returning static member gets its previous assignment. That assignment may be outdated if
+        ``topics`` differs from the stored subscription, or if the previous process never called
+        `confirm_subscription`. For an id without an earlier subscription, the result is False.
+
+        A new or changed subscription is stored as unconfirmed until `confirm_subscription`.
         """
         before = self._contents.topics
         if before == topics:
@@ -104,7 +115,11 @@ class StaticMemberId:
         return before != {}
 
     def confirm_subscription(self, topics: Mapping[str, int]) -> None:
-        """Record that the group has assigned partitions for this subscription."""
+        """Save the subscription in the id file, once the group has assigned partitions for it.
+
+        ``topics`` maps each subscribed topic to its partition count. The next process with this
+        member id uses the saved subscription to detect a change (see `begin_subscription`).
+        """
         if self._contents.topics != topics:
             self._write_subscription({**topics})
 

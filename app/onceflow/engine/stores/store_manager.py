@@ -3,17 +3,18 @@
 A store is reused only if it was filled from the current changelog topics. The ids of the cluster
 and the topics are therefore read first.
 
-The changelog configurations are checked before any state is used, because a restore cannot detect
-missing records. A changelog that another program created may delete records by age, or may compact
-a set table's operations. For example, stock Faust creates the changelogs of windowed tables with
-``compact,delete``. A topic that is certain to lose state is rejected. If a topic may lose state
-later, the command that fixes it is logged.
+A changelog that another program created may be configured in a way that loses state. It may delete
+records by age, or compact the operations of a set table. For example, stock Faust creates the
+changelogs of windowed tables with ``compact,delete``. A restore cannot detect the missing records,
+so the changelog configurations are checked before any state is used. A topic that is certain to
+lose state is rejected. If a topic may lose state later, the command that fixes it is logged.
 
-*Liveness files* next to the stores show which workers died and may have left a transaction open.
-Each worker creates such a file before its first transaction, and locks the file until its process
-ends. Normally a worker finds its predecessor in the metadata of the committed offsets. But a worker
-that is killed in its first transaction has committed nothing. Without the file, the next worker
-would wait half a minute for Kafka to end that transaction.
+A worker that dies may leave a transaction open. Its successor normally identifies the dead worker
+from the metadata of the committed offsets. But a worker that is killed in its first transaction has
+committed nothing, so its successor would wait half a minute for Kafka to end that transaction.
+*Liveness files* next to the stores avoid this wait. Each worker creates such a file before its
+first transaction, and locks the file until its process ends. An unlocked file therefore identifies
+a dead worker.
 """
 
 from __future__ import annotations
@@ -106,7 +107,7 @@ class StoreManager:
 
     @cached_property
     def liveness_files(self) -> WorkerLivenessFiles:
-        """The lock files that show which workers have died in this data directory."""
+        """The lock files that show which of this data directory's workers are still alive."""
         return WorkerLivenessFiles(self.directory, self._context.app.conf.id)
 
     @cached_property
@@ -353,25 +354,30 @@ class WorkerLivenessFiles:
         return path, file
 
     def unregister(self) -> None:
-        """Delete this worker's lock file, so that no later worker needs to fence this worker.
+        """Delete this worker's lock file, so that the worker is not mistaken for a crashed one.
 
-        Call this only when the worker has no open transaction and will not start another.
+        A later worker that finds a leftover file fences the file's owner. Call this method only
+        when that is unnecessary: this worker has no open transaction, and will not start another.
         """
         if self._own is not None:
             self.remove_files([Incarnation(self._own[0].name)])
             self.release()
 
     def release(self) -> None:
-        """Unlock this worker's file without deleting it.
+        """Unlock this worker's lock file, but leave the file in place.
 
-        The next worker then treats this worker as dead and fences it.
+        An unlocked file marks a dead worker. So the next worker that finds the file fences this
+        worker. After a clean shutdown, call `unregister` instead.
         """
         if self._own is not None:
             os.close(self._own[1])
             self._own = None
 
     def find_dead_workers(self) -> frozenset[Incarnation]:
-        """Return the workers that have died. Call `remove_files` once they are fenced."""
+        """Return the worker instances whose lock files show that they have died.
+
+        After fencing these instances, call `remove_files` to delete their lock files.
+        """
         if not self._directory.is_dir():
             return frozenset()
         return frozenset(
@@ -394,7 +400,7 @@ class WorkerLivenessFiles:
             os.close(file)
 
     def remove_files(self, incarnations: Iterable[Incarnation]) -> None:
-        """Remove the files of workers that no longer need fencing."""
+        """Remove the lock files of these workers, which no longer need to be fenced."""
         for incarnation in incarnations:
             with suppress(OSError):
                 (self._directory / incarnation).unlink(missing_ok=True)

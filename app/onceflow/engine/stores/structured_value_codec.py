@@ -1,14 +1,17 @@
-"""Encodes table values of types that Faust cannot decode, such as dataclasses.
+"""Encodes table values that Faust cannot decode, such as dataclasses or ``list[Order]``.
 
-Another example is ``list[Order]``. A value is stored as its ordinary, public JSON. Queries show
-that JSON, and stock Faust and earlier releases can read it. A hint is stored with the JSON to
-supply the rest of the object's internal state (see `type_preserving_json` and
-`object_serialization`). The value is restored from that state without running any code of its
-class.
+A value is stored in two parts:
 
-Values written by Faust or by earlier releases have no such hint. They are decoded by the library of
-their class, such as pydantic, provided that the library does not change their content. Otherwise
-they are decoded field by field, so they can always be read.
+- Its ordinary, public JSON. Queries show this JSON, and stock Faust and earlier releases
+  can read it.
+- A hint with the internal state that the JSON leaves out (see `type_preserving_json` and
+  `object_serialization`).
+
+With both parts, the value is restored without running any code of its class.
+
+A value that Faust or an earlier release wrote has no hint. It is decoded by the library
+that its class uses, such as pydantic. If that library would change the content, the value
+is decoded field by field instead. So such a value can always be read.
 """
 
 from __future__ import annotations
@@ -89,9 +92,10 @@ class TypedValueCodec:
         )
 
     def encode_with_copy(self, value: Any) -> tuple[bytes, None]:
-        """Encode a value, and return ``(bytes, None)``.
+        """Encode a value, and return ``(encoded value, None)``.
 
-        Other codecs may return a copy of the value as the second item. This codec never does.
+        The codec interface lets the second item be a copy of the value, if encoding happens to
+        make one. This codec never returns a copy.
 
         Raises:
             TypeError: decoding would not restore the value exactly.
@@ -124,10 +128,13 @@ class TypedValueCodec:
         return write_with_type_hint(value)
 
     def _encode_via_library(self, value: Any, error: Exception) -> bytes:
-        """Encode a value as ordinary JSON, as a fallback if its internal state cannot be stored.
+        """Encode a value as ordinary JSON, and check that decoding gives the same value back.
 
-        ``error`` is the reason why the state cannot be stored. Raise `TypeError` if the value's
-        library, such as pydantic, would not decode the JSON exactly.
+        A table normally stores an object's internal state too. This method is the fallback for
+        objects whose state cannot be stored, and ``error`` says why it cannot. Decoding then
+        relies on the value's own library, such as pydantic.
+
+        Raise `TypeError` if the value does not survive the round trip unchanged.
         """
         try:
             row = self._encode_public_json(value)
@@ -187,9 +194,14 @@ class TypedValueCodec:
             return None
 
     def _choose_closest_value(self, validated: Any, data: Any, row: bytes) -> Any:
-        """Return the decoded value that differs least from the stored JSON ``row``.
+        """Return the decoded value that is most faithful to the stored JSON ``row``.
 
-        The candidates are ``validated``, and a value built from ``data`` without validation.
+        ``validated`` is the value as decoded by a library such as pydantic, whose validators may
+        have altered the data. If it differs from ``row``, a second value is built from the parsed
+        JSON ``data``, without validation. The value with fewer differences is returned.
+
+        ``validated`` is `_UNREAD` if the library failed or was not used. The second value is then
+        always returned.
         """
         # The validators of a library such as pydantic may have altered the data.
         changed = (
@@ -207,7 +219,11 @@ class TypedValueCodec:
         return unchecked if is_closer else validated
 
     def _count_differences_from_row(self, value: Any, row: bytes) -> float:
-        """Count the differences between a value's JSON and the stored JSON in ``row``."""
+        """Count the places in which a decoded ``value`` differs from the stored JSON ``row``.
+
+        The value is encoded as JSON again for the comparison. Return infinity if the value cannot
+        be encoded, or if decoding mistook a field's alias for an extra field.
+        """
         form = self.form
         has_extras = isinstance(form, ModelStateCodec) and form.layout.has_extras
         if (
@@ -270,7 +286,11 @@ class TypedValueCodec:
 
 
 def create_typed_codec(table: str, kind: Any) -> TypedValueCodec | None:
-    """Return a codec for a declared value type, or None for Faust's types and plain JSON types."""
+    """Return a codec that restores a table's values as their declared type, ``kind``.
+
+    Return None if no such codec is needed. That is the case if no type is declared, and for
+    Faust models, `Decimal`, `bytes` and plain JSON types.
+    """
     if kind in (None, Decimal, bytes) or (isinstance(kind, type) and issubclass(kind, ModelT)):
         return None
     form = get_state_codec(kind)
@@ -278,7 +298,12 @@ def create_typed_codec(table: str, kind: Any) -> TypedValueCodec | None:
 
 
 def convert_keys_to_declared_types(kind: Any, value: Any) -> Any:
-    """Convert the dict keys in JSON data to the declared key types, if the data fits."""
+    """Convert parsed JSON to the declared type ``kind``, to restore its dict keys.
+
+    The keys of a JSON object are always strings. If ``kind`` is ``dict[int, str]``, for
+    example, ``{"1": "a"}`` becomes ``{1: "a"}``. Return ``value`` unchanged if it does not
+    match ``kind``, or if the converted value would encode to different JSON.
+    """
     if not isinstance(value, dict | list) or kind in (None, dict, list):
         return value
     text = write_json(value)
@@ -329,9 +354,11 @@ def _attach_unknown_json_fields(value: Any, data: Any) -> Any:
 
 
 def _has_all_json_keys(presented: Any, typed: Any) -> bool:
-    """Return whether every JSON object key in ``typed`` also occurs in ``presented``.
+    """Return whether ``presented`` has every JSON object key that ``typed`` has, at any depth.
 
-    Nested objects are compared too.
+    ``typed`` is the JSON that the user entered. ``presented`` is the same value after it was
+    decoded and encoded again. A missing key means that this encoding does not use the field
+    names that the user entered.
     """
     if presented.__class__ is dict and typed.__class__ is dict:
         return all(
@@ -343,9 +370,12 @@ def _has_all_json_keys(presented: Any, typed: Any) -> bool:
 
 
 def _count_json_differences(presented: Any, stored: Any) -> int:
-    """Count the differences between two JSON documents.
+    """Count the values that differ between two JSON documents, at any depth.
 
-    Object keys that occur in only one of the documents are ignored.
+    ``stored`` is the JSON in a table row, and ``presented`` is the JSON of a value decoded
+    from that row. The count shows how much the decoding changed the data. The order of list
+    items is ignored if that is their only difference. Object keys that occur in only one
+    document are ignored too.
     """
     if presented.__class__ is dict and stored.__class__ is dict:
         return sum(

@@ -82,7 +82,7 @@ class TableMapping(FaustTable[K, V]):
 
     @abstractmethod
     def part_for_read(self) -> TablePartition | None:
-        """Return the table partition for the record being processed; None without a record."""
+        """Return the table partition of the current record; None if no record is in progress."""
 
     def found(self, key: Any) -> Any:
         """Return the value of ``key``, including uncommitted writes; ABSENT if it is missing."""
@@ -264,8 +264,9 @@ def resolve_late_topic(app: AppT, late: Any, table: str) -> str:
 def check_topic_subscribed_at_start(context: WorkerContext, name: str, topic: str) -> None:
     """Raise `ConfigError` if the worker subscribed to ``topic`` only after processing began.
 
-    ``name`` is a table with a grace period that the topic's records update. The topic's older
-    records would be treated as late there.
+    Records of ``topic`` update the table ``name``, which has a grace period. By the time of a
+    delayed subscription, other topics may have advanced the table's watermark. The older
+    records of ``topic`` would then be treated as late.
     """
     if topic in context.joined_topics:
         raise ConfigError(
@@ -506,7 +507,11 @@ class StoredTable(TableMapping[K, V]):
         return self._declare_changelog_topic({}, compacting=True, deleting=False)
 
     def _declare_changelog_topic(self, config: dict[str, Any], **cleanup: Any) -> TopicT:
-        """Declare the changelog topic. The user's topic settings override ``config``."""
+        """Declare the changelog topic.
+
+        ``config`` holds default Kafka settings for the topic. Settings that the user gave in
+        ``extra_topic_configs`` take precedence.
+        """
         return self.app.topic(
             self._changelog_topic_name(),
             # Settings of the changelog are written into the schema, which a topic may share.
@@ -681,7 +686,7 @@ class StoredTable(TableMapping[K, V]):
         return super()._relative_event(event)
 
     def _relative_now(self, event: Any = None) -> float:
-        """Return the current wall-clock time."""
+        """Return the wall-clock time in seconds, which a windowed table uses for ``now()``."""
         del event
         return env.time()
 
@@ -716,7 +721,10 @@ class StoredTable(TableMapping[K, V]):
 
     @property
     def grace(self) -> WindowClosingPolicy | None:
-        """The rule for closing windows permanently; None if nothing expires by event time."""
+        """The rule for when a window closes permanently, which includes its grace period.
+
+        It is None if nothing in this table expires by event time.
+        """
         return self.kind.grace
 
     @property
@@ -729,7 +737,10 @@ class StoredTable(TableMapping[K, V]):
 
     @property
     def follows_clock(self) -> bool:
-        """Whether the table's entries expire or fire when the task's watermark advances."""
+        """Whether the task's watermark decides when the table's entries expire or fire.
+
+        Other tables use the wall clock, or the newest record written to the table partition.
+        """
         return self.kind.time_source is ExpiryTimeSource.TASK
 
     @cached_property
@@ -747,9 +758,10 @@ class StoredTable(TableMapping[K, V]):
         self.callback, self._on_window_close = name, function
 
     def route_callback_rows(self, rows: TopicT, send: Any) -> None:
-        """Replace the table's window or timer callback with its wrapper ``send``.
+        """Send the sink rows that the table's window or timer callback yields through a topic.
 
-        The callback yields rows for sinks, and the wrapper sends them to the topic ``rows``.
+        ``rows`` is that topic. ``send`` is a wrapper that runs the callback and sends the rows.
+        The table calls ``send`` in place of the callback from now on.
         """
         self.rows = rows
         update_wrapper(send, self.callback_function)
@@ -767,7 +779,8 @@ class StoredTable(TableMapping[K, V]):
     def seal(self) -> dict[int, PartitionRowChanges]:
         """Return the entries that the current transaction changed, by partition number.
 
-        This also warns if the key type has changed, or if several partitions write the same key.
+        Also log a warning if the written keys have a different type than the stored keys, or if
+        several partitions wrote the same key.
         """
         changed = {n: part for n, part in self.parts.items() if part.has_rows}
         sealed = {number: part.seal() for number, part in changed.items()}

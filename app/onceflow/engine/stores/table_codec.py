@@ -111,11 +111,17 @@ class UnwindowedTableCodec:
         return encoded
 
     def variety(self, key: Any) -> KeyEncodingCount:
-        """Classify a key by whether equal keys can be encoded differently, like 1 and 1.0."""
+        """Return whether the keys that equal ``key`` have one encoding or several.
+
+        For example, 1 and 1.0 are equal in Python, but their JSON differs.
+        """
         return count_equal_key_encodings(key) if self._json_keys else KeyEncodingCount.ONE
 
     def legacy_key(self, key: Any) -> bytes | None:
-        """Return None, because earlier onceflow versions encoded these keys the same way."""
+        """Return the key as earlier onceflow versions encoded it, if that encoding differs.
+
+        For this codec the encoding is the same, so the result is always None.
+        """
         del key
 
     def changelog_key(self, store_key: bytes) -> bytes:
@@ -127,10 +133,14 @@ class UnwindowedTableCodec:
         return store_keys.copy()
 
     def key_type_hint(self, key: Any) -> bytes:
-        """Return the bytes that record a key's Python type, to store in front of its value.
+        """Return a hint about the key's Python type, to store in front of the entry's value.
 
-        The result is empty if the key can be decoded without a hint. Raise `SerializationError` if
-        a key of the declared type would be decoded as a different key.
+        JSON loses some types: a UUID key, for example, would be decoded as a string. If the table
+        declares no key type, the hint lets the decoder restore the original key. The result is
+        empty if no hint is needed.
+
+        A table with a declared key type stores no hints. It raises `SerializationError` for a
+        key that would be decoded as a different key.
         """
         if not self.marks_keys:
             if has_fields(self._key_type):
@@ -211,9 +221,11 @@ class UnwindowedTableCodec:
         return self.store_key(key)
 
     def legacy_inner_key(self, key: Any) -> bytes | None:
-        """Return a bytes key as earlier onceflow versions embedded it in a larger JSON value.
+        """Return the old encoding of a ``bytes`` key that is part of a larger store key.
 
-        Such a value is a window's key, for example. Return None if ``key`` is not bytes.
+        The store keys of windows and sets contain the table key. Earlier onceflow versions
+        inserted a ``bytes`` key there unchanged. Return None if ``key`` is not bytes, or if
+        the table's keys are not JSON with a ``key_type`` of None or ``str``.
         """
         return key if key.__class__ is bytes and self._takes_bytes else None
 
@@ -239,7 +251,12 @@ class UnwindowedTableCodec:
 
 
 def _find_string_or_other_fields(kind: Any) -> list[str]:
-    """Return the fields of a Faust model whose type allows both strings and other values."""
+    """Return the fields of a Faust model that may hold either a string or another value.
+
+    An example is a field of type ``str | UUID`` or ``Any``. JSON stores a UUID as a string, so
+    such a field may be decoded as the wrong type. The list is empty if ``kind`` is not a Faust
+    model.
+    """
     if not (isinstance(kind, type) and issubclass(kind, ModelT)):
         return []
     found: list[str] = []
@@ -251,7 +268,10 @@ def _find_string_or_other_fields(kind: Any) -> list[str]:
 
 
 def _may_round_decimals(kind: Any) -> bool:
-    """Return whether a type has a union in which a decimal may be decoded as a float."""
+    """Return whether a type contains a union of ``float`` and ``Decimal``, at any depth.
+
+    A decimal in such a union may be decoded as a float, and so lose digits.
+    """
     parts = collect_nested_types(kind, lambda each: isinstance(each, type))
     return any(float in each and Decimal in each for each in map(get_union_alternatives, parts))
 

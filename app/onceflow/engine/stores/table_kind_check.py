@@ -1,15 +1,16 @@
 """Detects state that was written by a different kind of table with the same name.
 
-For example, a windowed table may have been changed to a plain table. Entries do not record their
-table's kind, because changelogs use Faust's format. The store keys reveal the kind instead: a
-window's key contains its bounds, and a set's key contains a length field. Checking the first and
-the last entry is enough.
+For example, a new deployment may change a windowed table to a plain table. Changelogs use
+Faust's format, which does not record a table's kind. The check therefore infers the kind
+from the store keys: a windowed table's keys contain the window bounds, and a set table's
+keys contain a length field. Checking the first and the last entry is enough.
 
-Earlier versions had no such check, so a store may contain entries of two kinds. Such a store is
-accepted if it has entries of the table's current kind.
+Earlier onceflow versions had no such check, so a store may contain entries of two kinds.
+Such a store is accepted if it has entries of the table's current kind.
 
-One case cannot be detected: a plain table that is restored from the changelog of a windowed table.
-A program may legitimately use window keys in a plain table.
+One case cannot be detected: a plain table that is restored from the changelog of a
+windowed table. Its keys then look like ordinary keys that happen to contain a window,
+which a program may legitimately use.
 """
 
 from __future__ import annotations
@@ -72,7 +73,11 @@ _DATES_S = 1e12
 
 
 def is_written_by_other_table_kind(part: TablePartition, layout: StoreKeyLayout) -> bool:
-    """Return whether the partition's store was written by a different kind of table."""
+    """Return whether the stored entries come from another kind of table with the same name.
+
+    That happens, for example, if the code has changed a windowed table into a plain table.
+    ``layout`` is the key layout that the table has now.
+    """
     table, store = part.codec.name, part.store
     first, last = store.first_key(table), store.last_key(table)
     if first is None or last is None:
@@ -102,17 +107,21 @@ def _decode_bounds_s(key: bytes) -> tuple[float, float]:
 
 
 def _may_start_with_window_bounds(key: bytes) -> bool:
-    """Return whether the first bytes of a key can be bounds of a window."""
+    """Return whether a store key could begin with the two time bounds of a window.
+
+    This is a plausibility check. The first bytes are decoded as two times in seconds. Each time
+    must be zero, or have an absolute value between `_SHORT_S` and `_LONG_S`.
+    """
     if len(key) < BOUNDS_BYTES:
         return False
     return all(each == 0 or _SHORT_S <= abs(each) <= _LONG_S for each in _decode_bounds_s(key))
 
 
 def _is_row_of_other_window_kind(part: TablePartition, key: bytes) -> bool:
-    """Return whether a stored entry was written by a different kind of time-based table.
+    """Return whether the entry at ``key`` was written by another kind of time-based table.
 
-    The time-based kinds are windowed tables, versioned tables and timers. They are easy to confuse,
-    because their keys all begin with window bounds.
+    The time-based kinds are windowed tables, versioned tables and timers. Their store keys all
+    begin with window bounds, so an entry of one kind is easily mistaken for another kind.
     """
     if is_version_node_key(key) != (part.rows_from == HEADS_FROM):
         return True
@@ -134,7 +143,10 @@ def _is_row_of_other_window_kind(part: TablePartition, key: bytes) -> bool:
 
 
 def _has_window_metadata(store: TaskStore, table: str) -> bool:
-    """Return whether a table's store has entries that only windows and timers create."""
+    """Return whether a store has bookkeeping entries that a plain table would never write.
+
+    Only tables with windows or timers write such entries, for example to save the grace period.
+    """
     last = store.last_key(table) or b""
     return (
         any(store.get(table, each) is not None for each in _WINDOW_METADATA_KEYS)
@@ -145,7 +157,10 @@ def _has_window_metadata(store: TaskStore, table: str) -> bool:
 
 
 def _has_window_prefix(key: bytes) -> bool:
-    """Return whether a key starts with Faust window bounds: ``(start, start + size - 0.1)``."""
+    """Return whether a store key looks as if it begins with the bounds of a Faust window.
+
+    Faust's bounds are ``(start, start + size - 0.1)``, in seconds.
+    """
     if len(key) <= BOUNDS_BYTES:
         return False
     start_s, end_s = _decode_bounds_s(key)

@@ -95,7 +95,7 @@ class _QueryableTable(Protocol):
 
 
 class WindowWrapperLookupMixin:
-    """Exposes a table's `lookup` on its window wrapper."""
+    """Makes `lookup` available on a windowed table, which is a wrapper around a table."""
 
     table: Any
 

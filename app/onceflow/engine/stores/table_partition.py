@@ -125,14 +125,19 @@ class TableCodec(Protocol):
         ...
 
     def variety(self, key: Any, /) -> KeyEncodingCount:
-        """Classify a key by whether equal keys can be encoded differently, like 1 and 1.0.
+        """Return whether the keys that equal ``key`` have one encoding or several.
 
-        The key's window is ignored.
+        For example, 1 and 1.0 are equal in Python, but their JSON differs. In a windowed table,
+        the key's window plays no part.
         """
         ...
 
     def legacy_key(self, key: Any) -> bytes | None:
-        """Return the store key that earlier onceflow versions wrote, or None if it is the same."""
+        """Return the store key under which earlier onceflow versions stored ``key``.
+
+        Return None if the encoding of this key has not changed. A row that exists under the old
+        store key stays there until it is deleted.
+        """
         ...
 
     def key_type_hint(self, key: Any) -> bytes:
@@ -140,7 +145,7 @@ class TableCodec(Protocol):
         ...
 
     def changelog_key(self, store_key: bytes) -> bytes:
-        """Return Faust's changelog key of a store key."""
+        """Convert a key of the state store to its changelog key, in Faust's format."""
         ...
 
     def changelog_keys(self, store_keys: list[bytes]) -> list[bytes]:
@@ -156,7 +161,12 @@ class TableCodec(Protocol):
         ...
 
     def encode_with_copy(self, value: Any) -> tuple[bytes, Any]:
-        """Return the encoded value, and a copy of the value if encoding made one, else None."""
+        """Encode a value, and return ``(encoded, copy)``.
+
+        Some codecs make a copy of the value as a by-product of encoding. The cache can hand
+        that copy to the next read instead of decoding the bytes. ``copy`` is None if the codec
+        made no copy.
+        """
         ...
 
     def decode_value(self, row: bytes) -> Any:
@@ -165,7 +175,11 @@ class TableCodec(Protocol):
 
 
 class KeyConflict(SerializationError):  # noqa: N818 - named like the other errors
-    """Raised if two different table keys have the same JSON. The record being processed fails."""
+    """Raised if a table key has the same JSON as a different key that already has an entry.
+
+    Entries are stored under the JSON of their keys, so the two keys would share one entry.
+    The record that is being processed fails.
+    """
 
 
 class TablePartition(ExpiringPartition):
@@ -280,10 +294,11 @@ class TablePartition(ExpiringPartition):
         self.closed: WindowCloseTimeStore | None = None
 
     def cell_to_write(self, key: Any) -> TableCacheEntry:
-        """Return the cache entry through which to write ``key``, loading it if necessary.
+        """Return the cache entry for a write to ``key``, loading it if necessary.
 
         Raises:
-            KeyConflict: the entry belongs to a different key with the same JSON.
+            KeyConflict: the table already holds a different key that is encoded as the same
+                JSON, so the write would overwrite that key's value.
         """
         cls = key.__class__
         index = key if cls is str else (int, key) if cls is int else self._build_cache_key(key)
@@ -298,7 +313,8 @@ class TablePartition(ExpiringPartition):
     def cell_to_read(self, key: Any) -> TableCacheEntry:
         """Return the cache entry from which to read ``key``, loading it if necessary.
 
-        The entry may belong to another key with the same JSON, such as a `UUID` and its string.
+        Keys with the same JSON encoding share one entry, such as a `UUID` and its string form.
+        The returned entry may therefore have been created for an equivalent key of another type.
         """
         cls = key.__class__
         index = key if cls is str else (int, key) if cls is int else self._build_cache_key(key)
@@ -310,7 +326,11 @@ class TablePartition(ExpiringPartition):
         return cell
 
     def _build_cache_key(self, key: Any) -> Any:
-        """Return the dict key under which ``cells`` caches a table key."""
+        """Return the dict key under which ``self.cells`` caches the entry of a table key.
+
+        The table key itself is not always suitable. It may be unhashable, or equal to a key of
+        another class, as 1 is equal to 1.0.
+        """
         inner = key[0] if self.codec.windowed else key
         cls = inner.__class__
         if cls is str:
@@ -323,8 +343,9 @@ class TablePartition(ExpiringPartition):
     def _find_cache_entry(self, key: Any) -> tuple[TableCacheEntry, bytes | None]:
         """Find or create a key's cache entry, and return ``(entry, hint)``.
 
-        ``hint`` is normally None. But the entry may belong to a key of another type that has the
-        same JSON. ``hint`` then holds the bytes that record the type of ``key``.
+        Keys of different types can have the same JSON, and then share one entry. If the entry
+        belongs to a key of another type, ``hint`` holds the bytes that record the type of
+        ``key`` (see `TableCodec.key_type_hint`). Otherwise ``hint`` is None.
         """
         codec = self.codec
         store_key, inner = codec.store_key(key), key[0] if codec.windowed else key
@@ -372,10 +393,12 @@ class TablePartition(ExpiringPartition):
         return cell
 
     def _reassign_cache_entry_to_key(self, cell: TableCacheEntry, key: Any, mark: bytes) -> None:
-        """Reassign a cache entry to ``key``, from another key that has the same JSON.
+        """Make ``key`` the owner of a cache entry that was created for another key.
 
-        ``mark`` holds the bytes that record the type of ``key``. Raise `KeyConflict` if the entry
-        has a value and the two keys are not equal.
+        Keys of different types can have the same JSON, such as a UUID and its string. They then
+        map to the same entry. ``mark`` is the encoded type of ``key``.
+
+        Raise `KeyConflict` if the entry has a value and the two keys are not equal.
         """
         is_empty = cell.fresh and cell.value is ABSENT
         if not is_empty and (cell.mark or cell.owner is not None):
@@ -393,9 +416,11 @@ class TablePartition(ExpiringPartition):
         self.panes = {}
 
     def _find_alternate_store_key(self, key: Any, store_key: bytes) -> bytes:
-        """Look for ``key`` under other encodings, after it was not found under ``store_key``.
+        """Return the store key of a table key that was not found under its usual ``store_key``.
 
-        Return the store key that was found, or ``store_key`` if there is none.
+        The entry may exist under another encoding. An earlier onceflow version may have written
+        it, or it may be stored under an equal key, such as 1.0 for 1. If there is no such entry,
+        return ``store_key``.
         """
         # A row that an earlier version wrote keeps its key until it is deleted.
         former = self.codec.legacy_key(key)
@@ -406,15 +431,17 @@ class TablePartition(ExpiringPartition):
     def find_equal_key(
         self, key: Any, store_key: bytes, seek: Seek, mark_at: Callable[[bytes], bytes | None]
     ) -> bytes:
-        """Return the store key of an existing key that equals ``key``, such as 1.0 for 1.
+        """Return the store key under which ``key``, or a key equal to it, is already stored.
 
-        Return ``store_key`` if there is no such key.
+        Equal keys can have different encodings. For example, ``table[1]`` must find an entry
+        that was written as ``table[1.0]``. If there is no such entry, return ``store_key``.
 
         Args:
             key: the key that the agent passed.
             store_key: the normal encoding of ``key``.
-            seek: returns the first store key in a range.
-            mark_at: returns the type hint stored under a store key; None if there is no such key.
+            seek: a function that returns the first store key in a range.
+            mark_at: a function that returns the type hint stored under a store key, or None if
+                that key does not exist.
         """
         codec = self.codec
         if not self.store_keys.may_have_other_key_encoding(
@@ -437,7 +464,11 @@ class TablePartition(ExpiringPartition):
         return None if row is None else extract_type_hint(row)
 
     def find_committed_key(self, key: Any) -> bytes:
-        """Return the committed store key of ``key``, or of a key that is equal to ``key``."""
+        """Return the store key under which to look up ``key`` in the committed state.
+
+        Keys that are equal in Python, such as 1 and 1.0, can have different encodings. If only an
+        equal key is stored, return that key's encoding. Otherwise return the encoding of ``key``.
+        """
         store_key, name = self.codec.store_key(key), self.codec.name
         if key.__class__ is str or self.store.get(name, store_key) is not None:
             return store_key
@@ -474,8 +505,9 @@ class TablePartition(ExpiringPartition):
     def _read_with_prefetch(self, store_key: bytes) -> bytes | None:
         """Read a key's encoded value from the store, and prefetch values for later records.
 
-        Later reads can be predicted only if the agent is reading the current record's key.
-        Otherwise nothing is prefetched.
+        An agent that looks up the key of its current record will probably do the same for the
+        next records. So the values for their keys are fetched in the same store call. A lookup of
+        any other key prefetches nothing.
         """
         reference = get_current_ref(None)
         record: Any = None if reference is None else reference()
@@ -497,9 +529,13 @@ class TablePartition(ExpiringPartition):
         return row
 
     def _keys_to_prefetch(self, run: RecordRun, coming: slice, store_key: bytes) -> list[bytes]:
-        """Return the uncached store keys to read in advance for the records ``run[coming]``.
+        """Predict which store keys the agent will read next, and return the uncached ones.
 
-        ``coming`` starts at the current record. ``store_key`` is the key that is being read now.
+        ``store_key`` is the key that the agent is reading now. If it is the current record's key,
+        the agent will probably read the keys of the following records too. Otherwise no prediction
+        is possible, and the result is empty.
+
+        ``coming`` selects the records of ``run`` to consider, starting with the current record.
         """
         present, head = run.keys[coming.start], store_key[: self.head_bytes]
         quote = _QUOTES.get(len(store_key) - len(head) - len(present)) if present else None
@@ -529,7 +565,10 @@ class TablePartition(ExpiringPartition):
         return cell.value if cell.fresh else self.decode_cell(cell)
 
     def decode_cell(self, cell: TableCacheEntry) -> Any:
-        """Decode and return a cache entry's value. An immutable value stays cached."""
+        """Return the decoded value of a cache entry, or ``ABSENT`` if the key has no value.
+
+        An immutable value is kept in the entry, so that later reads need not decode it again.
+        """
         row = cell.row
         if row is None:
             return ABSENT
@@ -647,7 +686,10 @@ class TablePartition(ExpiringPartition):
 
     @property
     def newest_ms(self) -> int | None:
-        """The newest event time in milliseconds. It drives the expiry set by ``expires=``."""
+        """The newest event time written to a window, in milliseconds; None if there is none.
+
+        The expiry that is set with ``expires=`` is measured against this time.
+        """
         return None if self.event_time_s is None else round(self.event_time_s * 1000)
 
     def on_commit(self) -> None:
@@ -707,7 +749,9 @@ class TablePartition(ExpiringPartition):
     def lateness_watermark_ms(self, watermark_ms: int | None) -> int | None:
         """Return the watermark to use when deciding whether a record is late.
 
-        It is ``watermark_ms``, raised if necessary so that closed windows stay closed.
+        This is normally ``watermark_ms``. But that watermark could reopen a closed window, for
+        example after the grace period was extended. The result is then a later watermark, at which
+        the window stays closed.
         """
         return (
             watermark_ms if self.closed is None else self.closed.lateness_watermark_ms(watermark_ms)
@@ -733,9 +777,10 @@ class TablePartition(ExpiringPartition):
         return first is not None and split_window_key(first).start_s * 1000 <= timestamp_ms
 
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
-        """Return the earliest and latest closing time of the stored windows, or None.
+        """Return the earliest and the latest time at which a stored window closes.
 
-        Only windows that start at or before ``timestamp_ms`` count.
+        Only windows that start at or before ``timestamp_ms`` count. Return None if there are no
+        such windows.
         """
         name = self.codec.name
         first = self.store.first_key(name)
@@ -758,7 +803,11 @@ class TablePartition(ExpiringPartition):
         return self.iter_pairs(self.iter_rows())
 
     def iter_pairs(self, rows: Iterable[tuple[bytes, bytes, Any]]) -> Iterator[tuple[Any, Any]]:
-        """Convert (store key, encoded value, value) tuples to decoded (key, value) pairs."""
+        """Yield the decoded key and the value of each row.
+
+        Each row is ``(store key, encoded value, decoded value)``. The encoded value is needed
+        only because it may begin with a hint of the key's Python type.
+        """
         key_of = self.codec.decode_key
         return ((key_of(store_key, row), value) for store_key, row, value in rows)
 
@@ -776,9 +825,10 @@ class TablePartition(ExpiringPartition):
                 yield store_key, row, codec.decode_value(row)
 
     def iter_rows(self) -> Iterator[tuple[bytes, bytes, Any]]:
-        """Yield (store key, encoded value, value) per entry, including uncommitted changes.
+        """Yield ``(store key, encoded value, value)`` per entry, including uncommitted changes.
 
-        If a changed value is not encoded yet, the second item holds only the key's type hint.
+        An encoded value begins with a hint, usually empty, that records the key's Python type. If
+        an uncommitted value has not been encoded yet, the second item is only that hint.
         """
         changed = {cell.store_key: cell for cell in self.dirty}
         yield from self.iter_committed_rows(changed)
@@ -804,10 +854,16 @@ empty hints.
 def find_equal_store_key(
     codec: TableCodec, key: Any, head: bytes, seek: Seek, mark_at: Callable[[bytes], bytes | None]
 ) -> bytes | None:
-    """Return the store key of an existing key that equals ``key``, such as 1.0 for 1.
+    """Find a stored key that equals ``key`` in Python, and return its store key, or None.
 
-    Return None if there is no such key. Only store keys that begin with ``head`` are searched. See
-    `TablePartition.find_equal_key` for ``seek`` and ``mark_at``.
+    Equal keys can be encoded differently. For example, a lookup of 1 must find the entry for 1.0.
+
+    Args:
+        codec: encodes and decodes the table's keys.
+        key: the key to look for.
+        head: the prefix of the store keys to search, such as the bounds of a window.
+        seek: returns the first store key in a range.
+        mark_at: returns the type hint stored under a store key; None if there is no such key.
     """
     inner = key[0] if codec.windowed else key
     for found in iter_equal_keys(inner, head, seek):

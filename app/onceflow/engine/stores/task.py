@@ -23,23 +23,24 @@ class Task:
         id: the task's partition number and partition count.
         partitions: the task's input partitions.
         store: the task's state store; None if no table has this partition count.
-        is_running: whether the task processes records. False until its state is restored and its
-            previous owner is fenced.
+        is_running: whether the task processes records. False until its state is restored
+            and its previous owner is fenced.
         applied_s: when changes were last written to the store, on the monotonic clock.
         watermarks: the watermarks after the last completed transaction.
-        pending: the watermarks that will apply once the commit in progress succeeds; None outside a
-            commit.
-        punctuated: the watermarks at which window and timer callbacks have run in the open
-            transaction.
-        checkpointed: the table watermarks last recorded in a checkpoint for ``onceflow replay``;
-            see `commit.replay_checkpointer`.
-        read: what ``pending`` would be if only input records advanced the watermarks. It is used at
-            the end of a bounded run.
-        has_due_left: whether some windows were ready to close in the last transaction, but were
-            left for the next transaction.
-        has_marked_due: whether ``has_due_left`` is set in the metadata of the committed offsets.
-            Downstream tables wait until a commit clears that flag. A commit is therefore needed
-            even if no window turns out to be ready to close.
+        pending: the watermarks that will apply once the commit in progress succeeds; None
+            outside a commit.
+        punctuated: the watermarks up to which window and timer callbacks have already run
+            in the open transaction.
+        checkpointed: the table watermarks last recorded in a checkpoint for
+            ``onceflow replay``; see `commit.replay_checkpointer`.
+        read: the watermarks as they are before a bounded run pushes them further. At the
+            end of its input, such a run advances ``pending`` to close the remaining
+            windows.
+        has_due_left: whether some windows were ready to close in the last transaction,
+            but were left for the next transaction.
+        has_marked_due: the value of ``has_due_left`` that was last committed, in the
+            offset metadata. Downstream tables wait while that value is True. So the task
+            must commit again to clear it, even if no window turns out to be ready to close.
     """
 
     id: TaskId

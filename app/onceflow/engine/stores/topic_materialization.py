@@ -1,8 +1,10 @@
 """Materializes a table from a topic of changes: ``table.follow(topic)``.
 
-An agent of the application reads the topic in batches, so the table matches the topic's committed
-offsets exactly, as with any agent. If a batch changes a key several times, only the last change is
-decoded and written, unless the table is versioned.
+``follow`` registers an ordinary agent that reads the topic in batches, and writes the changes to
+the table. The writes are committed together with the topic's offsets, so the two always match.
+
+If a batch changes a key several times, only the last change is decoded and written. A versioned
+table receives every change.
 """
 
 from __future__ import annotations
@@ -129,9 +131,10 @@ def _check_key_partitioning(table: StoredTable, batch: RecordBatch) -> None:
 
 
 def build_misplaced_key_error(table: StoredTable, key: Any, number: int) -> ConfigError:
-    """Return the error for a key that is not in the partition that it hashes to.
+    """Return the error for a key that is in partition ``number``, but hashes to another.
 
-    A foreign-key join would not find such a key.
+    A foreign-key join looks for a key only in the partition that it hashes to, and would
+    miss this entry.
     """
     return ConfigError(
         f"Table {table.name}: the key {key!r:.200} is in partition {number} of the topic that the "

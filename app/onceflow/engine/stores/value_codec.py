@@ -133,8 +133,8 @@ def canonicalize_row(row: bytes) -> bytes:
 def _faust_decodable_type(value_type: Any) -> Any:
     """Return ``value_type`` if it is a scalar or a class with fields; otherwise None.
 
-    Faust cannot decode other types, such as ``list[int]``. In stock Faust, such a value keeps its
-    type only until the worker restarts.
+    Faust cannot decode other types, such as ``list[int]``. In stock Faust, a table value of
+    such a type keeps its type while it is in memory, but loses it when the worker restarts.
     """
     if value_type in _SCALARS or has_fields(value_type):
         return value_type

@@ -64,14 +64,19 @@ class ExpiringPartition:
 
     @abstractmethod
     def has_pending_rows(self, timestamp_ms: int) -> bool:
-        """Return whether a stored window or timer starts at or before ``timestamp_ms``."""
+        """Return whether the partition stores entries that have yet to expire or fire.
+
+        Windows that start after ``timestamp_ms`` are ignored. Timers and entries with a TTL always
+        count, however late they are due.
+        """
 
     @abstractmethod
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
-        """Return the earliest and latest time at which stored rows expire or fire.
+        """Return the earliest and latest time at which a stored window or timer is due.
 
-        Only rows written by records up to ``timestamp_ms`` count. Return None if there are no such
-        rows.
+        Rows that belong to event times after ``timestamp_ms`` are ignored, so that one record
+        with a timestamp far in the future does not stretch the range. Return None if no row
+        remains.
         """
 
     def has_due_rows(self, watermark_ms: int | None) -> bool:
@@ -107,7 +112,10 @@ class EventTimeTable(Protocol):
         ...
 
     def closes_windows(self) -> bool:
-        """Return whether closed windows or fired timers go to a callback or an output topic."""
+        """Return whether anything must be done when a window closes or a timer fires.
+
+        This is true if the table then calls a callback, or sends a result to an output topic.
+        """
         ...
 
 
@@ -122,7 +130,8 @@ class ExpiredRows:
 
     Fields:
         keys: the store keys, in ascending order.
-        stop: the end of a key range that holds only these keys, or b"" if there is no such range.
+        stop: a bound below which the store holds only these keys, so that one range delete can
+            remove them all. It is b"" if there is no such bound.
     """
 
     __slots__ = ("keys", "stop")
@@ -168,10 +177,13 @@ class ExpiryScanner:
         self._found_up_to = b""
 
     def scan_expired(self, horizon: bytes) -> list[tuple[bytes, bytes]]:
-        """Return the oldest entries with keys below ``horizon``, for the caller to delete.
+        """Return the oldest expired entries as (store key, value) pairs, for the caller to delete.
 
-        The number of entries per transaction is limited. Scans begin at ``floor``, so an entry
-        written below that key must be deleted in the transaction that writes it.
+        An entry has expired if its store key is below ``horizon``. Only a limited number of entries
+        is returned per transaction. If the limit is reached, ``backlog`` is set.
+
+        The scan begins at ``floor``, so it never finds an entry with a lower key. A transaction
+        that writes such an entry must also delete it.
         """
         if horizon <= self.floor:
             self.backlog = False
@@ -185,11 +197,13 @@ class ExpiryScanner:
     def scan_ttl_index(self, horizon: bytes, extra: int) -> tuple[list[bytes], list[bytes]]:
         """Return the oldest entries of the TTL index, up to the key ``horizon`` (exclusive).
 
-        One stored entry can pack several index keys. The scan has the same limit as `scan_expired`,
-        plus ``extra`` index keys.
+        An *index key* is the write time and store key of one table entry. One entry of the index
+        can pack several index keys. The scan stops once it has collected
+        `EXPIRED_ROWS_PER_EPOCH` plus ``extra`` index keys.
 
         Returns:
-            The store keys of the entries, and the index keys packed in them.
+            Two lists: the store keys of the scanned index entries, and all the index keys that
+            these entries contain.
         """
         stored: list[bytes] = []
         keys: list[bytes] = []
@@ -206,13 +220,16 @@ class ExpiryScanner:
         return stored, keys
 
     def has_rows_before(self, horizon: bytes) -> bool:
-        """Return whether a row is stored before ``horizon``."""
+        """Return whether the store has an entry whose key sorts before ``horizon``."""
         if horizon <= self.floor:
             return False
         return next(self.store.scan(self.table, self.floor or None, horizon), None) is not None
 
     def skip_scans_to(self, horizon: bytes) -> None:
-        """Start later scans at ``horizon``, because no row is or will be stored below it."""
+        """Make future scans skip the store keys below ``horizon``.
+
+        The caller must know that no row is stored below ``horizon``, and that none will be.
+        """
         self.floor = max(self.floor, horizon)
 
     def resume_next_scan_at(self, store_key: bytes) -> None:
@@ -230,19 +247,24 @@ class ExpiryScanner:
         self.backlog = True
 
     def advance_scan_start_on_commit(self, store_key: bytes) -> None:
-        """Make expiry scans start at this key once the current transaction commits.
+        """Make expiry scans start at ``store_key`` once the current transaction commits.
 
-        The transaction must delete all entries before the key.
+        Later scans will not see any entry before that key. So the caller must delete all such
+        entries in the current transaction.
         """
         self._found_up_to = max(self._found_up_to, store_key)
 
     def rewind_scan_to(self, store_key: bytes) -> None:
-        """Move the next expiry scan back to a newly written key, if the scan has passed it."""
+        """Make sure that the next expiry scan does not skip a newly written store key.
+
+        Each scan continues where earlier scans ended. If ``store_key`` sorts before that point, the
+        next scan is moved back to the key.
+        """
         if store_key < max(self.floor, self._found_up_to):
             self.resume_next_scan_at(store_key)
 
     def on_commit(self) -> None:
-        """Start future scans after the expired entries that this commit has deleted."""
+        """Make later scans skip the key range that the committed transaction has expired."""
         self.floor = max(self.floor, self._found_up_to)
 
     def on_abort(self) -> None:
@@ -252,13 +274,16 @@ class ExpiryScanner:
 
 
 class _ClosedWindowsRow(NamedTuple):
-    """A partition's last store entry. It holds the time up to which windows are closed.
+    """The stored time up to which a table partition's windows are closed.
 
-    This time cannot be derived from the watermark. An earlier application version may have closed
+    This row has a reserved store key, which sorts after the keys of all windows.
+
+    The time cannot be derived from the watermark. An earlier application version may have closed
     more windows, because it had a shorter grace period or read other topics.
 
     Fields:
-        grace_ms: the grace period at the time of writing. Only earlier onceflow versions need it.
+        grace_ms: the grace period when the row was written. Only earlier onceflow versions need
+            it.
         closed_ms: all windows that end by this time are closed. None if no window is closed.
     """
 
@@ -267,8 +292,10 @@ class _ClosedWindowsRow(NamedTuple):
 
 
 class WindowCloseTimeStore:
-    """Persists the time up to which a partition's windows are closed. They then stay closed even if
-    the grace period changes.
+    """Stores the event time up to which a table partition has closed its windows.
+
+    Without this time, restarting the application with a longer grace period would reopen
+    windows that have already closed.
     """
 
     def __init__(self, store: TaskStore, table: str, store_key: bytes, grace_ms: int) -> None:
@@ -293,13 +320,14 @@ class WindowCloseTimeStore:
     def lateness_watermark_ms(self, watermark_ms: int | None) -> int | None:
         """Return the watermark to use when deciding whether a record is late.
 
-        It is ``watermark_ms``, raised if necessary so that closed windows stay closed. That matters
-        after the grace period was extended, for example.
+        This is normally ``watermark_ms``. But a window that is already closed could look open
+        at that watermark, for example after the grace period was extended. The result is then
+        just high enough to keep the window closed.
         """
         return lateness_watermark_ms(self._closed_before_ms, self._grace_ms, watermark_ms)
 
     def record_closed(self, watermark_ms: int) -> None:
-        """Record that the current transaction closes all windows due at this watermark."""
+        """Record that the current transaction closes all windows due at ``watermark_ms``."""
         self._closed_ms = max_ignoring_none(self._closed_ms, watermark_ms - self._grace_ms)
         # The ``on_expire`` call for a late record's entry runs at an earlier watermark.
         self._closed_before_ms = max_ignoring_none(self._closed_before_ms, self._closed_ms)
@@ -307,7 +335,7 @@ class WindowCloseTimeStore:
 
     @property
     def is_new(self) -> bool:
-        """Whether the current transaction may have a new window close time to store."""
+        """Whether the time up to which windows are closed may differ from the stored time."""
         return self._closed_ms is not None and not self._is_stored
 
     def on_abort(self) -> None:
@@ -316,9 +344,10 @@ class WindowCloseTimeStore:
         vars(self).pop("_closed_before_ms", None)  # It is read from the store again.
 
     def add_to(self, rows: PartitionRowChanges, changelog_key: bytes) -> None:
-        """Add the window close time to ``rows``, the current transaction's changes.
+        """Add a row to ``rows`` that stores the time up to which windows are closed.
 
-        Windows are closed up to this time. Nothing is added if the stored time is up to date.
+        ``rows`` holds the current transaction's changes. Nothing is added if the stored row is
+        already up to date.
         """
         if self._is_stored:
             return

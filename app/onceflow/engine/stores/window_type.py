@@ -32,7 +32,7 @@ class LatenessPolicy(Protocol):
     """The rule that determines which records are late."""
 
     def bounds(self, watermark_ms: int, /) -> LatenessCutoffs:
-        """Return the event times before which records are late at a watermark."""
+        """Return the cutoff times for late records and closed windows at this watermark."""
         ...
 
 
@@ -59,9 +59,10 @@ class WindowType:
 
     @property
     def lookback_ms(self) -> int:
-        """The length of history that a read of the table needs, in milliseconds.
+        """How far back in time a read of the table needs entries, in milliseconds.
 
-        For a sliding window, this is the window size. Entries are retained that much longer.
+        This is 0 by default, and the window size for a sliding window. It is added to the
+        time for which entries are retained.
         """
         return 0
 
@@ -70,9 +71,9 @@ class WindowType:
         return {}
 
     def late_before_ms(self, policy: LatenessPolicy, watermark_ms: int) -> float:
-        """Return the event-time cutoff for late records at a watermark.
+        """Return the event time before which a record is late, given the watermark.
 
-        An earlier record is late for at least one of its windows.
+        A record is late if at least one of the windows that contain it has closed.
         """
         return policy.bounds(watermark_ms).late_before_s * 1000
 

@@ -223,8 +223,13 @@ class FixedWindowPartition(AggregatePartition):
     ) -> dict[bytes, bytes]:
         """Delete the closed or expired windows, and return the deleted store entries.
 
-        The deletions are added to ``rows``, the current transaction's changes. ``latest_ms`` is the
-        newest event time in that transaction.
+        With a grace period, windows close by ``watermark_ms``. Without a grace period, they
+        expire by the newest event time that this partition has seen.
+
+        Args:
+            rows: the current transaction's changes. The deletions are added to them.
+            latest_ms: the newest event time in the current transaction, if any.
+            watermark_ms: the aggregate's watermark; None if it is unknown.
         """
         if latest_ms is not None:
             seen_ms = self.stream_time_ms
@@ -285,9 +290,9 @@ class FixedWindowPartition(AggregatePartition):
         return first is not None and decode_window_start_ms(first) <= timestamp_ms
 
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
-        """Return the earliest and latest closing time of the stored windows, or None.
+        """Return the earliest and latest closing time of the stored windows.
 
-        Only windows that start at or before ``timestamp_ms`` count.
+        Windows that start after ``timestamp_ms`` are ignored. Return None if no window is left.
         """
         first = self.store.first_key(self.name)
         last = self.store.last_key(self.name, encode_window_key_prefix(timestamp_ms + 1))
@@ -390,15 +395,18 @@ class SessionAggregatePartition(AggregatePartition):
     # -- event time --
 
     def set_watermark(self, watermark_ms: int | None) -> None:
-        """Set the watermark. A record is late if its session is closed at this watermark."""
+        """Set the watermark that decides which records are late.
+
+        A record is late if its session window has already closed at this watermark.
+        """
         self._fold.set_session_close_time(
             self._windows.closed_until_ms(self.grace.lateness_watermark_ms(watermark_ms))
         )
 
     def horizon_key(self, watermark_ms: int | None) -> bytes:
-        """Return the boundary between closed and open sessions in the index of closing times.
+        """Return the index key below which all sessions are due to close at ``watermark_ms``.
 
-        Sessions with smaller index keys are due to close at ``watermark_ms``.
+        The index lists the sessions in the order of their closing times.
         """
         return b"" if watermark_ms is None else encode_window_key_prefix(watermark_ms + 1)
 
@@ -416,9 +424,12 @@ class SessionAggregatePartition(AggregatePartition):
         )
 
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
-        """Return the earliest and latest closing time of the stored sessions, or None.
+        """Return the earliest and latest due time of the timers that close stored sessions.
 
-        Only sessions whose last record is at or before ``timestamp_ms`` count.
+        A timer may be due before its sessions close, because it is not moved when a session grows.
+
+        Timers that are due after ``timestamp_ms`` plus the close delay are ignored, because they
+        stem from records later than ``timestamp_ms``. Return None if no timer is left.
         """
         timestamp_ms += self._windows.close_delay_ms
         first_ms = self._first_index_time_ms()

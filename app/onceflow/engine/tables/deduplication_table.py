@@ -79,15 +79,21 @@ class DeduplicationTopics(NamedTuple):
 
 
 def extract_record_keys(entry_keys: Iterable[bytes]) -> list[bytes]:
-    """Extract the Kafka record key from each key of a deduplication table."""
+    """Return the Kafka record key that each key of a deduplication table begins with.
+
+    A table key consists of the record key, a separator and the deduplication id.
+    """
     return [each.rpartition(_SEPARATOR)[0] for each in entry_keys]
 
 
 class DeduplicationTable(Table[bytes, int]):
-    """Stores the ids of the records that ``Stream.deduplicate`` has passed on to one agent.
+    """Remembers the ids of the records that ``Stream.deduplicate`` has let through.
+
+    Each table serves one agent.
 
     Attributes:
-        topics: the repartition topics; None if records are checked without repartitioning.
+        topics: the repartition topics that bring duplicates with different record keys into
+            one partition. None if records are checked without repartitioning.
     """
 
     topics: DeduplicationTopics | None = None
@@ -109,7 +115,9 @@ class DeduplicationTable(Table[bytes, int]):
     ) -> Verdict:
         """Return whether a record is new, a duplicate, or late. The record must have a key.
 
-        The record's id is stored if later duplicates must be detected.
+        The id of a new record is stored, so that later duplicates are detected. The id of a late
+        record is stored only if the record will reach the agent (there is no late topic), and the
+        id has not already expired.
         """
         part, run = cast("TtlPartition", self.parts[event.batch.number]), event.batch.run
         key = b"%b%b%b" % (run.keys[event.index], _SEPARATOR, id_json)
@@ -150,7 +158,11 @@ class DeduplicationTable(Table[bytes, int]):
             )
 
     def build_late_headers(self, headers: Any) -> list[Any]:
-        """Return the headers with which a record is sent to the late topic."""
+        """Return the headers for a late record's copy in the topic for late records.
+
+        The copy inherits ``headers`` like any output record, and gets one more header with
+        this table's name.
+        """
         return [*filter_inherited_headers(headers), (LATE_TABLE_HEADER, self.name.encode())]
 
     def settle(self) -> None:

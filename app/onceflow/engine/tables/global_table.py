@@ -84,12 +84,18 @@ class ReplicatedTable(Table[K, V]):
 
     @property
     def replica(self) -> GlobalTableReplica | None:
-        """The replica of other workers' partitions; None unless a worker is running."""
+        """This worker's copy of the partitions that other workers own.
+
+        It is None unless a worker is running.
+        """
         return self._replicas.get(self.name)
 
     @property
     def shared_codec(self) -> Any:
-        """The table's codec for reading the replica and for iterating over all partitions."""
+        """A codec for this table's keys and values that belongs to no single partition.
+
+        It is used to read the replica, and to iterate over all partitions.
+        """
         if self._own_codec is None:
             self._own_codec = self.create_codec()
         return self._own_codec
@@ -136,10 +142,11 @@ class ReplicatedTable(Table[K, V]):
     def _find_equal_replica_key(
         self, replica: GlobalTableReplica, key: Any, store_key: bytes
     ) -> bytes | None:
-        """Return another encoding of ``key`` to look up in ``replica``, or None.
+        """Return a second store key to try, after ``store_key`` was not found in ``replica``.
 
-        Equal keys can have different encodings: the key 1 may be stored as 1.0. ``store_key`` is
-        the key's own encoding.
+        Keys that are equal in Python can have different encodings. For example, the entry for the
+        key 1 may be stored under ``1.0``. The returned store key may be missing from the replica
+        too. Return None if there is nothing else to try.
         """
         codec = self.shared_codec
         variety = codec.variety(key[0] if codec.windowed else key)

@@ -110,10 +110,12 @@ async def read_page_of_rows(
 def read_single_value(
     partition: StoredTablePartition, decoder: RowDecoder, forms: Iterable[bytes]
 ) -> tuple[WindowBounds | None, Any] | None:
-    """Look up one table key, and return its (window, value), or None if it is missing.
+    """Look up one key in a table that has a single value per key.
 
-    The table must have only one value per key. ``forms`` contains the possible encodings of the
-    key, which are tried in order.
+    A query's key may have been stored in one of several encodings. ``forms`` lists these
+    encodings, and they are tried in order.
+
+    Return the first entry that is found as a (window, value) pair, or None if there is none.
     """
     store, family = partition
     for form in forms:
@@ -242,9 +244,10 @@ def _prefix_upper_bound(prefix: bytes) -> bytes | None:
 def has_keys_in_wrong_partition(
     decoder: RowDecoder, store_keys: Iterable[bytes], number: int, count: int
 ) -> bool:
-    """Return whether a sample of ``store_keys`` has a key that hashes to another partition.
+    """Return whether a table partition holds a key that hashes to another partition.
 
-    The keys are stored in partition ``number`` of a table with ``count`` partitions.
+    ``store_keys`` come from partition ``number`` of a table with ``count`` partitions. Only
+    the first keys are checked, so the result False is no proof.
     """
     if decoder.bounds_bytes is None:
         return False  # Joins have the keys of their records.

@@ -1,11 +1,12 @@
 """Decodes the stored entries of every kind of table, for queries and inspection.
 
-The decoders also build the store keys under which a key's entries are found. Application code is
-never run unless `TableRowDecoder.decode` is set, so a pickled value is shown as bytes. JSON is
-shown as JSON. Other bytes are shown as text, or as hexadecimal digits if they are not UTF-8.
+By default, the decoders run no application code; set `TableRowDecoder.decode` to change that. JSON
+is shown as JSON. Any other value, including a pickled one, is shown as text, or as hexadecimal
+digits if it is not UTF-8.
 
-A key entered by a user is a string. It is compared with stored keys in each possible encoding: as a
-JSON string, as a JSON value, and as raw text.
+The decoders also build the store keys needed to look up a key that a user has entered. The user's
+key is always a string, and the stored key's encoding may be unknown. So each possible encoding is
+tried: a JSON string, a JSON value, and raw text.
 """
 
 from __future__ import annotations
@@ -103,14 +104,14 @@ class TableRowDecoder:
     Attributes:
         layout: The layout of the store keys.
         json_keys, json_values: Whether keys and values are JSON.
-        open_ms: The amount to subtract from a window's stored end to get the last timestamp in the
-            window. The default is negative, because Faust stores an end that is too early: the
-            window ``[10.0,19.9]`` contains times up to 19.999.
+        open_ms: A window's stored end minus the last timestamp that the window contains. For
+            example, Faust stores a window as ``[10.0,19.9]`` although it contains times up to
+            19.999, so the default is -99.
         size_ms: The length of the longest window; None if it is not known.
         decode: A function that decodes values and set members. With None, `decode_for_display` is
             used.
-        ttl_cutoff_ms: Entries last written at or before this time have expired, and are skipped. It
-            is None if no entry has expired.
+        ttl_cutoff_ms: Entries last written at or before this time have expired, and are skipped.
+            With None, no entry counts as expired.
     """
 
     layout: StoreKeyLayout
@@ -141,14 +142,17 @@ class TableRowDecoder:
         return self.layout is StoreKeyLayout.PLAIN
 
     def key_suffix(self, form: bytes) -> bytes:
-        """Return the part of a store key that follows the window bounds.
+        """Convert ``form``, an encoded table key, to the store key without window bounds.
 
-        ``form`` is the encoded table key.
+        In a set table, the result is the prefix that the store keys of the set's members share.
         """
         return build_set_key_prefix(quote_raw_bytes(form)) if self.has_members else form
 
     def bounds_prefix(self, start_ms: int) -> bytes:
-        """Return the store key prefix to seek to for windows from ``start_ms`` onwards."""
+        """Return the store key prefix at which the windows that start at ``start_ms`` begin.
+
+        Windows are sorted by their start, so a scan from this prefix skips all earlier windows.
+        """
         return encode_sortable_seconds(start_ms / 1000)
 
     @property
@@ -220,7 +224,10 @@ class TimerOrSessionRowDecoder(TableRowDecoder):
     bounds_bytes: ClassVar[int] = 0  # pyright: ignore[reportIncompatibleMethodOverride]
 
     def key_suffix(self, form: bytes) -> bytes:
-        """Return the store key of the first entry for the encoded table key ``form``."""
+        """Return the store key of the main row that holds a key's timers or sessions.
+
+        ``form`` is the encoded table key.
+        """
         return ROWS_FROM + form
 
     def split_key(self, store_key: bytes) -> RowKeyParts:
@@ -229,7 +236,7 @@ class TimerOrSessionRowDecoder(TableRowDecoder):
     def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
         """Decode a stored entry into one (window, value) pair per session or timer.
 
-        A timer's window ends when the timer is due.
+        A timer is presented as a window that ends at the timer's due time.
         """
         del key
         return [
@@ -286,14 +293,17 @@ class VersionedRowDecoder(TableRowDecoder):
     bounds_bytes: ClassVar[int] = 0  # pyright: ignore[reportIncompatibleMethodOverride]
 
     def key_suffix(self, form: bytes) -> bytes:
-        """Return the store key that holds the current value of the encoded key ``form``."""
+        """Return the store key under which a versioned table keeps a key's current value.
+
+        ``form`` is the encoded table key.
+        """
         return versioned_table_codec.HEADS_FROM + form
 
     def split_key(self, store_key: bytes) -> RowKeyParts:
         """Split a versioned table's store key into its parts.
 
-        One table key can have several stored entries, each with its own prefix. The result's
-        ``member`` field holds that prefix.
+        The versions of one table key can be spread over several stored entries. Their store keys
+        differ only in a prefix, which is returned in the ``member`` field.
         """
         bounds, inner = store_key[:BOUNDS_BYTES], split_window_key(store_key).inner
         return RowKeyParts(inner, _ALL_TIME, bounds)
@@ -331,7 +341,10 @@ class AggregateRowDecoder:
         return self.spec.size_ms
 
     def key_suffix(self, form: bytes) -> bytes:
-        """Convert an encoded key to the part of the store key after the window start."""
+        """Return the part of a store key that follows the window start.
+
+        ``form`` is the encoded table key.
+        """
         return self.rows_from + form
 
     def bounds_prefix(self, start_ms: int) -> bytes:
@@ -348,7 +361,7 @@ class AggregateRowDecoder:
         return decode_for_display(inner, is_json=False)
 
     def record_key(self, inner: bytes) -> bytes:
-        """Return the Kafka record key for the aggregate key ``inner``: the two are identical."""
+        """Return ``inner`` unchanged: an aggregate's encoded key is its Kafka record key."""
         return inner
 
     def decode_values(self, key: RowKeyParts, row: bytes) -> list[tuple[WindowBounds | None, Any]]:
@@ -405,7 +418,12 @@ def hide_expired_entries(decoder: RowDecoder, ttl_cutoff_ms: int | None) -> RowD
 
 
 def make_decoder_return_hex_values(decoder: RowDecoder) -> RowDecoder:
-    """Return a decoder that leaves the application's values encoded, as hexadecimal digits."""
+    """Return a variant of ``decoder`` that returns each value's stored bytes as a hex string.
+
+    The client of a query can then decode the bytes into the application's own types.
+    Aggregates and join buffers do not use those types, so their decoders are returned
+    unchanged.
+    """
     # Aggregates and join buffers do not use the application's types.
     is_own = isinstance(decoder, AggregateRowDecoder | JoinBufferDecoder)
     return decoder if is_own else replace(decoder, decode=bytes.hex)
@@ -431,7 +449,8 @@ class RowFilter:
     def matches_key(self, key: RowKeyParts, open_ms: int = 0) -> bool:
         """Return whether an entry's key and window pass the filter.
 
-        ``open_ms`` is subtracted from the window's end to get its last timestamp.
+        Kinds of table differ in how they store the end of a window. The row decoder's
+        ``open_ms`` corrects for that: a window's last timestamp is ``end_ms - open_ms``.
         """
         if self.keys is not None and key.inner not in self.keys:
             return False
@@ -440,7 +459,8 @@ class RowFilter:
     def matches_window(self, window: WindowBounds | None, open_ms: int = 0) -> bool:
         """Return whether a window overlaps the filter's time range.
 
-        ``open_ms`` is subtracted from the window's end to get its last timestamp.
+        Kinds of tables differ in how they store a window's end. ``window.end_ms - open_ms`` is
+        the last timestamp in the window. For example, ``open_ms`` is 1 if the end is exclusive.
         """
         if self.timestamp_ms is None:
             return True
@@ -466,7 +486,11 @@ def iter_key_encodings(text: str) -> Iterator[bytes]:
 
 
 def prefix_encodings(text: str) -> tuple[bytes, ...]:
-    """Return each possible stored encoding of a key prefix that a user entered as text."""
+    """Return the bytes that a stored key may begin with, if the key begins with ``text``.
+
+    A key may be stored as raw bytes, as a JSON string, or as a JSON string in Faust's
+    notation for bytes. So ``an`` gives three prefixes: ``an``, ``"an`` and ``"b'an``.
+    """
     raw = text.encode(errors="surrogateescape")  # it need not be UTF-8
     return raw, encode_plain_json(text)[:-1], orjson.dumps(str(raw)[:-1])[:-1]
 
@@ -546,10 +570,11 @@ def create_row_decoder(source: Any) -> RowDecoder:
 def adapt_decoder_to_row_format(
     decoder: TableRowDecoder, row_format: WindowRowFormat, gap_ms: int = 0
 ) -> TableRowDecoder:
-    """Return a variant of ``decoder`` that reads stored entries in ``row_format``.
+    """Return a variant of ``decoder`` for a table that stores its windows in ``row_format``.
 
-    ``decoder`` assumes one value per stored entry, which is wrong for sliding and session windows.
-    ``gap_ms`` is the inactivity gap of session windows.
+    ``decoder`` expects each stored entry to hold the value of one window. Sliding and session
+    windows store several values in one entry, and so need a different decoder. ``gap_ms`` is
+    the inactivity gap, and is used only for session windows.
     """
     match row_format:
         case WindowRowFormat.VALUE:

@@ -80,14 +80,19 @@ class SetTableCodec:
         return (now,) if now == former else (now, former)
 
     def variety(self, key: Any) -> KeyEncodingCount:
-        """Return how many encodings a set's key may be stored under.
+        """Return whether the key of a set has one possible encoding or several.
 
-        Equal keys can be encoded differently, like 1 and 1.0.
+        Keys that are equal in Python can have different JSON, like 1 and 1.0. The set may be
+        stored under any of these encodings.
         """
         return self._plain.variety(key[0] if self.is_windowed else key)
 
     def iter_equal_prefixes(self, key: Any, seek: Seek) -> Iterator[bytes]:
-        """Yield the store key prefix of each non-empty set whose key equals the given key."""
+        """Yield the store key prefix of each non-empty set whose key equals ``key``.
+
+        Equal keys can have different encodings, such as ``1`` and ``1.0``, and therefore
+        different prefixes.
+        """
         own, start = self.encode_prefix(key), BOUNDS_BYTES if self.is_windowed else 0
         text_start = len(build_set_key_prefix(b"", own[:start]))
         for prefix in iter_equal_set_prefixes(
@@ -123,13 +128,17 @@ class SetTableCodec:
     def key_type_hint(self, key: Any) -> bytes:
         """Return empty bytes, because set tables do not store the types of their keys.
 
-        A member's entry has no value that could carry a type hint.
+        Other tables store a key's Python type in front of the entry's value. A set table has one
+        entry per set member, and that entry has no value.
         """
         del key
         return b""
 
     def changelog_key(self, store_key: bytes) -> bytes:
-        """Return Faust's changelog key for the operation that adds this member."""
+        """Return the key of the changelog record that adds a member to its set.
+
+        ``store_key`` identifies the set and the member. The result is in Faust's format.
+        """
         return self.encode_operation(ADD, store_key)[0]
 
     def changelog_keys(self, store_keys: list[bytes]) -> list[bytes]:
@@ -190,8 +199,9 @@ class SetTablePartition(TablePartition):
     ) -> bytes:
         """Return the store key to use for ``key``, which is a (set key, member) pair.
 
-        If an equal set key or member is already stored (such as 1.0 for 1), its encoding is reused.
-        Otherwise return ``store_key``.
+        Equal values can have different encodings, such as 1 and 1.0. If the set key or the member
+        is already stored under another encoding, the result uses that encoding. Otherwise the
+        result is ``store_key``, the normal encoding of ``key``.
         """
         (of_set, member), codec = key, cast("SetTableCodec", self.codec)
         own = codec.encode_prefix(of_set)
@@ -208,8 +218,9 @@ class SetTablePartition(TablePartition):
     def find_equal_prefixes(self, key: Any, seek: Seek) -> list[bytes]:
         """Return the store key prefixes of all sets stored under a key equal to ``key``.
 
-        For example, the key 1 may be stored as 1.0. The list is empty if ``key`` has only one
-        possible encoding.
+        Equal keys can have different encodings: the set for the key 1 may be stored under 1.0.
+        If no other encoding of ``key`` can be in the store, the search is skipped and the list
+        is empty.
         """
         codec = cast("SetTableCodec", self.codec)
         is_varied = self.store_keys.may_have_other_key_encoding(codec.variety(key))
@@ -245,7 +256,10 @@ class SetTablePartition(TablePartition):
         self._sorted = 0
 
     def iter_member_keys(self, prefix: bytes) -> Iterator[bytes]:
-        """Iterate over the store keys of a set's members, including uncommitted changes."""
+        """Iterate over the store keys of one set's members, including uncommitted changes.
+
+        ``prefix`` identifies the set: the store keys of all its members start with it.
+        """
         is_windowed = cast("SetTableCodec", self.codec).is_windowed
         for cell in self.dirty[self._sorted :]:
             *_, member = split_member_key(cell.store_key, windowed=is_windowed)
@@ -363,7 +377,11 @@ class TableBackedSet(MutableSet[V]):
 
 
 class WindowedSetsOfKey(WindowSet, faust_sets.SetWindowSet):  # pyright: ignore[reportIncompatibleVariableOverride] - both find it in the wrapper
-    """A view of one key's sets, one set for each window of the current record."""
+    """The sets of one key in a windowed set table, which has a separate set per window.
+
+    Adding or discarding a member changes the set of every window that contains the current
+    record.
+    """
 
     def _get_value_at_time(self, timestamp: float) -> Any:
         wrapper: Any = self.wrapper
@@ -444,7 +462,11 @@ class _SetTable(Table[K, Any], Generic[K, V]):
         ]
 
     def _find_set_prefixes(self, key: Any) -> Iterable[bytes]:
-        """Return all store key prefixes under which the members of a key's set may be stored."""
+        """Return all store key prefixes under which the members of a key's set may be stored.
+
+        There can be several for two reasons. Equal keys, such as 1 and 1.0, have different
+        encodings. And earlier onceflow versions encoded some keys differently.
+        """
         own = self.part_for_read()
         parts = self.parts.values() if own is None or self.is_global else [own]
         prefixes = dict.fromkeys(self.create_codec().all_prefixes(key))

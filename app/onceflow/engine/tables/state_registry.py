@@ -41,7 +41,7 @@ class StatefulOperatorRegistry:
             cast("Any", agent).declare_hidden_state()
 
     def list_tables(self) -> list[StoredTable]:
-        """Return the tables, which Faust registers with the app."""
+        """Return the application's tables, from Faust's registry ``app.tables``."""
         return list(cast("Iterable[StoredTable]", self._app.tables.values()))
 
     def list_state_sources(self) -> list[StoredTable | WindowedAggregate]:
@@ -58,7 +58,11 @@ class StatefulOperatorRegistry:
         return frozenset[str]().union(*(each.materialized_topics for each in self.list_tables()))
 
     def list_state_with_pending_work(self, excluded: Container[str]) -> list[str]:
-        """Return the names of the tables and joins that have work left even without new input."""
+        """Return the names of the tables and joins that have work left even without new input.
+
+        For a table with ``expires=``, that work is deleting expired windows. For a table-table
+        join, it is sending pending output. Names in ``excluded`` are left out.
+        """
         expiring = [
             table.name
             for table in self.list_tables()

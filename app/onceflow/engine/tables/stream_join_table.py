@@ -88,7 +88,7 @@ class StreamJoinResults:
     def get_own_and_other_values(
         self, side: JoinSide
     ) -> tuple[list[bytes | None], list[bytes | None]]:
-        """Return the list of values for ``side``, and the list for the opposite join side."""
+        """Return ``(lefts, rights)`` for the left side, or ``(rights, lefts)`` for the right."""
         return (self.lefts, self.rights) if side is JoinSide.LEFT else (self.rights, self.lefts)
 
     def add_pairs(
@@ -110,7 +110,10 @@ class StreamJoinResults:
 
 
 def encode_join_key(key: bytes) -> bytes:
-    """Encode a key as JSON. Different bytes always give different JSON."""
+    """Encode a record key as JSON, so that different keys never get the same encoding.
+
+    A valid UTF-8 key becomes a JSON string. Any other key becomes ``{"hex": "..."}``.
+    """
     if key.isalnum():  # ASCII letters and digits, which need no escaping in JSON
         return b'"%b"' % key
     try:
@@ -129,20 +132,24 @@ def encode_join_keys(keys: list[bytes]) -> list[bytes]:
 class StreamJoinBufferTable(Table):
     """The table that buffers the records of a stream-stream join.
 
+    An outer join sets timers to emit the records that find no match. If a later deployment
+    changes it to an inner join, these timers remain. The inner join must still cancel a
+    record's timer when the record finds a match. Otherwise, changing back to an outer join
+    would emit the record as unmatched.
+
     Args:
         app: The application.
         interval: The time range within which records match.
         sides: Maps each topic to the sides of the join that it feeds: left, right or both.
-        unmatched_timers: The timers that emit records without a match; None for an inner join.
+        unmatched_timers: The timers that emit records without a match; None for an inner
+            join.
         kind: The join type.
         options: Further table options.
 
     Fields:
         sides: The ``sides`` argument.
-        former_timers: A function for an inner join that was an outer join in an earlier deployment.
-            It returns the timers that the outer join left behind. The inner join cancels a record's
-            timer when the record finds a match. Otherwise, changing back to an outer join would
-            emit the record as unmatched.
+        former_timers: Returns the timers that an earlier outer join left behind. Only an
+            inner join calls this function.
     """
 
     former_timers: Callable[[], Timers]
@@ -182,17 +189,20 @@ class StreamJoinBufferTable(Table):
         self._pair_count = 0
 
     def join_records(self, event: RecordEvent, stop: int) -> tuple[int, StreamJoinResults]:
-        """Match new records against the buffer, and then buffer them for later matches.
+        """Match new records against the join buffer, and then buffer them for later matches.
 
-        Processing begins at ``event`` and ends at the batch index ``stop``, or earlier if a size
-        limit is reached. Late records are not joined, and go to the late topic if there is one.
-        Tombstones are ignored.
+        The records are those of ``event``'s batch, from ``event`` up to, but not including, the
+        index ``stop``. The call ends earlier if it reaches its limit on records or on results.
+
+        Late records are not joined, and go to the late topic if there is one. Tombstones are
+        ignored.
 
         Returns:
-            The index after the last record processed, and the results.
+            The batch index of the first record that was not processed, and the join results.
 
         Raises:
-            StaleAttempt, TopologyError: the table may not be written; see `part_for_write`.
+            StaleAttempt, TopologyError: writing to the table is not allowed now; see
+                `part_for_write`.
         """
         part = cast("JoinBufferPartition", self.part_for_write())
         run, index, results = event.batch.run, event.index, StreamJoinResults()
@@ -237,9 +247,10 @@ class StreamJoinBufferTable(Table):
         stop: int,
         results: StreamJoinResults,
     ) -> int:
-        """Join the records from index ``start`` to ``stop``, and return the next index.
+        """Join the records ``run[start:stop]``, and add the joined pairs to ``results``.
 
-        Joining stops early once ``results`` holds `_PAIRS_PER_STEP` results.
+        Joining stops early once ``results`` holds `_PAIRS_PER_STEP` results. Return the index of
+        the first record that was not processed, or ``stop`` if all records were processed.
         """
         roles, index = self._roles[run.topic], start
         keys = cast("list[bytes]", run.keys[start:stop])
@@ -267,11 +278,14 @@ class StreamJoinBufferTable(Table):
         texts: list[bytes],
         results: StreamJoinResults,
     ) -> int:
-        """Match and buffer new records, and return the index of the first unprocessed record.
+        """Join new records with the buffered records, and add the new records to the buffer.
 
-        The join buffer is divided into time spans (segments). All the new records must use the same
-        segments, given by ``searches``. ``texts`` holds the records' encoded keys, starting at
-        ``index`` in the batch ``run``.
+        The join buffer is divided into time spans (segments). ``searches`` says which segments
+        to use, so the same segments must apply to all the new records. These records start at
+        ``index`` in the batch ``run``, and ``texts`` holds their encoded keys.
+
+        The matches are added to ``results``. The method stops early if there are many matches.
+        Return the index in ``run`` of the first record that was not processed.
         """
         # In a self-join, each record must also match the earlier records of the same run.
         step = len(texts) if len(searches) == 1 else 1
@@ -301,12 +315,14 @@ class StreamJoinBufferTable(Table):
     ) -> list[str]:
         """Match new records against buffered records, and add the pairs to ``results``.
 
-        ``texts`` holds the new records' encoded keys, starting at index ``start`` in the batch
-        ``run``. Matching stops early at `_PAIRS_PER_STEP` results.
+        The new records are those of the batch ``run`` from index ``start`` on, and ``texts``
+        holds their encoded keys. Once ``results`` has `_PAIRS_PER_STEP` pairs, the remaining
+        records are left unprocessed.
 
         Returns:
-            One timer name per processed record, or "" if the record has no timer. An outer join
-            uses the timer to emit the record if it stays unmatched.
+            A list with one item for each record that was processed. An outer join sets a
+            timer to emit a record that stays unmatched. The item is the name of that timer,
+            or "" if the record has no timer.
         """
         role, timers, times_ms = search.role, self.unmatched_timers, run.event_times
         segments = [segment for segment in search.others if segment.rows]
@@ -343,10 +359,14 @@ class StreamJoinBufferTable(Table):
         text: bytes,
         matches: list[BufferedRecord],
     ) -> str:
-        """Update an outer join's timers after a new record has searched for matches.
+        """Set or cancel an outer join's timers after a new record has searched for matches.
 
-        These timers emit records that stay unmatched. If the new record has matches, their timers
-        are cancelled. Otherwise it may get a timer itself. ``text`` is its encoded key.
+        An outer join also emits records that never find a match. Each buffered record that is
+        waiting for its first match has a timer for that purpose.
+
+        If the new record has ``matches``, the timers of those records are cancelled. If it has
+        none, and its side of the join emits unmatched records, it gets a timer itself. The new
+        record is at ``index`` in ``run``, and ``text`` is its encoded key.
 
         Returns:
             The name of the new record's timer, or "" if it needs none.
@@ -419,7 +439,11 @@ class StreamJoinBufferTable(Table):
 def _find_unmatchable_records(
     run: RecordRun, start: int, stop: int, late_before_s: float
 ) -> list[int]:
-    """Return the indexes of tombstones, late records and records without a key."""
+    """Return the indexes of the records that cannot match anything in a join.
+
+    These are tombstones, records without a key, and late records, whose event time is before
+    ``late_before_s``. Only the indexes in ``range(start, stop)`` are checked.
+    """
     keys, values, times_ms = run.keys, run.values, run.event_times
     if (
         None not in keys[start:stop]

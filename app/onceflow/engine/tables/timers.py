@@ -55,7 +55,10 @@ class TimerPartition(TimerOrSessionPartition):
         self.reach_ms = reach_ms
 
     def has_pending_rows(self, timestamp_ms: int) -> bool:
-        """Return whether any timer is stored, however far in the future it is due."""
+        """Return whether any timer is stored.
+
+        ``timestamp_ms`` is ignored, so a timer counts however far in the future it is due.
+        """
         del timestamp_ms
         return self.first_index_time_ms() is not None
 
@@ -65,7 +68,8 @@ class TimerPartition(TimerOrSessionPartition):
     def build_callback_arguments(self, key: Any, span: TimerOrSession) -> WindowOrTimerCallbackArgs:
         """Return the arguments for a timer's callback.
 
-        The callback's timestamp is the time for which the timer was set.
+        The callback's timestamp is the time that the timer was set to, not the time at which it
+        actually fires.
         """
         set_ms = span.first_ms
         return WindowOrTimerCallbackArgs(
@@ -116,10 +120,12 @@ class Timers(Table[K, Timer[V]]):
 
     @property
     def callback_delay_ms(self) -> int:
-        """The event-time delay after which a timer's callback runs.
+        """How long a timer's callback may be delayed, in milliseconds of event time.
 
-        It is ``grace`` plus the constructor's ``ahead_ms``. In an outer join, it is the maximum
-        delay, counted from the timestamp of the record that set the timer.
+        For ordinary timers this is ``grace``, counted from the time for which the timer is set.
+
+        An outer join sets a timer up to ``ahead_ms`` after a record's timestamp. Its delay is
+        ``ahead_ms`` plus ``grace``, counted from that timestamp.
         """
         return self._ahead_ms + self._grace_ms
 
@@ -177,9 +183,11 @@ class Timers(Table[K, Timer[V]]):
 
 
 class DormantTimers(Timers):
-    """Timers that an earlier application version set, and that this version never fires.
+    """The timers that an outer join left behind when it was changed to an inner join.
 
-    They can still be cancelled. The remaining timers fire if the earlier version is deployed again.
+    An outer join uses timers to emit unmatched records. The inner join never fires these
+    timers, but cancels a record's timer when the record finds a match. The remaining timers
+    fire if the join is changed back to an outer join.
     """
 
     def __init__(self, app: AppT, **options: Any) -> None:

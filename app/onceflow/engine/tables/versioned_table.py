@@ -168,7 +168,8 @@ class VersionedPartition(GraceWindowPartition):
     def find_committed_key_encoding(self, key: Any) -> bytes:
         """Return the encoded key under which the committed versions of ``key`` are stored.
 
-        This method is thread-safe, because it bypasses the cache.
+        This may be the encoding of an equal key, such as ``1.0`` for ``1``. The method is
+        thread-safe, because it bypasses the cache.
         """
         return self.find_committed_key((key, _HEADS))[len(HEADS_FROM) :]
 
@@ -194,9 +195,10 @@ class VersionedPartition(GraceWindowPartition):
         )
 
     def find_version_at(self, key: Any, at_ms: int) -> ValueVersion | None:
-        """Return the version of a key that was valid at a time; None if it has expired.
+        """Return the version of a key's value that was valid at ``at_ms``.
 
-        Uncommitted changes are included.
+        Return None if the history for that time has expired. If the key had no value at that
+        time, the result is a version whose ``row`` is None. Uncommitted changes are included.
         """
         text = self.find_stored_key_encoding(key)
         head = self._read_decoded_row(HEADS_FROM + text)
@@ -231,9 +233,11 @@ class VersionedPartition(GraceWindowPartition):
     # -- expiry --
 
     def purge_deleted_key(self, text: bytes, end_ms: int) -> None:
-        """Remove what remains of a deleted key, if all its past values ended by ``end_ms``.
+        """Remove a deleted key from the store, if all its versions ended by ``end_ms``.
 
-        This deletes the key's last stored entry. ``text`` is the key, encoded as JSON.
+        A deleted key keeps a tombstone in the head of its version tree, so that its past values
+        can still be looked up. This method deletes that head. ``text`` is the key, encoded as
+        JSON.
         """
         head: VersionTreeHead | None = self._read_decoded_row(HEADS_FROM + text)
         if head is not None and head.is_expired(end_ms):
@@ -242,9 +246,10 @@ class VersionedPartition(GraceWindowPartition):
             )
 
     def take_missed_keys(self) -> Iterator[bytes]:
-        """Yield the store key of the latest lookup miss, if any, and then forget it.
+        """Yield the store key of the last lookup that found no entry, and forget that key.
 
-        The caller checks whether that lookup went to the wrong partition.
+        Nothing is yielded if no lookup has missed since the previous call. The caller uses the
+        key to check whether the lookup went to the wrong partition.
         """
         missed, self._missed = self._missed, b""
         if missed:
@@ -268,7 +273,11 @@ class ExpiredVersionRows(ClosedWindowCollector):
     part: VersionedPartition
 
     def pop_due(self, row_key: bytes) -> None:
-        """Delete the stored entry at ``row_key``, which holds expired versions of a table key."""
+        """Delete the store entry ``row_key``, which holds expired past values of a table key.
+
+        If the table key was deleted and none of its past values remain, the key's last store
+        entry is removed too.
+        """
         super().pop_due(row_key)
         address, text = split_version_node_key(row_key)
         # After a tombstone has expired, the entry with the key's latest version may be obsolete
@@ -350,9 +359,12 @@ class KeyVersions(Generic[V_co]):
 class VersionedTable(Table[K, V]):
     """A table that keeps past values, for temporal (as-of) joins.
 
-    `app.Table(name, history=...)` returns it. The table is written only by the topic that is passed
-    to `follow`, and it cannot have windows. `table[key]` returns a `KeyVersions` object. A replaced
-    value is kept for `history` of event time, and the current value is kept forever.
+    Create it with `app.Table(name, history=...)`, and pass a topic to `follow`. Only that topic
+    writes to the table, and the table cannot have windows. `table[key]` returns a `KeyVersions`
+    object.
+
+    `history` sets how long a value is kept after it has been replaced, measured in event time.
+    A key's current value is kept forever.
 
     Example:
         ```python
@@ -439,7 +451,11 @@ class VersionedTable(Table[K, V]):
         return KeyVersions(self, key)
 
     def found(self, key: Any) -> Any:
-        """Return a key's versions, or ABSENT if it has no value at the current record's time."""
+        """Return the `KeyVersions` of ``key``, or ABSENT if the key counts as missing.
+
+        A key counts as missing if it has no value as of the timestamp of the record that is
+        being processed. The key may still have values at other times.
+        """
         return ABSENT if self._find_row_at(key, self.moment()) is None else self[key]
 
     def moment(self) -> float:
@@ -488,7 +504,14 @@ class VersionedTable(Table[K, V]):
         return found.row
 
     def _find_committed_version(self, key: Any, at_ms: int) -> ValueVersion | None:
-        """Search all of this worker's partitions for the committed version of a key."""
+        """Return the committed version of a key's value that was valid at ``at_ms``.
+
+        This is for reads while no record is being processed. The key's partition is then
+        unknown, so all of this worker's partitions are searched.
+
+        Return `NO_VERSION` if the key had no value at that time, or None if the history for that
+        time has expired.
+        """
         parts = cast("Iterable[VersionedPartition]", self.parts.values())
         found = [
             each.find_committed_version(each.find_committed_key_encoding(key), at_ms)

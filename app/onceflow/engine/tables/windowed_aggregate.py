@@ -333,10 +333,11 @@ class WindowedAggregate(LookupMixin):
 
     @cached_property
     def _metadata_rows(self) -> dict[bytes, bytes]:
-        """The store entries that describe this aggregate: what it computes, and its window size.
+        """The store entries that record what this aggregate computes, and its window size.
 
-        They are used to detect incompatible stored state. The stored windows alone are not enough
-        for that.
+        A stored window does not reveal these settings. So the entries are stored with the windows,
+        and are compared when a partition is opened. A mismatch means that the state was written
+        with an incompatible definition.
         """
         numbers = ",".join(("count", *self.spec.numbers)).encode()
         return {NUMBERS_KEY: numbers, SIZE_KEY: b"windows of %d ms" % self.spec.size_ms}
@@ -344,14 +345,15 @@ class WindowedAggregate(LookupMixin):
     def _check_stored_state_is_compatible(
         self, row: bytes, metadata: Mapping[bytes, bytes], *, is_own: bool
     ) -> None:
-        """Raise `ConfigError` if the stored state was written by an incompatible definition.
+        """Raise `ConfigError` if this aggregate cannot use the state stored under its name.
 
-        That happens if a table, or an aggregate with other settings, has used the same name before.
+        The name may previously have belonged to a table, or to an aggregate with other settings.
 
         Args:
-            row: The value of the first entry in the store.
-            metadata: The stored entries that record what was aggregated, and the window size.
-            is_own: Whether the store keys have the format of an aggregate rather than a table.
+            row: The value of the first stored entry. It shows whether the state holds sessions.
+            metadata: The stored entries that record the aggregate functions and the window size.
+            is_own: True if the store keys have an aggregate's format; False if they are a
+                table's.
         """
         others = [
             key for key, stored_row in metadata.items() if stored_row != self._metadata_rows[key]

@@ -1,12 +1,12 @@
 """Fills a new materialized table with records that were consumed before it existed.
 
-All agents and tables that read a partition share one consumer offset. A new table would therefore
-lack the records that were already processed. The same is true of a table that was removed from the
-application and later added again.
+All agents and tables that read a partition share one consumer offset. A table that is
+added to an existing application starts at that offset, and so misses the earlier records.
+A table that is removed and later added again misses records in the same way.
 
-The worker reads the missed records when it is assigned the partition, and writes them all to the
-table in its first transaction. If that transaction aborts, the next transaction writes them again.
-The tables that have missed no records are listed in `OffsetBackupRecord.tables`.
+When a worker is assigned the partition, it reads the missed records, and writes them all
+to the table in its first transaction. If that transaction aborts, the next one writes them
+again. `OffsetBackupRecord.tables` lists the tables that are complete and need no backfill.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _UNREADABLE: Final = (DecodeError, DeserializationError, SerializationError, Typ
 
 
 class BackfillRange(NamedTuple):
-    """A range of offsets, ``[since, until)``, that must be backfilled into ``tables``."""
+    """The offsets ``[since, until)`` of an input partition, whose records ``tables`` missed."""
 
     tables: list[Any]
     since: int
@@ -63,9 +63,11 @@ class BackfillRange(NamedTuple):
 
 
 def _split_into_backfill_chunks(run: RecordRun, until: int, app_id: str) -> Iterator[BackfillChunk]:
-    """Split the records below the offset ``until`` into batches for a backfill.
+    """Split the records of ``run`` below the offset ``until`` into chunks for a backfill.
 
-    Records that are addressed to other applications are skipped.
+    A backfill reads earlier records again to fill a newly declared table. Each chunk holds
+    consecutive records that are addressed to the same agents. Records that are addressed to
+    an application other than ``app_id`` are skipped.
     """
     rest: RecordRun | None = run
     while rest is not None:
@@ -85,9 +87,10 @@ def _split_into_backfill_chunks(run: RecordRun, until: int, app_id: str) -> Iter
 
 
 class TableBackfill(EpochListener):
-    """Fills new materialized tables with the records that the app has already consumed.
+    """Fills a newly added materialized table with the records that it has missed.
 
-    The records are written again after each abort, until a transaction commits them.
+    These are the records that the application consumed before the table existed. They stay in
+    memory until a transaction commits them, so that they can be written again after an abort.
     """
 
     def __init__(
@@ -148,9 +151,10 @@ class TableBackfill(EpochListener):
         return found
 
     async def write_to_tables(self) -> None:
-        """Write the records that were read for the backfill into their tables.
+        """Write the records that new tables have missed into those tables.
 
-        Call this before processing starts, and again after each abort.
+        The records must already have been read from Kafka. Call this before processing starts.
+        Call it again after each abort, because an abort discards the writes.
         """
         for partition, at in list(self._inputs.items()):
             tables, pieces = at.missed or ((), ())
@@ -158,7 +162,10 @@ class TableBackfill(EpochListener):
                 await _backfill_table(table, partition, pieces)
 
     def is_pending(self, table: Any, partition: Partition) -> bool:
-        """Return whether a table's backfill from a partition has not been committed yet."""
+        """Return whether ``table`` still has to be backfilled from ``partition``.
+
+        A backfill stays pending until the transaction that writes it has committed.
+        """
         at = self._inputs.get(partition)
         return at is not None and at.missed is not None and table in at.missed.tables
 
@@ -172,7 +179,10 @@ class TableBackfill(EpochListener):
 async def _backfill_table(
     table: Any, partition: Partition, pieces: Iterable[BackfillChunk]
 ) -> None:
-    """Write the earlier records of a partition into a table."""
+    """Write the records that a new table has missed in one partition into that table.
+
+    Records that cannot be deserialized are skipped, and a warning reports their number.
+    """
     unreadable = 0
     for only, batch, untimed in pieces:
         if not only or materializer_agent_name(table.name) in only:
@@ -190,7 +200,10 @@ async def _backfill_table(
 
 
 def _write_batch(table: Any, batch: RecordBatch) -> int:
-    """Write a batch to a table, and return the number of records that cannot be decoded."""
+    """Write a batch to a table, skipping the records that cannot be decoded.
+
+    Return the number of skipped records.
+    """
     if not len(batch):
         return 0
     try:

@@ -111,10 +111,10 @@ class TaskManager:
     def record_if_keys_misplaced(
         self, table: Any, number: int, store_keys: Iterable[bytes]
     ) -> None:
-        """Check a sample of a table's keys, and remember the table if one is misplaced.
+        """Add a table's name to ``scattered`` if it has a key in the wrong partition.
 
-        A key is misplaced if it does not hash to partition ``number``, where it is stored. The
-        table's name is then added to the set ``scattered``.
+        ``store_keys`` are keys that are stored in partition ``number``. Only a sample of them is
+        checked. A key is in the wrong partition if it hashes to a different partition number.
         """
         name = table.name
         if name not in self.scattered:
@@ -172,9 +172,11 @@ class TaskManager:
         ]
 
     def list_tables_needing_no_backfill(self, partition: Partition) -> tuple[str, ...]:
-        """Return the names of this input partition's materialized tables that need no backfill.
+        """Return the names of the tables that have missed no record of this input partition.
 
-        These tables have missed none of the partition's records.
+        Only tables that are materialized from the partition's topic are considered. A table
+        that was added to the application later lacks the earlier records. Such a table is left
+        out until its backfill is done.
         """
         tables = self._get_materialized_tables(partition)
         return tuple(each.name for each in tables if not self.backfill.is_pending(each, partition))
@@ -182,10 +184,13 @@ class TaskManager:
     def find_tables_to_backfill(
         self, partition: Partition, complete: Collection[str] | None
     ) -> list[Any]:
-        """Return the materialized tables that have missed records of this input partition.
+        """Return the tables that are filled from this partition, but have missed records of it.
 
-        ``complete`` holds the names of the tables that have missed no records. It is None if that
-        is unknown.
+        A table has missed records in two cases:
+
+        - Its changelog is empty, because the table is new or the changelog was deleted.
+        - Its name is not in ``complete``, which lists the tables that are known to have missed
+          nothing. If there is no such list, ``complete`` is None and this case does not apply.
         """
         count = self._context.partition_counts[partition.topic]
         store = self.get_store(TaskId(count, partition.number))
@@ -410,7 +415,11 @@ class TaskManager:
                     self._replicas.apply_local_commit(name, task_id.number, before[name], change)
 
     def heartbeat(self) -> None:
-        """Renew the timestamp of one idle state store, so that it is not considered stale."""
+        """Write the current time to one state store that has had no recent writes, if any.
+
+        A store whose last write is too old is rebuilt from its changelog. The heartbeat spares
+        idle stores that rebuild (see `STORE_HEARTBEAT_S`).
+        """
         for task, store in self._list_open_stores():
             quiet_s = env.monotonic() - task.applied_s
             if quiet_s > STORE_HEARTBEAT_S and self._is_task_open(task.id):

@@ -1,18 +1,20 @@
 """Copies tables from the active version to the standby during a blue/green upgrade.
 
-`decisions.upgrade.table_manifest` decides which tables are copied, and calls them *carried*. A
-background task reads the active version's changelogs for this worker's partitions, and buffers the
-records. Each transaction of the standby appends buffered records to the standby's changelogs. They
-then reach the standby's stores like any other change. Restores, global tables and later upgrades
-therefore need no special case.
+`decisions.upgrade.table_manifest` decides which tables are copied, and calls them *carried*.
+A background task reads the active version's changelogs for this worker's partitions, and
+buffers the records. Each transaction of the standby appends buffered records to the standby's
+changelogs. The records then reach the standby's stores like any other change. Restores, global
+tables and later upgrades therefore need no special case.
 
-The copy's progress is an offset in the source changelog. This offset is saved in Kafka, together
-with the copied records or later. After a rebalance, the new owner of the partition resumes at the
-saved offset, and may copy records a second time. Table entries then briefly return to older values.
-A cutover therefore requires the *saved* offset to be at the end of the source changelog.
+The copy's progress is an offset in the source changelog. This offset is saved in Kafka, either
+together with the copied records or later. So the saved offset can lag behind the copy.
 
-Kafka removes tombstones after a while. If a copy could have missed a tombstone, the table is
-cleared and copied again.
+After a rebalance, the partition's new owner resumes at the saved offset, and may copy some
+records again. Table entries then briefly return to older values. That must not happen after a
+cutover, so a cutover requires the *saved* offset to be at the end of the source changelog.
+
+Kafka removes tombstones after a while. A copy that missed a tombstone would keep a deleted
+entry. If that could have happened, the table is cleared and copied again.
 """
 
 from __future__ import annotations
@@ -87,25 +89,30 @@ _MEASURE_S: Final = 5.0
 class _ChangelogPartitionCopy:
     """The progress of copying one changelog partition during a blue/green upgrade.
 
-    The source is a changelog of the active version. The target is a table of the standby version.
+    The source is a changelog of the active version. The target is a table of the standby
+    version. From time to time, the worker saves the copy's position in Kafka. A CLI command
+    can request such a save by incrementing `UpgradeRole.number`.
 
     Attributes:
-        is_global: Whether the table is global. Other workers then need to know the copy's position.
-        position: How far committed transactions have copied the source. It is None until the start
-            offset is determined.
+        is_global: Whether the table is global. Other workers then need to know the copy's
+            position.
+        position: How far the source has been copied, counting only committed transactions.
+            It is None until the start offset is determined.
         recorded: The last position that was saved in Kafka.
         recorded_s: When this worker saved ``recorded``.
-        requested: The last request to save the position, as (request number, time of the first
-            answer). CLI commands make such a request by incrementing `UpgradeRole.number`.
+        requested: The `UpgradeRole.number` of the last request that was answered, and the
+            time of the first save that answered it.
         clearing_from: The next store key to delete while the target table is being cleared;
             otherwise None.
         is_outdated: Whether the target table must be cleared and copied again.
-        runs: The batches of source records that were read, but not yet committed to the target.
-        read_to: The next source offset to read. It lies after the buffered records and after any
-            transaction markers that follow them.
-        end: A recent end offset of the source, and the Unix time at which that offset was fetched.
-        trusted_ms: How far the copy can safely lag. Beyond that, Kafka could remove tombstones that
-            were not copied yet.
+        runs: The batches of source records that were read, but not yet committed to the
+            target.
+        read_to: The next source offset to read. It lies after the records in ``runs``, and
+            after any transaction markers that follow them.
+        end: A recent end offset of the source, and the Unix time at which that offset was
+            fetched.
+        trusted_ms: How far the copy can safely lag behind the source. Beyond that, Kafka
+            could remove tombstones that were not copied yet.
     """
 
     task: Task
@@ -131,10 +138,11 @@ class _ChangelogPartitionCopy:
     def compute_position_after(
         self, known: ChangelogCopyPosition, runs: int
     ) -> ChangelogCopyPosition:
-        """Return the copy's position in the source changelog after the next commit.
+        """Return how far the source changelog will be copied once the next commit succeeds.
 
-        ``known`` is the current position. ``runs`` is the number of buffered record batches in that
-        commit.
+        Args:
+            known: The position that committed transactions have reached so far.
+            runs: How many of the buffered batches in ``self.runs`` the commit includes.
         """
         offset = self.runs[runs].offsets[0] if runs < len(self.runs) else self.read_to
         if self.end is not None and offset >= self.end[0]:
@@ -156,7 +164,10 @@ class _ChangelogPartitionCopy:
     def may_miss_tombstones(self, position: ChangelogCopyPosition, end: int) -> bool:
         """Return whether compaction may have removed tombstones that were not copied yet.
 
-        The uncopied part of the source changelog runs from ``position`` to the offset ``end``.
+        Kafka keeps a tombstone only for ``delete.retention.ms``. A copy that stays behind for
+        too long can miss the tombstone, and would then keep the deleted entry.
+
+        ``position`` is how far the copy has got, and ``end`` is the source's end offset.
         """
         is_old = wall_ms() - position.complete_ms > self.trusted_ms
         return is_old and 0 < position.offset < end and not self.layout.has_sets
@@ -164,9 +175,13 @@ class _ChangelogPartitionCopy:
     def can_resume(
         self, position: ChangelogCopyPosition, topic_id: str, marks: LogStartAndEndOffsets
     ) -> bool:
-        """Return whether copying can resume at ``position`` without missing any tombstone.
+        """Return whether copying can resume at ``position`` without missing any deletion.
 
-        ``topic_id`` and ``marks`` describe the source changelog as it is now.
+        While copying was interrupted, compaction or retention may have removed tombstones from the
+        source changelog. The copy would then keep keys that were deleted. Copying also cannot
+        resume if the source topic was recreated.
+
+        ``topic_id`` and ``marks`` are the source changelog's current id and offset range.
         """
         # Faust gives the changelog of a windowed table a retention time, which removes tombstones
         # too.
@@ -226,8 +241,9 @@ class UpgradeTableCopier(EpochListener):
         self._has_space = asyncio.Event()
 
     def sync_with_tasks(self) -> None:
-        """Start copying tables for newly running tasks, and stop for tasks that no longer run.
+        """Make the set of changelog partitions being copied match the running tasks.
 
+        Copying starts for tasks that have begun to run, and stops for tasks that no longer run.
         Call this method between two transactions.
         """
         upgrade = self.context.upgrade
@@ -263,9 +279,10 @@ class UpgradeTableCopier(EpochListener):
             self._job = self.inbox.spawn(self._run_reader(copies)) if copies else None
 
     def has_reached_offsets(self, ends: Mapping[Partition, int]) -> bool:
-        """Return whether the active version's changelogs are copied up to these offsets.
+        """Return whether the active version's changelogs have been copied up to ``ends``.
 
-        The check includes the partitions that other workers copy.
+        ``ends`` maps changelog partitions to offsets. All of these partitions are checked,
+        including the partitions that other workers copy.
         """
         period = self.context.upgrade.plan.period
         for source, end in ends.items():
@@ -296,10 +313,15 @@ class UpgradeTableCopier(EpochListener):
                 await asyncio.sleep(REPLICA_POLL_S)
 
     async def _init_copy_start_offsets(self, copies: list[_ChangelogPartitionCopy]) -> None:
-        """Choose the changelog offset at which each of these table copies starts.
+        """Decide for each copy whether it resumes at its saved offset or starts over.
 
-        A copy resumes at its saved offset if that is safe. Otherwise the copy is set to clear the
-        target table and to start from the beginning.
+        Each copy reads one partition of the active version's changelog. A copy starts over if:
+
+        - it has no saved offset;
+        - the changelog topic was recreated; or
+        - Kafka may have removed tombstones that the copy has not read yet.
+
+        Such a copy is set to clear its target table first.
         """
         if not copies:
             return
@@ -398,7 +420,11 @@ class UpgradeTableCopier(EpochListener):
     # -- epochs --
 
     def has_effects(self) -> bool:
-        """Return whether the copier has changelog records or new progress to commit."""
+        """Return whether the copier has anything to commit.
+
+        That is either copied changelog records, or a new read position in a changelog of the
+        active version.
+        """
         role = self.context.upgrade.role
         return any(
             copy.position is not None
@@ -410,7 +436,11 @@ class UpgradeTableCopier(EpochListener):
         )
 
     def has_backlog(self) -> bool:
-        """Return whether the copier needs a commit now, before the commit interval ends."""
+        """Return whether the copier needs a commit now, before the commit interval ends.
+
+        Normally that is the case once the buffered records would fill a whole transaction. When
+        the standby is ready for the cutover, any uncommitted record or progress is enough.
+        """
         if self.context.upgrade.role.stage is UpgradeStage.READY:
             return self.has_effects()
         return self._count_buffered_epochs() >= 1
@@ -425,10 +455,12 @@ class UpgradeTableCopier(EpochListener):
     def collect_records_to_commit(
         self,
     ) -> tuple[list[CopiedChangelogRecords], list[MetadataRecord]]:
-        """Return the copied table data and the copy progress for the transaction to write.
+        """Return the records that the current transaction must write for the table copy.
 
-        The data is a list of changelog records per table. It stays in the buffer until the
-        transaction commits. The progress is a list of metadata records.
+        Returns:
+            A pair of lists. The first list holds the copied changelog records, with one item per
+            table. These records stay in the copier's buffer until the transaction commits. The
+            second list holds the metadata records that save the copy's progress.
         """
         budget = 1.0
         tables: dict[str, CopiedChangelogRecords] = {}
@@ -466,9 +498,10 @@ class UpgradeTableCopier(EpochListener):
         ]
 
     def _find_keys_to_clear(self, copy: _ChangelogPartitionCopy) -> list[bytes]:
-        """Return the next batch of old keys to delete from the copy's destination table.
+        """Return the next keys to delete from the standby's table, which must start out empty.
 
-        The table must be empty before copying begins.
+        The deletions may take several transactions. Once this method returns an empty list,
+        copying can begin.
         """
         store = copy.task.store
         if copy.clearing_from is None or store is None:
@@ -488,7 +521,10 @@ class UpgradeTableCopier(EpochListener):
         return keys
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Advance each table copy past the committed records, and drop them from the buffer."""
+        """Drop the copied changelog records that this transaction committed from the buffers.
+
+        Each copy's offset in its source changelog advances past these records.
+        """
         del ended
         for copy, runs, position, is_recorded, clearing_from in self._sealed:
             for _ in range(runs):
@@ -502,7 +538,11 @@ class UpgradeTableCopier(EpochListener):
         self._has_space.set()
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Keep the records of an aborted transaction buffered, so that they are copied again."""
+        """Discard the copy progress of an aborted transaction.
+
+        The changelog records that it copied are still buffered, so a later transaction
+        copies them again.
+        """
         del ended
         self._sealed = []
 

@@ -195,9 +195,11 @@ def iter_code_objects(code: CodeType) -> Iterator[CodeType]:
 
 
 def iter_values_loaded_by_code(code: CodeType, known: dict[str, Any]) -> Iterator[Any]:
-    """Yield the values of the variables and module attributes that a code object loads.
+    """Yield the objects that ``code`` refers to by name, such as tables and helper functions.
 
-    ``known`` maps variable names to their values. The attributes of library modules are skipped.
+    ``known`` maps variable names to their values. For a dotted name such as ``models.totals``,
+    both the module and its attribute are yielded. Attributes of library modules, and of
+    objects other than modules, are not followed.
     """
     for name, *attributes in _scan_bytecode(code).loads:
         value = known.get(name)
@@ -323,8 +325,10 @@ def find_deduplicate_call(function: Any) -> DeduplicateCall | None:
 def _parse_deduplicate_call(call: ast.Call, known: dict[str, Any]) -> DeduplicateCall | None:
     """Extract the arguments of a ``deduplicate`` call from its syntax tree.
 
-    ``known`` maps variable names to their values. Return None unless the call is recognized as
-    `Stream.deduplicate` with a known name and scope.
+    ``known`` maps variable names to their values. Return None in two cases:
+
+    - The call has no ``within=``, so it is not a call of `Stream.deduplicate`.
+    - The value of ``name=`` or ``scope=`` cannot be determined without running the code.
     """
     given = {each.arg: each.value for each in call.keywords}
     name = _evaluate_constant(given.get("name"), known)
@@ -391,8 +395,9 @@ def get_static_attributes(value: object) -> dict[str, Any]:
 class AgentTopicsAndTables:
     """The topics and tables that one agent uses, in the order in which its code mentions them.
 
-    The field ``sends`` lists the output topics. An input topic appears there only if the code
-    refers to an agent that reads that topic.
+    ``reads`` lists the agent's input topics, and ``sends`` lists its output topics. Merely
+    mentioning one of its own input topics does not make that topic an output. The topic counts
+    as an output only if the code refers to an agent that reads the topic.
     """
 
     reads: tuple[str, ...]
@@ -521,7 +526,10 @@ def _get_values_loaded_by_function(function: FunctionType) -> list[Any] | None:
 
 
 def _has_non_library_import(code: CodeType) -> bool:
-    """Return whether the code imports anything but known libraries at run time."""
+    """Return whether ``code`` itself imports a module that is not a known library.
+
+    Through such an import, a function could reach values that the inspection cannot see.
+    """
     return not all(map(_is_known_library_module, _scan_bytecode(code).imports))
 
 

@@ -1,12 +1,15 @@
 """The dataflow graph of an application's topics, agents, tables and callbacks.
 
-The graph is built by inspecting the application's code when the worker starts. Some edges are only
-discovered at run time, such as the topic of a ``group_by``. `DataflowGraph.add_forwarding_edges`
-adds these edges.
+The graph is built by inspecting the application's code when the worker starts. Some
+edges, such as the topic of a ``group_by``, are only discovered at run time.
+`DataflowGraph.add_forwarding_edges` adds these edges.
 
-The graph uses two kinds of inspection. The first finds the objects that the code mentions by name,
-which is enough for display. The second finds every object that the code could access, for decisions
-that need a complete result.
+The code is inspected in two ways (see `agent_inspection`):
+
+- For display, it is enough to find the tables and topics that the code mentions by name.
+  This search can miss some.
+- Decisions that must not miss any use `find_reachable_objects`. It finds every table and
+  topic that the code could access, or reports that it cannot tell.
 """
 
 from __future__ import annotations
@@ -40,10 +43,11 @@ class UpstreamTopicSources(NamedTuple):
     An intermediate topic is a topic that the application both writes and reads.
 
     Fields:
-        topics: The topics whose records cause writes to the intermediate topic, either directly or
-            by closing a window.
-        later_ms: The maximum delay between a record's event time and the resulting write to the
-            intermediate topic.
+        topics: The topics whose records cause writes to the intermediate topic, either
+            directly or by closing a window.
+        later_ms: How much event time can pass between such a record and the write that it
+            causes. An agent writes at once, but a window's callback writes only when the
+            window closes.
     """
 
     topics: frozenset[str]
@@ -72,7 +76,10 @@ class DeclaredTable(Protocol):
 
     @property
     def callback_delay_ms(self) -> int:
-        """How long after an entry's event time the window-close or timer callback may run."""
+        """How long after a window's end or a timer's time the callback runs, in event time.
+
+        For windows, this is the grace period.
+        """
         ...
 
     @cached_property
@@ -105,10 +112,11 @@ class DataflowGraph:
         origins: Maps the target topic of each ``group_by`` or ``through`` to the topics whose
             records are forwarded there.
         caused: The topics that the application writes and then reads into event-time tables.
-            `find_internal_topic_sources` updates this set, which is shared with the code that sends
-            records.
-        groupings: Maps an agent's name to the ``key`` and ``partitions`` arguments of its
-            `App.group_by`.
+            A record that is sent there without a timestamp inherits the event time of its
+            input record. The set is shared with the sender for that purpose, and
+            `find_internal_topic_sources` updates it in place.
+        groupings: Each `App.group_by` declares an agent that repartitions the topic. This
+            dict maps that agent's name to the call's ``(key, partitions)`` arguments.
     """
 
     def __init__(
@@ -328,7 +336,11 @@ class DataflowGraph:
         )
 
     def _invalidate_if_stale(self) -> None:
-        """Clear the cached results if the number of known topics has changed."""
+        """Clear the cached results if the number of known topics has changed.
+
+        The cached results say which topics feed each table and each internal topic. A newly
+        known topic may change these answers.
+        """
         count = len(self._context.partition_counts)
         if count != self._topics_known:
             self._topics_known = count
@@ -351,9 +363,10 @@ class DataflowGraph:
         return known
 
     def find_internal_topic_sources(self) -> Mapping[str, UpstreamTopicSources]:
-        """Map each topic that the application both writes and reads to the topics that feed it.
+        """Map each intermediate topic to the topics whose records cause writes to it.
 
-        A topic is included only if its records reach a table that uses event time.
+        An intermediate topic is a topic that the application both writes and reads. It is
+        included only if its records reach a table that uses event time.
         """
         self._invalidate_if_stale()
         if self._causes is None:
@@ -386,8 +399,11 @@ class DataflowGraph:
     def _collect_internal_sends(self) -> dict[str, set[tuple[str, int]]]:
         """Map each topic that the application both writes and reads to the topics that feed it.
 
-        Each value is a set of (feeding topic, delay in ms) pairs. The delay is the longest time
-        between a record's event time and the resulting send.
+        Topics that ``group_by`` or ``through`` forwards to are left out.
+
+        Each value is a set of (feeding topic, delay in ms) pairs. The delay says how much later,
+        in event time, the send can happen. It is 0 if an agent sends, and the table's
+        ``callback_delay_ms`` if a window or timer callback sends.
         """
         found: dict[str, set[tuple[str, int]]] = {}
 
@@ -452,9 +468,10 @@ class DataflowGraph:
 def is_used_by_agents_of_same_topic(
     graph: DataflowGraph, table: Any, agents: Mapping[str, Any]
 ) -> bool:
-    """Return whether a table may be used by two agents that read the same topic.
+    """Return whether two agents that read the same topic may both use ``table``.
 
-    The answer is based on inspecting the agents' code.
+    The agents' code is inspected to find the tables that they use. If the inspection cannot
+    tell which tables an agent uses, the agent is assumed to use ``table``.
     """
     readers = Counter(
         topic

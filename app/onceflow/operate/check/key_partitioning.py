@@ -28,7 +28,11 @@ from onceflow.operate.check.rules import CheckFindingFactory, Finding
 async def check_key_placement(
     admin: KafkaAdmin, config: ClientConfig, sources: Collection[TopicInspectionResult]
 ) -> list[Finding]:
-    """Return a warning for each topic that has a recent record in the wrong partition."""
+    """Check that the newest records of each topic are in the partition that their key hashes to.
+
+    Return a warning for each topic that fails the check. If there are no warnings, return one
+    finding that says that the check passed or was skipped.
+    """
     counts = {each.name: each.partition_count for each in sources if each.partition_count > 1}
     partitions = [
         Partition(name, number) for name, count in counts.items() for number in range(count)

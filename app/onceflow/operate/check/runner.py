@@ -242,7 +242,7 @@ def report_skipped_sinks(sinks: Iterable[SinkNode], why: str) -> Iterator[Findin
 
 
 class OptionalPreflightCheck(Enum):
-    """An optional check that has side effects."""
+    """A check of ``onceflow check`` that is optional, because it has side effects."""
 
     TRANSACTION = "transaction"
     """Commits a test transaction to a temporary topic."""

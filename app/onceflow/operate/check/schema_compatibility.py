@@ -12,9 +12,9 @@ from onceflow.schemas.schema_cache import SchemaCache, SchemaWriterSpec
 
 
 def check_schema_compatibility(runtime: EngineRuntime) -> list[Finding]:
-    """Check the declared classes of all topics against the schema registry.
+    """Check that the key and value classes of the app's topics fit the registered schemas.
 
-    This call does blocking I/O.
+    This call makes blocking requests to the schema registry.
     """
     if not runtime.topic_registry.schema_topics:
         return []

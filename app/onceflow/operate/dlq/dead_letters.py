@@ -199,8 +199,12 @@ class RedriveReceipt(NamedTuple):
 class RedriveVersionRouter:
     """Decides which version of a blue/green upgrade receives a replayed dead letter.
 
-    ``owner`` is the version in which the record failed. The record normally goes to the active
-    version. But if it failed in shadow mode, where output is suppressed, it goes back to ``owner``.
+    ``owner`` is the version in which the record failed. A replayed record normally goes to the
+    active version. It goes back to ``owner`` in two cases:
+
+    - The record failed in shadow mode, where output is suppressed.
+    - The dead letter comes from a sink.
+
     See `engine.clients.cross_version_dead_letters`.
     """
 
@@ -213,7 +217,10 @@ class RedriveVersionRouter:
 
     @cached_property
     def is_shared(self) -> bool:
-        """Whether other versions in a blue/green upgrade may also read the replayed records."""
+        """Whether the application has or had several versions, so that replays need routing.
+
+        A replayed record could then also be read by a version that it is not meant for.
+        """
         family = self.family
         return len({self.owner, *family.former, *family.list_standbys()}) > 1
 
@@ -223,14 +230,19 @@ class RedriveVersionRouter:
         return _is_marked_as_shadow_failure(dead_letter) or not self.family.was_active(self.owner)
 
     def is_stale_shadow_failure(self, dead_letter: DeadLetter) -> bool:
-        """Return whether a record failed in shadow mode, and its version is now active.
+        """Return whether a record failed in shadow mode, in a version that is now active.
 
-        In a blue/green upgrade, a version in shadow mode processes input but emits no output.
+        Such a record needs no replay. In a blue/green upgrade, a version in shadow mode emits no
+        output. The record's output came from the other version, which was active at the time.
         """
         return _is_marked_as_shadow_failure(dead_letter) and self.owner == self.family.active
 
     def get_recipient_version(self, dead_letter: DeadLetter) -> str:
-        """Return the id of the application version that must process a replayed dead letter."""
+        """Return the id of the application version that must process a replayed dead letter.
+
+        This is normally the active version. If the record failed in a sink or in shadow mode, it
+        goes back to ``owner``, the version in which it failed.
+        """
         return (
             self.owner
             if dead_letter.sink or self.failed_in_shadow_mode(dead_letter)
@@ -238,16 +250,18 @@ class RedriveVersionRouter:
         )
 
     def get_recipient_header_id(self, dead_letter: DeadLetter) -> str:
-        """Return the header value naming the version that must process a replayed dead letter."""
+        """Return the recipient's id for the header of a replayed dead letter.
+
+        This is normally the id of the application version that must process the record. A
+        dead letter that is marked as written in shadow mode gets a special id instead; see
+        `get_shadow_replay_id`.
+        """
         if _is_marked_as_shadow_failure(dead_letter):
             return get_shadow_replay_id(self.owner, self.family.notes[self.owner])
         return self.get_recipient_version(dead_letter)
 
     def is_topic_read_by_recipient(self, dead_letter: DeadLetter, topic: str) -> bool:
-        """Return whether the dead letter's recipient has ever read ``topic``.
-
-        The recipient is the application version that would process the replayed record.
-        """
+        """Return whether the version that would reprocess a dead letter has ever read ``topic``."""
         return topic in self._topics_by_version[self.get_recipient_version(dead_letter)]
 
     @cached_property
@@ -255,10 +269,13 @@ class RedriveVersionRouter:
         return {name: find_known_topics(metadata) for name, metadata in self.family.notes.items()}
 
     def redirect_to_recipient(self, dead_letter: DeadLetter) -> DeadLetter:
-        """Point a dead letter at the repartition topic of the version that will process it.
+        """Return the dead letter with ``origin`` set to the topic to replay it into.
 
-        In a blue/green upgrade, each version has its own repartition topics. Return a copy with
-        that topic as its ``origin``, or the same dead letter if it cannot be redirected.
+        In a blue/green upgrade, each version has its own repartition topics. A record may have
+        failed in one version's repartition topic, but must now be processed by the active version.
+        The result is then a copy whose ``origin`` is the active version's matching topic.
+
+        The dead letter is returned unchanged if it needs no redirection, or cannot be redirected.
         """
         origin = dead_letter.origin
         topic = None if origin is None else self._repartition_topic_map.get(origin.topic)
@@ -280,7 +297,11 @@ class RedriveVersionRouter:
         """Maps each repartition topic of ``owner`` to its counterpart in the active version.
 
         ``owner`` is the version of a blue/green upgrade in which the records failed. The map is
-        empty if the active version rebuilt a table by reprocessing the input.
+        used to replay those records in the version that replaced ``owner``.
+
+        The map is empty if the active version is not the direct successor of ``owner``. It is
+        also empty if the active version rebuilt a table from the input, because that version
+        has then already processed the failed records.
         """
         active, metadata = self.family.active, self.family.notes
         plan = find_standby_plan(metadata[active])
@@ -320,8 +341,11 @@ def _is_marked_as_shadow_failure(dead_letter: DeadLetter) -> bool:
 class DeadLetterQueue:
     """Reads an application's dead-letter topic, and the receipts of replayed records.
 
-    A receipt marks a dead letter as replayed. ``app_id`` identifies the application that this
-    process has imported. In a blue/green upgrade, the queue may belong to another version.
+    A receipt is a record in a second topic that marks a dead letter as replayed.
+
+    ``app_id`` is the id of the application whose code this process has imported. The queue need
+    not belong to that application: with blue/green upgrades, each version has its own queue,
+    and a command can open any of them.
     """
 
     app_id: str
@@ -342,7 +366,11 @@ class DeadLetterQueue:
         return self.routing if self.routing is not None and self.routing.is_shared else None
 
     def is_reprocessed_by_reset(self, dead_letter: DeadLetter) -> bool:
-        """Return whether an application reset caused the failed record to be processed again."""
+        """Return whether ``onceflow reset`` has rewound the input to before the failed record.
+
+        The application then processes the original record again, so replaying the dead letter
+        would duplicate it.
+        """
         routing = self.routing
         if routing is None or not dead_letter.agent:
             return False
@@ -375,9 +403,10 @@ class DeadLetterQueue:
                     raise
 
     def read_receipts(self) -> dict[DeadLetterId, RedriveReceipt]:
-        """Return the receipts of the dead letters that were replayed.
+        """Return a receipt for each dead letter that has been replayed from the DLQ.
 
-        This call does blocking I/O.
+        A receipt says when the dead letter was replayed, and by whom. This call does blocking
+        I/O.
         """
         receipts: dict[DeadLetterId, RedriveReceipt] = {}
         if not self.has_notes:
@@ -445,7 +474,11 @@ class LateRecordOutcome(StrEnum):
 
 
 class LateDeadLetterSummary(NamedTuple):
-    """How many dead letters would be late for one table if replayed, and what would happen."""
+    """The dead letters that one table would treat as late records if they were replayed.
+
+    ``letters`` is their number, and ``fate`` says what would happen to them. ``late_topic``
+    is the table's topic for late records, or None.
+    """
 
     table: str
     letters: int
@@ -454,10 +487,12 @@ class LateDeadLetterSummary(NamedTuple):
 
 
 class LateRedriveReport(NamedTuple):
-    """Lists the dead letters that would arrive too late for a table if replayed now.
+    """Lists the dead letters that a table would treat as late if they were replayed now.
 
-    ``letters`` has the names of the affected tables for each dead letter. ``tables`` has a summary
-    for each table.
+    Attributes:
+        letters: Maps each dead letter to the names of the tables for which it would be late.
+        tables: For each such table, the number of late dead letters and what would happen to
+            them.
     """
 
     letters: Mapping[DeadLetterId, tuple[str, ...]]
@@ -559,7 +594,10 @@ def _parse_committed_watermarks(
 
 @dataclass(frozen=True, slots=True)
 class _LateRedriveChecker:
-    """Uses watermarks to predict whether a replayed dead letter would be late for a table."""
+    """Predicts whether a dead letter would be too late for a table if it were replayed.
+
+    A replayed record normally keeps its event time, while the watermarks have moved on.
+    """
 
     ways: Sequence[TopologyEdge]
     sources: Mapping[str, Any]
@@ -567,7 +605,11 @@ class _LateRedriveChecker:
     clocks: Mapping[Partition, int]
 
     def find_late_tables(self, dead_letter: DeadLetter, at_ms: int | None) -> tuple[str, ...]:
-        """Return the names of the tables for which a record with this event time is late."""
+        """Return the names of the tables for which a dead letter would be late if replayed.
+
+        ``at_ms`` is the record's event time. Only the tables that the replayed record could
+        reach are checked. The result is empty if the record's event time or origin is unknown.
+        """
         origin = dead_letter.origin
         if origin is None or at_ms is None:
             return ()
@@ -609,7 +651,9 @@ class _LateRedriveChecker:
     def _find_late_threshold_ms(self, name: str, number: int | None) -> float:
         """Return the earliest event time that is not late for the table ``name``.
 
-        ``number`` selects the table's partition. None selects the one with the highest watermark.
+        ``number`` is a partition of the table. If it is None, use the partition with the highest
+        watermark, which has the strictest threshold. The result is minus infinity if no watermark
+        is known.
         """
         source = self.sources[name]
         count = self.counts.get(source.changelog_topic_name, 0)

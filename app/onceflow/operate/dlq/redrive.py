@@ -102,9 +102,16 @@ def plan_redrive(
 ) -> list[PlannedRedrive]:
     """Decide which of the selected dead letters can be replayed.
 
-    ``is_retained`` returns whether a record is still in its original topic. ``orphaned_topics`` are
-    the topics that the application no longer reads. If ``dlq`` is given, an application reset or a
-    blue/green upgrade can also rule out a replay.
+    Args:
+        dead_letters: The selected dead letters.
+        receipts: The receipts of the dead letters that were already replayed.
+        partition_counts: The partition count of each topic that the records came from.
+        is_retained: Returns whether a dead letter's original record is still in its topic.
+            This matters only if the dead letter does not contain the whole record.
+        orphaned_topics: The topics that the application no longer reads.
+        dlq: The queue that holds the dead letters. If it is given, resets and blue/green
+            upgrades are considered too. For example, a record is not replayed if a reset
+            has already caused it to be processed again.
     """
 
     def determine_redrive_status(dead_letter: DeadLetter) -> RedriveStatus:
@@ -169,10 +176,10 @@ async def fetch_source_partition_counts(
 async def fetch_max_record_ages_ms(
     config: ClientConfig, dead_letters: Iterable[DeadLetter]
 ) -> dict[str, int | None]:
-    """Return the maximum safe age of a replayed record, for each topic that it may go to.
+    """Return how old a replayed dead letter's timestamp may be, for each destination topic.
 
-    If the record's timestamp is older, retention could delete the record before it is read. See
-    `max_safe_record_age_ms`.
+    With an older timestamp, the topic could reject the record, or delete it before it is
+    read. None means that the topic has no limit. See `max_safe_record_age_ms`.
     """
     topics = _collect_source_topics(dead_letters)
     with closing(KafkaAdmin(config)) as admin:
@@ -300,9 +307,10 @@ def _commit_redrive_unless_cutting_over(
     copies: Mapping[DeadLetterId, OutgoingRecord],
     receipt: RedriveReceipt,
 ) -> None:
-    """Send the failed records (``copies``) again, and mark their dead letters as replayed.
+    """Send dead-lettered records again, and mark them as replayed, in one transaction.
 
-    Both happen in one transaction. Abort it and raise if a blue/green cutover has begun.
+    ``copies`` maps the id of each dead letter to the record to send. If a blue/green cutover
+    has begun, abort the transaction and raise an error.
     """
 
     def deliver_and_yield_receipts() -> Iterator[OutgoingRecord]:

@@ -138,7 +138,11 @@ class ConsoleLineSplitter:
     def _check_key_is_unambiguous(
         self, line: InputLine, key: str, value: str, *, has_position: bool
     ) -> None:
-        """Reject a line in which repeated separators make it unclear where the key ends."""
+        """Reject a line that could be split into key and value in more than one way.
+
+        ``key`` and ``value`` are the result of `_split_key_and_value`. If ``value`` contains
+        another separator, ``key`` may really be the headers, or only the start of the key.
+        """
         if self._separator not in value or is_json_text(value):
             return
         later = re.finditer(re.escape(self._separator), value[:_KEY_CHARACTERS_MAX])

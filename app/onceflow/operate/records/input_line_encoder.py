@@ -115,18 +115,20 @@ class LineToRecordEncoder:
     async def _encode_printed_key(
         self, line: InputLine, key: bytes | None, json: bytes | None
     ) -> bytes | None:
-        """Serialize a record key that was read from the output of a tool such as kcat.
+        """Return the bytes to send for the key that was read from an input line.
 
-        ``json`` is the same key as JSON, if available. It is used if the topic has a key schema.
+        ``key`` is normally sent unchanged. But if the topic has a key schema and the line gives
+        the key as JSON, ``json`` is encoded with that schema instead.
         """
         if json is None or self._key_schema is None:
             return key
         return await self._encode_with_schema(line, self._key_schema, partial(read_json, json))
 
     def _check_no_text_before_json(self, line: InputLine) -> None:
-        """Reject an input line that has text, such as a key, before its JSON value.
+        """Reject a line such as ``key:{"a": 1}`` if the topic's values are JSON.
 
-        The text would otherwise become part of the record's value.
+        The text before the JSON is probably a key. Without ``--key-separator``, it would become
+        part of the record's value.
         """
         before = _KEY_BEFORE_JSON.match(line.text) if self._is_json else None
         if before is not None:

@@ -118,9 +118,11 @@ def _open_input_file(open_file: Callable[[], FileIO], name: str) -> FileIO:
 async def stream_line_batches(
     open_file: Callable[[], FileIO], name: str
 ) -> AsyncGenerator[list[InputLine]]:
-    """Yield lines as `read_line_batches` does, but wait for input in a thread.
+    """Open a file and yield its lines in batches, like an async `read_line_batches`.
 
-    A regular file is read directly on the event loop.
+    A pipe or terminal may wait a long time for input, so a separate thread reads it. A
+    regular file is read directly on the event loop. ``name`` identifies the file in error
+    messages.
     """
     source = _open_input_file(open_file, name)
     if S_ISREG(os.fstat(source.fileno()).st_mode):

@@ -34,10 +34,10 @@ class ParsedJsonRecord(NamedTuple):
     """A record parsed from a line of ``onceflow topic read -o json`` or ``kcat -J``.
 
     Fields:
-        is_written: True if ``value`` has the record's exact bytes. False if ``value`` is JSON that
-            must still be serialized.
-        key_json: the key as JSON, for topics with a key schema. It is None if the key's exact bytes
-            are known.
+        is_written: whether ``value`` is already serialized, and holds the record's exact bytes.
+            If False, ``value`` is JSON that must still be serialized.
+        key_json: the key as JSON, which is needed to serialize it for a topic with a key
+            schema. None if the key's exact bytes are known.
         error: the error message if kcat could not decode the key or value.
     """
 

@@ -148,7 +148,11 @@ async def _fetch_retention_ms(target: CommandTarget, topic: str) -> int:
 def _create_old_timestamp_warner(
     topic: str, retention_ms: int, warn: Callable[[str], None]
 ) -> Callable[[int | None], None]:
-    """Return a function that warns once if a timestamp is older than half the retention."""
+    """Return a function that checks record timestamps, and warns about the first old one.
+
+    Kafka counts retention from a record's timestamp, so a record that is sent with an old
+    timestamp may be deleted soon. A timestamp is old if its age exceeds half of ``retention_ms``.
+    """
     early_ms, is_warned = wall_ms() - retention_ms // 2, False
 
     def warn_if_old(time_ms: int | None) -> None:

@@ -49,8 +49,9 @@ class AuditResult:
     ) -> AuditResult:
         """Return a copy of this result without the differences in nondeterministic tables.
 
-        ``second_differences`` comes from running the audit again. A table is nondeterministic if
-        the two audits recomputed different values for it.
+        To find such tables, the audit is run twice. This object is the result of the first run,
+        and ``second_differences`` lists the differences that the second run found. A table is
+        nondeterministic if the two runs recomputed different values for one of its entries.
         """
         second_run = {_build_entry_identity(each): each["replayed"] for each in second_differences}
         first_run = {

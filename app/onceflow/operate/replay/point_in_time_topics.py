@@ -199,7 +199,7 @@ class ReplayLog(MemoryLog):
         self._offsets.update({p: OffsetAndMetadata(at, marker) for p, at in start.offsets.items()})
 
     def now_ms(self) -> int:
-        """Return the replay's simulated time: when the current input was originally committed."""
+        """Return the simulated time: the original commit time of the records being replayed."""
         return self.ahead_ms
 
     def drop_buffered_input(self) -> None:
@@ -233,7 +233,11 @@ class ReplayLog(MemoryLog):
     def read(
         self, partition: Partition, offset: int, records_max: int, fetch: int
     ) -> RecordRun | None:
-        """Return up to ``records_max`` consecutive records from ``offset`` on, or None if none."""
+        """Return up to ``records_max`` consecutive records, starting at ``offset``.
+
+        Return None if there are no such records. ``fetch`` is stored in the result, so that the
+        consumer can recognize records that were read before its last seek.
+        """
         if partition not in self._ends:
             return super().read(partition, offset, records_max, fetch)
         for run in self._recorded.get(partition, ()):

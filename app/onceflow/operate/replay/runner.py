@@ -152,9 +152,11 @@ class _ReplayTopologyDriver(TopologyDriver):
         )
 
     def _is_waiting_for_agents(self) -> bool:
-        """Return whether the replay has pending work that only the agents can complete.
+        """Return whether the replay is waiting only for agents to process their records.
 
-        Waiting for a restore, for ``take()`` or for an ``ahead=`` call does not count.
+        If such a wait lasts too long, the agents are stuck. Return False while the replay
+        waits for something else: a restore, a ``take()`` that is collecting records, or an
+        ``ahead=`` call.
         """
         runtime = self._runtime
         return (
@@ -247,7 +249,7 @@ class ReplayRunner:
         return start._replace(offsets=offsets, tables=tables, reached=reached)
 
     async def __aenter__(self) -> Self:
-        """Start the application, with the table contents from the start of the replay."""
+        """Start the application, with its tables as they were when the replayed period began."""
         runtime = get_runtime(self._app)
         recomputed_topics = (
             self._find_intermediate_topics() if self._request.is_whole else frozenset[str]()
@@ -358,9 +360,14 @@ class ReplayRunner:
         return {partition: first for partition, first in firsts.items() if first is not None}
 
     def _get_recorded_watermark_ms(self, task: TaskId, feeds: frozenset[str]) -> int | None:
-        """Return the watermark that a table had when the current input was originally processed.
+        """Return the watermark that a table had at this point of the original run.
 
-        ``feeds`` are the table's input topics, and ``task`` identifies its partition.
+        The replay uses this recorded watermark in place of a newly computed one. Return None
+        if no watermark was recorded.
+
+        Args:
+            task: The task that holds the table's partition.
+            feeds: The table's input topics.
         """
         known = self._watermarks.get(task, {})
         # If the table originally had other input topics, use the task's lowest watermark.
@@ -413,7 +420,9 @@ class ReplayRunner:
     async def run_epochs(self) -> AsyncIterator[tuple[int, list[ReplayResult]]]:
         """Replay the input in steps, and yield each step's commit time and results.
 
-        A step is one original commit, or consecutive commits that have no task in common.
+        A step repeats one commit of the original run. Consecutive commits are merged into one step
+        if they involve different tasks. A step before the requested start time is replayed too, but
+        its list of results is empty.
         """
         await self._driver.commit()  # adopts the event time of the start
         for step in plan_replay_steps(self._history.notes, self.start, self._request.until_ms):
@@ -436,10 +445,11 @@ class ReplayRunner:
     def _iter_commit_input_split_by_key(
         self, step: ReplayStep
     ) -> Iterator[tuple[list[RecordRun], ReplayedInputRecord | None]]:
-        """Yield the input of one replayed commit, topic by topic, as ``(records, decoded)``.
+        """Yield the input of one replay step, topic by topic, as ``(records, decoded)`` pairs.
 
-        If the user selected a key, each record with that key is yielded alone, and ``decoded`` is
-        its display form. For all other records, ``decoded`` is None.
+        The user may have selected a key to trace. Each record with that key is then yielded alone,
+        so that the caller can tell which output the record produces. ``decoded`` is the display
+        form of such a record, and None for all other records.
         """
         partitions = sorted(step.offsets.keys() & self._recorded.partitions)
         by_topic = groupby(partitions, key=attrgetter("topic"))
@@ -469,11 +479,12 @@ class ReplayRunner:
     def _take_new_results(
         self, *, is_of_key: bool = False
     ) -> list[DecodedOutputRecord | DecodedDeadLetter]:
-        """Return the output records that were sent since the last call.
+        """Return the output records and dead letters that were sent since the last call.
 
-        If the user selected a key, only records with that key are returned. ``is_of_key`` turns
-        this filter off. It is set when the input record that caused the output has the selected
-        key.
+        If the user limited the replay to one key, only records with that key are returned.
+
+        Pass ``is_of_key=True`` if the input record that was just processed has that key. All of its
+        output is then returned, including records with other keys.
         """
         dead_letters = get_runtime(self._app).context.dead_letter_topic
         sent, self.log.sent = self.log.sent, []

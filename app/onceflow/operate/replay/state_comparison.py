@@ -98,10 +98,11 @@ class TableComparisonResult(NamedTuple):
     """The result of comparing the replayed tables with the stored tables.
 
     Attributes:
-        unfinished: the names of the tables that may differ for a harmless reason. One reason is a
-            window or timer callback that was due, but that the workers had not yet run. The other
-            reason is a wall-clock TTL, because a replay knows the wall-clock time only for each
-            commit.
+        unfinished: the names of the tables in which a difference may be harmless. There are
+            two causes. A window or timer callback may have been due: the replay runs it
+            immediately, but the workers may not have run it yet. Or a table may have a
+            wall-clock TTL: the replay knows only the wall-clock time of each commit, so
+            entries may expire at other moments.
     """
 
     differences: list[EntryDifference]
@@ -166,10 +167,10 @@ def compare_replayed_tables(
 
 
 def _find_expired(versions: Iterable[RowsByKey], cutoff_ms: int | None) -> set[bytes]:
-    """Return the table keys whose TTL has passed.
+    """Return the table keys whose entries were last written at or before ``cutoff_ms``.
 
-    ``versions`` has the stored entries and the replayed entries. A key is returned if it has
-    expired in either.
+    The TTL of these entries has passed. ``versions`` holds two mappings: the stored entries and
+    the replayed entries. A key is returned if its entry has expired in either mapping.
     """
     return {
         key
@@ -186,10 +187,12 @@ def _find_unequal_rows(
     span: tuple[int, int],
     replayed: RowsByKey,
 ) -> tuple[RowsByKey, RowsByKey]:
-    """Find the table entries that differ between the changelog and the replay, byte for byte.
+    """Find the table entries that differ between the original run and the replay.
 
-    Return their stored values and their replayed values. ``span`` is the range of changelog offsets
-    that the replay covers.
+    ``span`` is the range of changelog offsets that the replay covers. The values in that range
+    are compared with ``replayed``, byte for byte.
+
+    Return two mappings for the keys that differ: (values in the changelog, replayed values).
     """
     stored = _read_changelog_range(config, partition, layout, span)
     unequal = {
@@ -208,7 +211,9 @@ def _compute_entry_expiry_cutoff_ms(
 ) -> int | None:
     """Return the time up to which a table partition's windows have closed or timers have fired.
 
-    ``until_ms`` is the time at which the replay ends.
+    The result applies at the end of the replay, whose time is ``until_ms``. ``number`` is
+    the partition number. Return None if the partition has no such time, for example because
+    it has no watermark.
     """
     task = runtime.tasks.open.get(TaskId(table.partition_count, number))
     time_source = table.kind.time_source if isinstance(table, StoredTable) else None
@@ -242,11 +247,11 @@ def _is_same_value(decoder: RowDecoder, stored: Any, replayed: Any) -> bool:
 
 
 def find_duplicates_in_wrong_partition(app: Any, replay: ReplayRunner) -> Iterator[EntryDifference]:
-    """Yield the table entries that also exist in a second, wrong partition.
+    """Yield stray copies of table entries, in partitions that their keys do not hash to.
 
-    A partition is wrong if the entry's key does not hash to it. Comparing stored and replayed
-    values cannot reveal this, because the replay reproduces both copies. This call does blocking
-    I/O.
+    Only keys that the replay changed are checked. The audit's usual comparison of stored and
+    replayed values cannot find a stray copy, because the replay has the same copy. This call
+    does blocking I/O.
     """
     runtime = get_runtime(app)
     for table in runtime.state_registry.list_state_sources():

@@ -98,10 +98,10 @@ class StateHistory(NamedTuple):
 
     @property
     def earliest_replay_start(self) -> HistoryStartLimit:
-        """The earliest time at which a replay can start, including a safety margin.
+        """The earliest time at which a replay can start, plus a safety margin.
 
-        Old history expires continuously. With the margin, the same replay still works a minute
-        later.
+        The oldest history expires continuously, so the exact limit would be out of date almost
+        immediately. With the margin, the returned time is still usable a minute later.
         """
         return max(
             HistoryStartLimit(each.from_ms + each.margin_ms, each.reason) for each in self.limits
@@ -122,12 +122,12 @@ class StateHistory(NamedTuple):
 def read_state_history(app: Any, until_offset: int | None = None) -> StateHistory:
     """Read the part of an application's state history that can still be replayed.
 
-    If ``until_offset`` is given, use only the checkpoints before that offset. This call does
-    blocking I/O.
+    The history's checkpoints are records in a Kafka topic. If ``until_offset`` is given, that topic
+    is read only up to this offset (exclusive). This call does blocking I/O.
 
     Raises:
         ConfigError: there is no history.
-        DataAtRisk: a later version of onceflow wrote it.
+        DataAtRisk: a later version of onceflow wrote the history.
     """
     history = _load_history(app, until_offset)
     tables = {
@@ -151,10 +151,11 @@ def read_state_history(app: Any, until_offset: int | None = None) -> StateHistor
 def find_changelog_end_offsets_at_time(
     app: Any, source: TableChangelogSource, selection: RowFilter, timestamp_ms: int
 ) -> dict[Partition, int]:
-    """Return the end offsets that a table's changelog had at a past time, with blocking I/O.
+    """Return the end offsets that a table's changelog had at ``timestamp_ms``.
 
-    A partition is omitted if it has no records after that time. A record's time is when it was
-    appended, which can be up to one transaction earlier than its commit.
+    A partition without later records is omitted, because its end offset has not changed. The
+    search uses the time at which each record was appended, which can be up to one transaction
+    before its commit. This call blocks.
 
     Raises:
         ConfigError: Kafka may have deleted the past values of the entries in ``selection``.
@@ -196,9 +197,11 @@ def rewind_ttl_cutoffs(
 
 
 def _load_history(app: Any, until_offset: int | None) -> StateHistory:
-    """Read the replay checkpoints, and determine how far back the history is usable.
+    """Read the replay checkpoints, and determine how far back the state history is usable.
 
-    The changelogs are not scanned for compaction.
+    Compaction can shorten the history. This function only considers the compaction lag in each
+    changelog's config. It does not read the changelogs to find out what Kafka has actually
+    compacted.
     """
     runtime = get_runtime(app)
     topic, config = replay_checkpoint_topic(app.conf.id), runtime.clients.config
@@ -287,10 +290,11 @@ def _find_compacted_up_to_offsets(
     partitions: Iterable[Partition],
     is_wanted: Callable[[bytes], bool] = lambda _: True,
 ) -> dict[Partition, IntactHistoryStart]:
-    """Return the offset from which each changelog partition is unaffected by compaction.
+    """Return the earliest offset to which each compacted changelog can still be restored.
 
-    Partitions with a complete history are omitted. Only the changelog keys that pass the filter
-    ``is_wanted`` are considered.
+    Compaction removes a key's older values, so the table's state at an earlier offset may be
+    lost. The result has one entry per changelog partition, and omits partitions whose history
+    is complete. Only the changelog keys for which ``is_wanted`` returns True are considered.
 
     Raises:
         ConfigError: retention has deleted the beginning of a changelog.

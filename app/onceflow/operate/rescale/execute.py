@@ -1,20 +1,22 @@
 """Inspects an application for ``onceflow rescale``, and executes the rescale plan.
 
-A rescale adds partitions and moves table entries to their new partitions. The inspection changes
-nothing. The move works like ``onceflow reset`` with the tables kept:
+The inspection is read-only. The rescale itself adds partitions, and then moves table
+entries to their new partitions. The move has the same steps as an ``onceflow reset`` that
+keeps the tables:
 
-1. Workers are locked out: the command commits offset metadata that no worker accepts.
-2. Entries are moved in transactions, which also store the progress. So a killed command resumes
-   when it is run again.
-3. The lockout metadata is removed.
+1. Lock out the workers, by committing offset metadata that no worker accepts.
+2. Move the entries in transactions. Each transaction also stores the progress, so a
+   killed command resumes when it is run again.
+3. Remove the lockout metadata.
 
-Internal topics of `group_by()` and joins may have unread records. If one invocation both adds the
-partitions and moves the entries, it resends these records to their new partitions. Their order is
-preserved, because no other producer writes to these topics.
+The internal topics of `group_by()` and joins may still have unread records. If a single
+run of the command both adds the partitions and moves the entries, it also resends these
+records to their new partitions. The records stay in order, because no other producer
+writes to these topics.
 
-To undo a move, the entries are copied back and then deleted from the new partitions. Resent records
-are appended to their old partitions again. Workers then resume as before, and ignore the new
-partitions.
+To undo a move, the command copies the entries back, and then deletes them from the new
+partitions. It appends any resent records to their old partitions again. Workers then
+resume as before, and ignore the new partitions.
 """
 
 from __future__ import annotations
@@ -131,8 +133,10 @@ ImportFunction = Callable[[str], Any]
 async def is_rescale_unfinished(app: Any) -> bool:
     """Return whether a rescale has begun to move table entries and has not finished.
 
-    The rescale command may still be running, or may have been killed. If the result is True, no
-    sink transaction is in doubt: none was when the rescale began, and no worker has started since.
+    The rescale command may still be running, or may have been killed.
+
+    If the result is True, the caller need not look for sink transactions that are in doubt.
+    There were none when the rescale began, and no worker has started since.
     """
     config = get_runtime(app).clients.config
     async with open_admin_clients(config) as (admin, offsets):
@@ -262,8 +266,9 @@ def _find_unread_misrouted_record(
 ) -> str:
     """Look for an unread record whose key would move to another partition in the rescale.
 
-    The record would stay behind, separated from its key's state. Return a description of the
-    record, or "" if none is found. This call does blocking I/O.
+    The key's state would move to the new partition, but the record would stay in the old one and
+    be processed without that state. Return a description of the record, or "" if none is found.
+    This call does blocking I/O.
     """
     if rescale is not None and rescale.stage is not RescaleStage.SETTLING:
         return ""
@@ -298,8 +303,9 @@ def _compute_producer_refresh_deadline_ms(
 ) -> float:
     """Return the time by which all input producers should know the new partition count.
 
-    A record that is sent to the wrong partition after this time does not block the rescale, because
-    workers forward it to the right partition.
+    An unread record that would be in the wrong partition blocks the rescale only if its timestamp
+    is before this deadline. Workers forward later records to the right partition. The deadline is
+    infinite if the rescale has not begun, or if the producers are stopped.
     """
     if rescale is None or request.producers is InputProducerRunState.STOPPED:
         return inf
@@ -309,7 +315,15 @@ def _compute_producer_refresh_deadline_ms(
 def _determine_rescale_stage(
     last: RescaleState, state: StoppedAppState, direction: RescaleDirection
 ) -> RescaleStage:
-    """Return a rescale's actual stage, which can differ from the stored one after a crash."""
+    """Return the stage at which to continue a rescale, which may not be the stored stage.
+
+    A rescale locks the workers out before it stores a new stage, and lifts the lockout after
+    it has stored DONE. A crash in between leaves the lockout in the offset metadata.
+
+    - DONE counts as MOVING if the lockout is still in place, or if the rescale is being
+      undone.
+    - SETTLING counts as RETURNING if the lockout is in place and the rescale is being undone.
+    """
     if last.stage is RescaleStage.DONE and (
         is_rescale_in_progress(state.committed) or direction is RescaleDirection.BACK
     ):
@@ -343,9 +357,12 @@ def _collect_table_facts(
     report: PrintLine,
     is_moving: bool,  # noqa: FBT001 - a fact
 ) -> RescaleTableFacts:
-    """Find out whether a table can be moved and how its keys are partitioned, with blocking I/O.
+    """Check whether a rescale can move a table's entries, and how its keys are partitioned.
 
-    ``is_moving`` means that the move has already begun. The entries are then not read.
+    Pass ``is_moving=True`` if the rescale has already begun to move entries. Both checks are
+    then skipped, and the result only says whether producers must be stopped.
+
+    This call does blocking I/O.
     """
     runtime, name, topic = get_runtime(app), str(source.name), str(source.changelog_topic_name)
     stop_reason = explain_why_producers_must_stop(runtime, source, request.settle_s)
@@ -467,7 +484,8 @@ class _RescaleExecutor:
     def add_input_partitions(self) -> None:
         """Add partitions to the input and internal topics that are being rescaled.
 
-        Workers ignore them for now.
+        The rescale is first recorded in Kafka. Workers therefore keep reading only the old
+        partitions until the state has been moved.
         """
         asyncio.run(self._add_partitions({self.backup_topic: RESCALE_PARTITION + 1}))
         with self._create_transactional_writer() as writer:
@@ -702,7 +720,11 @@ class _RescaleExecutor:
     def _resend_internal_records(
         self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
     ) -> None:
-        """Resend the unread records of internal topics to their new partitions."""
+        """Resend the unread records of internal topics, partitioned by the new count.
+
+        A rescale moves the state of some keys to new partitions. Unread records with these keys
+        must move too. A partition is skipped if none of its unread records has such a key.
+        """
         for name in sorted(self.facts.between):
             for number in range(self.plan.before):
                 partition = Partition(name, number)
@@ -737,7 +759,12 @@ class _RescaleExecutor:
         partition: Partition,
         count: int,
     ) -> None:
-        """Resend a partition's unread records, repartitioned by key over ``count`` partitions."""
+        """Send the unread records of an internal topic's partition to that topic again.
+
+        Each record goes to the partition that its key hashes to among ``count`` partitions. The
+        progress is committed with each chunk of records, so an interrupted rescale continues
+        where it stopped.
+        """
         at = self.rescale.copied.get(partition)
         if at is not None and at.position >= at.end:
             return
@@ -770,9 +797,10 @@ class _RescaleExecutor:
 
 
 def _get_offset_without_guard(state: StoppedAppState, partition: Partition) -> OffsetBackupRecord:
-    """Return a partition's committed offset and its metadata, without the lockout prefix.
+    """Return a partition's committed offset and metadata, without the rescale's lockout prefix.
 
-    A rescale adds this prefix to the metadata, so that no worker can start.
+    While a rescale is in progress, it keeps workers from starting by adding a prefix to the
+    offset metadata. An interrupted rescale may have left that prefix behind.
     """
     at, backup = state.committed[partition], state.kept.get(partition)
     tables = None if backup is None else backup.tables

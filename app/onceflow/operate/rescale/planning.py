@@ -69,9 +69,10 @@ class RescaleRequest:
         count: The new partition count.
         settle_s: How long producers may keep using the old partition count after partitions are
             added.
-        record_keys: Maps a table's name to a ``module:function`` that converts a table key to the
-            key of its Kafka record. The value `SAME_AS_RECORD_KEY` declares that no conversion is
-            needed. A table needs an entry if it has too few keys to verify their placement.
+        record_keys: Says, by table name, how a table key relates to the key of its Kafka
+            record. The value is either a ``module:function`` that converts the table key to the
+            record key, or `SAME_AS_RECORD_KEY`. A table must be listed if it has too few keys
+            for the rescale to verify how they are partitioned.
     """
 
     topic: str

@@ -2,14 +2,14 @@
 
 The checks run before any partition is added. There are three cases:
 
-- Records are delayed. Workers process only the old partitions until all producers know the new
-  partition count. Meanwhile, records wait in the new partitions. A table could, for example, expire
-  a window without these records.
-- A record cannot be moved. An outer join keeps a timer for each unmatched record, and the timer's
-  name contains an offset of the old partition. The state of a table-table or foreign-key join
-  cannot be moved either.
-- A producer partitions keys differently from `kafka.partitioner`. A rescale would then put a key's
-  records and the key's state in different partitions.
+- A table cannot tolerate delayed records. Until all producers know the new partition
+  count, workers process only the old partitions, and records in the new partitions
+  wait. A table could, for example, expire a window before its waiting records arrive.
+- State cannot be moved to another partition. This applies to table-table joins,
+  foreign-key joins, and the unmatched records of an outer join. Each unmatched record
+  has a timer whose name contains an offset in the old partition.
+- A producer partitions keys differently from `kafka.partitioner`. A rescale would then
+  put a key's records and the key's state in different partitions.
 """
 
 from __future__ import annotations
@@ -42,10 +42,13 @@ def is_outer_join_timer_table(runtime: EngineRuntime, source: Any) -> bool:
 
 
 def explain_why_producers_must_stop(runtime: EngineRuntime, source: Any, settle_s: float) -> str:
-    """Return why input producers must be stopped before the table ``source`` is rescaled.
+    """Return why a table cannot be rescaled while its input is being produced, or "" if it can.
 
-    Return "" if they can keep running. ``settle_s`` is how long producers may keep using the old
-    partition count.
+    After partitions are added, producers may take ``settle_s`` seconds to learn the new
+    partition count. During that time, records wait unprocessed in the new partitions. This
+    delay gives wrong results for some tables, for example if a window expires meanwhile.
+
+    The reason is the rest of a sentence whose subject is the table ``source``.
     """
     if is_outer_join_timer_table(runtime, source):
         return "would still hold unmatched records of an outer join when the state is moved"
@@ -121,8 +124,14 @@ def find_misplaced_record(
 ) -> str:
     """Describe a record that is in the wrong partition for its key, or return "" if none is.
 
-    ``present`` has each topic's actual partition count, which another tool may have raised. This
-    call does blocking I/O.
+    A topic may have had several partition counts. A record counts as misplaced only if neither an
+    earlier count nor the current count explains its partition. This call does blocking I/O.
+
+    Args:
+        config: The Kafka client configuration.
+        topics: The topics to rescale, by name.
+        starts: The partitions to search, each with the offset to start at.
+        present: Each topic's current partition count in Kafka. Another tool may have raised it.
     """
     for partition, start in starts.items():
         at = topics[partition.topic]

@@ -60,7 +60,11 @@ def _unquote_text_keys(inner: Keys) -> Keys:
 
 
 def _unquote_text_or_bytes_keys(inner: Keys) -> Keys:
-    """Convert table keys to record keys: unquote JSON strings, and decode the ``repr`` of bytes."""
+    """Convert JSON table keys back to the Kafka record keys that they came from.
+
+    A JSON string loses its quotes: ``"ann"`` becomes ``ann``. A bytes key is stored as its
+    ``repr``, so ``"b'ann'"`` becomes ``ann`` too. Other keys stay unchanged.
+    """
     joined = b"".join(inner)
     if not any(begin in joined for begin in BYTES_REPR_PREFIXES):
         return _unquote_text_keys(inner)
@@ -97,15 +101,17 @@ a key that looks like bytes may be a string.
 def select_record_key_converters(
     decoder: RowDecoder, form: str, import_function: Callable[[str], Any], *, has_bytes: bool
 ) -> Mapping[str, KeyForm]:
-    """Return the candidate functions for converting a table's keys to Kafka record keys.
+    """Return the functions that might turn a table's keys into Kafka record keys, by name.
 
-    The result maps each function's name to the function.
+    A rescale moves each row to the partition of the input record that wrote it, but the
+    changelog has only the table key. `KeyPartitioningChecker` tries these functions to find
+    one that recovers the record key.
 
     Args:
         decoder: The table's row layout.
-        form: Which functions to return. `SAME_AS_RECORD_KEY` selects all built-in conversions, and
-            the name of a built-in conversion selects only that one. Any other value is the
-            ``module:function`` of a user's function that takes a table key.
+        form: Which functions to return. `SAME_AS_RECORD_KEY` selects all built-in functions
+            for this layout. The name of a built-in function selects only that one. Any other
+            value is the ``module:function`` of a user's function that takes a table key.
         import_function: Imports the object that ``module:name`` refers to.
         has_bytes: Whether the application reads keys as bytes.
     """
@@ -176,9 +182,11 @@ class RowCopyBatch(NamedTuple):
 
 
 class MovedKeyCache:
-    """Caches the keys that a rescale has copied and must still delete from their old partition.
+    """Remembers the keys that a rescale has copied, so that it can delete the old rows.
 
-    Keys that do not fit into the cache must be read from the changelog again.
+    A rescale first copies rows to their new partitions, and only then deletes them from the
+    old partition. The cache has a memory limit. Keys that do not fit must be read from the
+    changelog a second time.
     """
 
     def __init__(self, at: PartitionCopyProgress | None) -> None:
@@ -237,9 +245,10 @@ class RowPartitionMover:
     def iter_tombstones(
         self, number: int, end: int, known: MovedKeyCache
     ) -> Iterator[OutgoingPartitionBatch]:
-        """Yield tombstones that delete the copied rows from the old partition ``number``.
+        """Yield tombstones that delete the moved rows from their old partition, ``number``.
 
-        ``end`` is the changelog offset up to which the partition was copied.
+        The partition's changelog was copied up to the offset ``end``. ``known`` has the keys
+        that were cached during that copy. Any further keys are read from the changelog again.
         """
         for moved_keys in filter(None, known.rows):
             yield self.rows.build_records(number, moved_keys, [None] * len(moved_keys))
@@ -250,7 +259,11 @@ class RowPartitionMover:
     def _scan_for_tombstones(
         self, number: int, start: int = LOG_START, end: int | None = None
     ) -> Iterator[OutgoingPartitionBatch]:
-        """Read a partition, and yield tombstones for the rows that belong in new partitions."""
+        """Yield tombstones that delete the moving rows from the old partition ``number``.
+
+        A row moves if the rescale assigns its key to a new partition. The keys are found by
+        reading the old partition from offset ``start`` to ``end``.
+        """
         for chunk in self.rows.read_partition_chunks(self.config, number, start, end):
             _, changed = self.rows.collect_latest_values(chunk.runs)
             moved_keys = [
@@ -264,10 +277,13 @@ class RowPartitionMover:
     def iter_undo_writes(
         self, number: int, *, was_interrupted: bool
     ) -> Iterator[OutgoingPartitionBatch]:
-        """Yield changelog records that undo a rescale by copying rows back to partition ``number``.
+        """Yield the changelog records that undo a rescale for the old partition ``number``.
 
-        If ``was_interrupted`` is True, the partition may still hold rows that were meant to move.
-        Tombstones for those rows are then yielded first. This call does blocking I/O.
+        The records copy rows from the new partitions back to the old partition.
+
+        ``was_interrupted`` means that an earlier undo did not finish. The old partition may then
+        already hold copies of the moved rows, so tombstones for these copies are yielded first.
+        This call does blocking I/O.
         """
         if was_interrupted:
             yield from self._scan_for_tombstones(number)

@@ -135,7 +135,10 @@ async def collect_app_state(
 
 
 def _list_input_topics(app: Any) -> frozenset[str]:
-    """Return the topics that agents subscribe to by name, with or without committed offsets."""
+    """Return the topics that the app's agents subscribe to by name.
+
+    The topics come from the app's code, so they include topics without committed offsets.
+    """
     channels = [agent.channel for agent in app.agents.values()]
     return frozenset(
         topic for channel in channels if hasattr(channel, "topics") for topic in channel.topics
@@ -228,7 +231,9 @@ def execute_reset(app: Any, plan: ResetPlan, report: PrintLine) -> dict[str, int
 class WorkerLockoutGuard:
     """Keeps workers from starting while a reset or rescale is in progress.
 
-    It commits offset metadata that no worker accepts. ``text`` is the prefix of that metadata.
+    Workers read the metadata of their committed offsets before they process a partition. The
+    guard commits metadata that they reject. That metadata begins with ``text``, by which the
+    command later recognizes its own guard.
     """
 
     config: ClientConfig
@@ -249,9 +254,10 @@ class WorkerLockoutGuard:
         commit_as_non_member(self.config, self.plan.app_id, guarded)
 
     def check_still_held(self) -> None:
-        """Raise `DataAtRisk` if another reset or rescale has overwritten this guard.
+        """Raise `DataAtRisk` if another reset or rescale has started since this command did.
 
-        The guard is the offset metadata that this command committed to lock out workers.
+        This command keeps workers from running by committing special offset metadata, the
+        *guard*. Another reset or rescale overwrites the guard with its own.
         """
         partitions = frozenset(move.partition for move in self.plan.moves)
         with closing(CommittedOffsetReader(self.config)) as offsets:
@@ -311,9 +317,13 @@ def _empty_changelogs(
 def build_offset_backup_records(
     plan: ResetPlan, metadata_of: Callable[[Partition], str]
 ) -> Iterator[OutgoingRecord]:
-    """Yield the records that a reset writes to onceflow's bookkeeping topics.
+    """Yield the records that update onceflow's own metadata topics after a reset.
 
-    ``metadata_of`` returns the offset metadata to back up for a partition.
+    The records do three things:
+
+    - Mark the end of the state history, if the application keeps one.
+    - Delete the saved metadata about topics, so that the next worker accepts them as they are.
+    - Back up each partition's new offset, with the metadata that ``metadata_of`` returns.
     """
     # This checkpoint marks the end of the state history.
     if plan.has_past:
@@ -337,10 +347,10 @@ def build_offset_backup_records(
 def take_over_reset_transactional_id(
     writer: CliTransactionWriter, guard: WorkerLockoutGuard
 ) -> None:
-    """Acquire the transactional id that resets and rescales share, fencing earlier commands.
+    """Fence earlier resets and rescales, by taking over the transactional id that they share.
 
-    ``guard`` is the offset metadata that this command committed to lock out workers. Raise
-    `DataAtRisk` if a newer command has overwritten it.
+    ``guard`` stands for the offset metadata that this command committed to lock out workers.
+    Raise `DataAtRisk` if a newer reset or rescale has overwritten that metadata.
     """
     # If another reset has set its guard, end here without fencing that reset.
     guard.check_still_held()

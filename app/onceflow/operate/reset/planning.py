@@ -206,9 +206,10 @@ class PreservedOffsetMetadata(NamedTuple):
     """The metadata that is kept for a partition when a reset does not empty the tables.
 
     Fields:
-        marker: The encoded offset metadata (commit marker), which includes the watermark. "" if no
-            metadata is known.
-        tables: The table names from the partition's ``OffsetBackupRecord``, or None.
+        marker: The encoded offset metadata (commit marker), which includes the watermark. ""
+            if no metadata is known.
+        tables: The materialized tables that have received all records of the partition so
+            far, or None if unknown. The names come from the ``OffsetBackupRecord``.
     """
 
     marker: str = ""
@@ -217,7 +218,7 @@ class PreservedOffsetMetadata(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ResetPlan:
-    """Describes what a reset will change, and which reasons block it.
+    """Describes what a reset will change, and why it cannot run, if it is blocked.
 
     Attributes:
         moves: The changes of committed offsets, sorted by partition.
@@ -229,7 +230,8 @@ class ResetPlan:
         topic_ids: The current Kafka id of each topic. Empty if the application has no offset backup
             topic.
         again: The topics and sinks that will receive the same results a second time.
-        known_topics, has_past: Copies of the `StoppedAppState` fields with these names.
+        known_topics: The topics that have a metadata record in the offset backup topic.
+        has_past: Whether the application has a state history.
         notes: Additional (key, value) records to write to the offset backup topic.
         obsolete_letters: The number of dead-letter records that can no longer be replayed from the
             DLQ, because the reset reprocesses the original records.
@@ -395,7 +397,11 @@ def _check_start_offsets(
 
 
 def strip_offset_guard(metadata: str) -> str:
-    """Return offset metadata without the prefix that an unfinished reset or rescale adds."""
+    """Return offset metadata without its guard prefix, if it has one.
+
+    A reset or rescale adds the prefix to keep workers from starting until the operation has
+    finished. See `RESET_GUARD` for the format.
+    """
     is_guarded = metadata.startswith((RESET_GUARD, RESCALE_GUARD))
     return metadata.partition(") ")[2] if is_guarded else metadata
 
@@ -414,10 +420,13 @@ def _parse_marker_or_none(metadata: str) -> CommitMarker | None:
 def _get_preserved_metadata(
     partition: Partition, state: StoppedAppState
 ) -> PreservedOffsetMetadata:
-    """Return the metadata that a partition retains if a reset does not empty the tables.
+    """Return the offset metadata to preserve for a partition when a reset keeps the tables.
 
-    It consists of the committed offset's metadata (commit marker) and the table names from the
-    offset backup.
+    Two things are preserved:
+
+    - The commit marker of the partition's last offset, without its retry count and its
+      two-phase sinks. The marker holds the watermark, which keeps closed windows closed.
+    - The names of the tables that need no backfill, from the offset backup.
     """
     committed, backup = state.committed[partition], state.kept.get(partition)
     last = committed if committed.offset is not None or backup is None else backup
@@ -479,10 +488,13 @@ def _find_unfinished_run_blockers(request: ResetRequest, state: StoppedAppState)
 def block_reset_if_redrives_duplicate(
     plan: ResetPlan, redriven: Iterable[tuple[Partition, int]]
 ) -> ResetPlan:
-    """Block the reset if it would process both a failed record and its copy from a DLQ replay.
+    """Block a reset that would make the application process a replayed dead letter twice.
 
-    Return ``plan``, with the reason added to its ``refusals`` in that case. ``redriven`` has the
-    partition and offset of each record that a DLQ replay has copied.
+    ``onceflow dlq replay`` appends a copy of a failed record to the record's topic. If the
+    reset rewinds to the original record or earlier, the application reads both of them.
+
+    ``redriven`` has the partition and offset of each original. Return ``plan``, with a reason
+    added to its ``refusals`` if any original would be read again.
     """
     starts = {partition: after for partition, _, after in plan.moves}
     duplicates = [at for partition, at in redriven if at >= starts.get(partition, at + 1)]

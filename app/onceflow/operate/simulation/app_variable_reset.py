@@ -91,7 +91,11 @@ class VariableChangeTracer:
         self._previous: OperationOrigin | None = None
 
     def start(self, frames: Iterable[FrameType]) -> None:
-        """Start tracing the calling thread, including ``frames``, which are already running."""
+        """Start tracing the function calls of the calling thread.
+
+        `sys.settrace` affects only future calls. Pass the frames that are already running as
+        ``frames`` to trace them too.
+        """
         for frame in frames:
             frame.f_trace = self._trace
         sys.settrace(self._trace)
@@ -145,7 +149,11 @@ def snapshot_variables(
 
 
 def get_agent_frames(agent: Any, code: UserCodeDetector) -> list[FrameType]:
-    """Return the frame of each running instance of an agent's function."""
+    """Return the stack frame of each running instance of an agent.
+
+    The frames give access to the agent's local variables. Frames of functions outside the
+    user's code are left out.
+    """
     running = [actor.it for actor in agent.get_live_actors()]
     frames = [
         getattr(each, name)
@@ -252,7 +260,12 @@ def _is_user_class(cls: type[Any], code: UserCodeDetector) -> bool:
 
 
 def _iter_mutable_containers(value: object, code: UserCodeDetector) -> Iterator[Any]:
-    """Yield the mutable containers that are part of a value."""
+    """Yield the lists, dicts and other mutable containers in ``value``, at any depth.
+
+    ``value`` itself may be one of them, and a `Random` generator counts as a container. The
+    search also looks inside tuples, `SimpleNamespace` objects and instances of the user's
+    own classes.
+    """
     waiting: list[Any] = [value]
     seen = set[int]()
     while waiting:

@@ -134,9 +134,10 @@ class NondeterminismCauseFinder:
 
     @cached_property
     def _unrepeatable_results(self) -> dict[str, ResultDifference]:
-        """The results that differ when the fault-free run is repeated without any change.
+        """The results that differ between two identical simulated runs without faults.
 
-        The simulation does not control the causes of these differences.
+        Such a difference comes from a source of nondeterminism that the simulation does not
+        control.
         """
         return self._compare_with_reference(self._perform(Run(self._workload)))
 
@@ -171,9 +172,13 @@ class NondeterminismCauseFinder:
     def _run_experiment(
         self, cause: NondeterminismCause, names: list[str]
     ) -> tuple[SandboxTaskOutcome, dict[str, ResultDifference]]:
-        """Repeat the fault-free run while changing the variables or calls in ``names``.
+        """Test whether the results depend on certain variables or calls.
 
-        Return the run's outcome, and the differences in results that the change causes.
+        The fault-free run is repeated, with altered values for the variables or calls in
+        ``names``. ``cause`` says whether these are variables, clock reads or random numbers.
+
+        Return the outcome of the run, and the results that differ from the original run because of
+        the altered values.
         """
         outcome = self._perform(Run(self._workload, cause=cause, suspects=names))
         differences = self._compare_with_reference(outcome)

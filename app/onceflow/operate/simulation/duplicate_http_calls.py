@@ -35,9 +35,9 @@ _IDEMPOTENT_METHODS: Final = frozenset({"PUT", "DELETE"})
 
 @dataclass(slots=True)
 class _AttemptHttpRequests:
-    """The HTTP requests that one line of code sent while a record was processed once.
+    """The HTTP requests that one line of code sent during one attempt to process a record.
 
-    Each attempt to process the record gets a separate instance.
+    If the record is reprocessed, the new attempt gets a new instance.
     """
 
     event: RecordEvent
@@ -70,9 +70,10 @@ class HttpCallRecorder:
         self._lines = set[str | None]()
 
     def create_responder(self) -> Responder:
-        """Return a function that responds to the HTTP request the application is about to send.
+        """Return a stub function that answers the HTTP request that the app is about to send.
 
-        The function remembers the calling line of code and the record being processed.
+        This method notes which line of code sends the request, and for which record. The stub
+        uses both to detect that a request is sent again when the record is reprocessed.
         """
         frame = self._origins.code.find_innermost_frame()
         origin = self._origins.capture_origin(frame and format_frame_location(frame))
@@ -158,8 +159,12 @@ def _find_repeated_request(
 ) -> HttpRequest | None:
     """Return the earlier HTTP request that ``request`` repeats, or None.
 
-    ``first`` has the requests from the first attempt to process the record. ``current`` has those
-    from the current attempt.
+    ``request`` was sent while a record was being reprocessed. ``first`` has the requests from
+    the first attempt to process that record. ``current`` has those of this attempt so far.
+
+    Requests are matched by idempotency key, or by URL if ``request`` has no key. Without such
+    a match, they are matched by position: the second request of this attempt repeats the
+    second request of the first attempt.
     """
     key = _get_idempotency_key(request)
     for earlier in first.requests:  # concurrent requests may be made in another order

@@ -40,8 +40,9 @@ class HttpStub:
     """Patches HTTP client libraries, so that a local function responds to their requests.
 
     Args:
-        connect: Returns the function that responds to one request. It is called directly from the
-            requesting code, so it can inspect that code's stack.
+        connect: Called when the application makes a request. It returns the function that
+            responds to that request. ``connect`` runs on the call stack of the requesting code,
+            so it can find out which code made the request.
     """
 
     def __init__(self, connect: Callable[[], Responder]) -> None:

@@ -208,9 +208,11 @@ def _strftime_with_patched_clock(
 def _patch_module_functions(
     module: ModuleType, functions: Mapping[str, Callable[..., object]]
 ) -> None:
-    """Replace built-in functions of a module with wrappers.
+    """Replace built-in functions of a module with the wrappers in ``functions``.
 
-    Like a built-in function, a wrapper does not become a bound method when it is stored in a class.
+    User code may store such a function as a class attribute. A built-in function does not
+    receive ``self`` there, but a Python function would. So each wrapper is made a
+    ``staticmethod``.
     """
     for name, function in functions.items():
         setattr(module, name, staticmethod(update_wrapper(function, getattr(module, name))))

@@ -60,9 +60,11 @@ class AppModuleIsolator:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, _: ModuleType | None = None, /
     ) -> ModuleSpec | None:
-        """Record the name of a module that is being imported, and let Python import it normally.
+        """Note the name of a module that Python is about to import.
 
-        For a library that must be patched, instead return a spec that applies the patch.
+        The names are used later to find the application's modules in `sys.modules`. The method
+        normally returns None, so that the import continues as usual. For a library that must be
+        patched, it returns a spec that applies the patch, and does not note the name.
         """
         if name in self._patches and (
             spec := find_import_spec_with_patch(name, path, self._patches[name])

@@ -116,7 +116,11 @@ def build_blocked_operation_finding(operation: str, origin: OperationOrigin) -> 
 
 
 def build_input_error(error: ConfigError, file: str) -> ConfigError:
-    """Adapt an error about an input line for ``onceflow simulate``, and add the file name."""
+    """Reword an error about a line of an input file, for use by ``onceflow simulate``.
+
+    The original message may say that the preceding lines were processed. The new message says
+    that nothing was simulated, and names the file.
+    """
     text = str(error).replace("The preceding lines were processed", "Nothing was simulated")
     return ConfigError(text if file in text else f"{file}: {text}")
 

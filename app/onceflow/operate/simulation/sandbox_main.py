@@ -64,10 +64,13 @@ for _name in ("onceflow.engine.adapter.app", *os.environ.get(PRELOAD_VARIABLE, "
 
 
 class _SandboxMonitor:
-    """Installs the sandbox, and reports a blocked operation as a mistake in the application.
+    """Installs the sandbox that keeps a simulated application away from real services.
+
+    If the application attempts a forbidden operation, such as creating its own Kafka client,
+    the operation raises `PermissionError`. The first such attempt is reported as a finding.
 
     Attributes:
-        scheduler: The simulation's scheduler. It is aborted at the first blocked operation.
+        scheduler: The simulation's scheduler, which is aborted when an operation is blocked.
     """
 
     def __init__(self, request: SandboxTaskRequest, outcome: SandboxTaskOutcome) -> None:
@@ -109,7 +112,10 @@ class _SandboxMonitor:
         raise PermissionError(finding.summary)
 
     def _block_kafka_clients(self) -> None:
-        """Make the application's own Kafka clients fail as soon as they are created."""
+        """Make the application's code fail as soon as it creates a confluent-kafka client.
+
+        onceflow's own code can still create clients.
+        """
         # The kernel would block the connections anyway. But librdkafka connects on background
         # threads, so the finding could not name the application's line.
         code, refuse = self.origins.code, self._block_operation
@@ -131,9 +137,10 @@ class _SandboxMonitor:
 
 
 async def _getaddrinfo(self: object, host: Any, port: Any, **options: Any) -> list[Any]:
-    """Resolve a host name in the calling thread, instead of in a thread pool.
+    """Resolve a host name in the calling thread, instead of in asyncio's thread pool.
 
-    The sandbox can then find the calling line of the application on the stack.
+    The sandbox inspects the call stack to find the line of the application that made a
+    network call. That line would not be on the stack of a pool thread.
     """
     del self
     return socket.getaddrinfo(host, port, **options)

@@ -96,8 +96,9 @@ class SimulationWorkload(Struct):
 class Run(Struct, tag=True):
     """A task for the sandboxed process: simulate the application once.
 
-    A run can test whether results depend on variables, the clock or random numbers. ``cause`` then
-    says which of the three, and ``suspects`` names the variables or calls whose values are altered.
+    Some runs look for nondeterminism: they alter certain values, to see whether the results change.
+    ``cause`` says what is altered: variables, clock reads or random numbers. ``suspects`` names the
+    individual variables or calls.
     """
 
     workload: SimulationWorkload
@@ -108,9 +109,10 @@ class Run(Struct, tag=True):
 
 
 class SandboxTaskRequest(Struct):
-    """A task for a sandboxed process.
+    """Asks a sandboxed process to inspect or run an application.
 
-    If the seccomp filter kills the process, the traceback is written to ``traceback_file``.
+    The sandbox's seccomp filter kills the process if it makes a forbidden system call. The
+    traceback of that call is then written to ``traceback_file``.
     """
 
     app_path: str

@@ -187,7 +187,8 @@ def run_simulation(
 def raise_if_task_failed(outcome: SandboxTaskOutcome) -> SandboxTaskOutcome:
     """Raise the error of a failed simulation task, or else return the task's outcome.
 
-    An error that the sandbox caused is not raised, because it is reported as a finding.
+    The error is not raised if the outcome has findings, because the report shows those
+    instead. For example, the sandbox may have blocked an operation of the application.
     """
     if outcome.error is not None and not outcome.findings:
         is_usage = outcome.exit_code == ConfigError.exit_code

@@ -195,9 +195,11 @@ class SimulationScenario:
         self._simulation.scheduler.abort(error)
 
     def _watch_variables(self) -> VariableChangeTracer:
-        """Snapshot the started application's variables, and return a tracer of their changes.
+        """Return a tracer that finds where the application changes its variables.
 
-        The tracer is active only in a run that tests whether the results depend on variables.
+        In a reference run (one worker, no faults), this method also takes a snapshot of the
+        started application's variables. The tracer is started only if that run tests whether the
+        results depend on variables. In all other runs, the tracer does nothing.
         """
         run, worker, code = self._run, self._simulation.workers[0], self._origins.code
         # Only a reference run (one worker, no faults) takes a snapshot.
@@ -326,7 +328,11 @@ class SimulationScenario:
 
 
 def split_into_steps(records: Sequence[InputRecord]) -> list[Sequence[InputRecord]]:
-    """Split the input into steps: groups of records that are appended together."""
+    """Split a simulation's input into steps: groups of records that are fed together.
+
+    The first `_SINGLE_STEPS` records each get their own step, so that even a tiny input takes
+    several commits. The remaining records are spread over at most `_BULK_STEPS` steps.
+    """
     rest = records[_SINGLE_STEPS:]
     size = max(1, -(-len(rest) // _BULK_STEPS))
     bulk = [rest[start : start + size] for start in range(0, len(rest), size)]

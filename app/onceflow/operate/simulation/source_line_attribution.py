@@ -52,13 +52,14 @@ class UserCodeDetector:
         return path.startswith(self._installed_app) or not path.startswith(self._libraries)
 
     def find_calling_frame(self, ignored: frozenset[str] = frozenset()) -> FrameType | None:
-        """Return the stack frame of the application code that made the current call.
+        """Return the innermost stack frame that belongs to the application's own code.
 
-        Return None if there is no such frame, or if the call came through a framework or an import.
+        The search goes outward from the current call. It returns None if it first meets a
+        framework or a module that is being imported, because the application did not make that
+        call itself. It also returns None if the stack has no application code.
 
         Args:
-            ignored: Packages to treat like frameworks. Their calls are not attributed to the
-                application.
+            ignored: Further packages to treat as frameworks.
         """
         for frame in iter_stack_frames():
             path = frame.f_code.co_filename
@@ -81,14 +82,15 @@ class UserCodeDetector:
 
 
 class OperationOriginTracker:
-    """Attributes the application's operations to a line of code, an agent and an input record.
+    """Finds the line of code, agent and input record behind an operation of the application.
 
     An operation is, for example, a clock read or an HTTP request.
 
     Attributes:
-        sources: Maps (topic, partition, offset) to the input file and line that the record came
-            from.
-        step: The number of the group of input records that the simulation fed last.
+        sources: Maps each input record, as (topic, partition, offset), to the file and line
+            that it was read from.
+        step: The number of the current step. The simulation feeds its input in groups of
+            records, called steps.
     """
 
     def __init__(self, code: UserCodeDetector) -> None:
@@ -97,7 +99,12 @@ class OperationOriginTracker:
         self.step = -1
 
     def capture_origin(self, line: str | None) -> OperationOrigin:
-        """Return an `OperationOrigin` for this line of code and the record being processed."""
+        """Return where an operation is happening: in which line, and for which input record.
+
+        ``line`` is the line of application code that performs the operation. The agent, the
+        record and its key are taken from the record being processed, if there is one. In a window
+        or timer callback, only the key is available.
+        """
         event = current_event()
         if event is None:
             return OperationOrigin(line, step=self.step)

@@ -51,9 +51,11 @@ class ChangelogRowAccessor:
     """Reads the changelog of a table or aggregate, and builds records to write to it.
 
     Fields:
-        forms: The functions that might convert the table's keys to input record keys, by name.
-        seen: A progress callback. It receives the number of records read and the number of offsets
-            left.
+        forms: The candidate functions, by name, that convert a table key to the key of the
+            input record that wrote the entry. A rescale tests them against the changelog to
+            find out how the table is partitioned.
+        seen: A progress callback. It receives the number of records read and the number of
+            offsets left.
     """
 
     table: str
@@ -68,10 +70,10 @@ class ChangelogRowAccessor:
         return self.shape.layout
 
     def collect_latest_values(self, runs: Sequence[RecordRun]) -> tuple[ChangedRows, ChangedRows]:
-        """Return the latest value of each key in these changelog records.
+        """Reduce changelog records to the latest value of each key; None for a deleted key.
 
-        The result is two dicts: first the partition's internal metadata rows, then the table
-        entries.
+        Return two dicts. The first has the metadata rows, which onceflow keeps in a partition for
+        its own use. The second has the table's entries.
         """
         rows: dict[bytes, bytes | None] = {}
         for run in runs:
@@ -87,7 +89,10 @@ class ChangelogRowAccessor:
         return metadata, rows
 
     def get_metadata_keys(self) -> frozenset[bytes]:
-        """Return the changelog keys of the metadata rows that each partition has."""
+        """Return the changelog keys under which each partition stores the table's metadata.
+
+        These rows hold settings such as the grace period. They are not table entries.
+        """
         keys = self.shape.metadata_keys
         is_windowed = self.layout is StoreKeyLayout.WINDOWED
         return frozenset(map(to_changelog_key, keys) if is_windowed else keys)

@@ -50,7 +50,11 @@ async def fetch_ttl_cutoffs_ms(
 async def _fetch_committed_watermarks_ms(
     runtime: EngineRuntime, partition_count: int
 ) -> dict[Partition, int]:
-    """Return the committed watermarks of the input topics that have this partition count."""
+    """Return the committed watermark of each input partition that could feed a table.
+
+    ``partition_count`` is the table's partition count. Only topics with the same count are
+    included.
+    """
     app_id, read_topics = str(runtime.app.conf.id), describe_topology(runtime).read_topics
     async with open_admin_clients(runtime.clients.config) as (admin, offsets):
         known = await admin.list_partitions()
@@ -77,9 +81,13 @@ def find_past_ttl_cutoffs_ms(
     checkpoints: Iterable[ReplayCheckpoint],
     timestamp_ms: int,
 ) -> dict[int, int]:
-    """Return, by partition, the TTL cutoff that applied to a table at ``timestamp_ms``.
+    """Return the TTL cutoff that each partition of a table had at the past time ``timestamp_ms``.
 
-    An entry had expired if it was last written at or before the cutoff.
+    An entry had expired if it was last written at or before the cutoff. With a wall-clock TTL,
+    the cutoff is ``timestamp_ms`` minus the TTL. With an event-time TTL, the cutoff is the
+    partition's watermark at that time, taken from ``checkpoints``, minus the TTL.
+
+    The result is keyed by partition number. It is empty if the table has no TTL.
     """
     if not isinstance(table, StoredTable) or (ttl_ms := table.kind.ttl_ms) is None:
         return {}

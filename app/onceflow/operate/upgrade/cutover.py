@@ -104,10 +104,11 @@ class CutoverOptions:
 
     Attributes:
         accept: Whether to proceed even if the checks find that results could be wrong.
-        now: Whether to switch without waiting for a window boundary that both versions share. The
-            standby's first windows may then overlap a period that was already emitted.
+        now: Whether to switch without waiting for a window boundary that both versions share.
+            The standby's first windows may then overlap a period that was already emitted.
         wait_s: How long to wait for the standby to start and to catch up.
-        with_calls: Whether an inactive version may call external services while it catches up.
+        with_calls: In a rollback, whether the standby's agents may call external services
+            while they catch up. The active version has already made those calls.
     """
 
     accept: bool = False
@@ -149,9 +150,10 @@ async def roll_back(runtime: EngineRuntime, options: CutoverOptions, report: Pri
 def is_cutover_needed(
     direction: CutoverDirection, active: VersionSnapshot, standby: VersionSnapshot
 ) -> bool:
-    """Return whether the requested version of a blue/green upgrade is still inactive.
+    """Return whether the version that should become active is still the standby.
 
-    ``direction`` requests either the new or the old version.
+    ``direction`` names that version: the new one in a blue/green upgrade, or the old one in
+    a rollback.
     """
     return active.descends_from(standby.name) == (direction is CutoverDirection.OLD)
 
@@ -235,7 +237,8 @@ class CutoverExecutor:
     async def cancel_interrupted(self) -> None:
         """Cancel a cutover that an earlier command left unfinished, if there is one.
 
-        Otherwise the active version would stay in the draining stage, in which it reads no input.
+        An interrupted cutover can leave the active version in the draining stage, in which it
+        reads no input. Cancelling the cutover makes that version read its input again.
         """
         active, standby = await self._versions.read_both_versions()
         await self._versions.check_can_take_over(active, standby)
@@ -278,10 +281,10 @@ class CutoverExecutor:
                 raise
 
     async def _fence_other_commands(self) -> Progress | None:
-        """Fence any other cutover command, and cancel its unfinished cutover.
+        """Fence any other cutover command, and cancel a cutover that it left unfinished.
 
-        Return the upgrade's progress, or None if the other command has already completed the
-        cutover.
+        Return the upgrade's progress. Return None if the standby is already active, because
+        another command has completed the cutover.
         """
         versions = self._versions
         active, standby = await versions.read_both_versions()
@@ -311,10 +314,11 @@ class CutoverExecutor:
         return await self._verify_roles_unchanged(*await self._versions.read_both_versions())
 
     async def _read_progress_while_paused(self, stability: OffsetReadConsistency) -> Progress:
-        """Read both versions' state while the output is paused, and return the upgrade's progress.
+        """Read the state of both versions during the cutover, and return the upgrade's progress.
 
-        ``stability`` says how to read the active version's committed offsets. The other version
-        takes over at these offsets.
+        The output is paused at this point. The standby will take over at the active version's
+        committed offsets. ``stability`` says whether the read of these offsets waits for open
+        transactions.
         """
         versions = self._versions
         # The output is paused, so read both versions concurrently to save time.
@@ -329,9 +333,11 @@ class CutoverExecutor:
     async def _verify_roles_unchanged(
         self, active: VersionSnapshot, standby: VersionSnapshot
     ) -> Progress:
-        """Return the upgrade's progress, or raise if another process changed the versions' roles.
+        """Check that the cutover can continue, and return the upgrade's progress.
 
-        A role is a version's part in the upgrade, such as active or shadow mode.
+        Each application version has a role, such as active or shadow mode. Another command
+        or a worker may change the roles while this command runs. This method then raises
+        `OnceflowError`. It also checks that ``standby`` can still take over from ``active``.
         """
         versions = self._versions
         if {active.role.number, standby.role.number} != {self._role_number}:
@@ -381,10 +387,12 @@ class CutoverExecutor:
         check_no_blockers(progress.active.name, risks.blockers)
 
     async def _wait_for_catch_up(self, *, is_final: bool) -> Progress:
-        """Wait until the upgrade's inactive version has caught up with the active one.
+        """Wait until the upgrade's inactive version has caught up with the active version.
 
-        With ``is_final``, also wait for a window boundary that both versions share, unless
-        ``--now`` was given.
+        The two versions may use different windows. The inactive version's first window could
+        then cover a period for which the active version has already emitted results. With
+        ``is_final``, also wait until the window boundaries of both versions coincide, which
+        avoids this overlap. The option ``--now`` accepts the overlap instead.
         """
         stall_detector = _WatermarkStallDetector()
         while True:
@@ -450,10 +458,11 @@ class CutoverExecutor:
                 return progress, [*causes, *unacked]
 
     async def _pause_output_and_switch_roles(self) -> bool:
-        """Pause the active version's output, and make the standby active.
+        """Pause the active version's output, make the standby active, and return True.
 
-        If the versions' windows would overlap, resume the output and return False. The caller must
-        then try again.
+        The active version may close another window just before it pauses. The standby's first
+        window could then overlap a period that was already emitted. In that case, resume the
+        output and return False, so that the caller tries again. ``--now`` accepts the overlap.
         """
         self._paused_at_s = env.monotonic()
         await self._assign_roles(UpgradeStage.DRAINING, UpgradeStage.SHADOW)
@@ -475,7 +484,8 @@ class CutoverExecutor:
     async def _wait_until_stopped(self) -> Progress:
         """Wait until the active version and the standby have stopped at the same input offsets.
 
-        Their internal topics must also be drained. Return the upgrade's progress.
+        Both versions must also have processed all records in their internal topics. Return the
+        upgrade's progress at that point.
         """
         while True:
             progress = await self._read_progress_while_paused(OffsetReadConsistency.LATEST)
@@ -503,9 +513,14 @@ class CutoverExecutor:
             await asyncio.sleep(env.limit("cutover_poll_ms", _PAUSED_POLL_MS) / 1000)
 
     async def _build_handover_records(self, progress: Progress) -> dict[str, list[MetadataRecord]]:
-        """Return the metadata records that a blue/green cutover writes when it swaps the roles.
+        """Return the metadata records to write when the active version and the standby swap roles.
 
-        The result is keyed by each version's application id.
+        The result maps each version's application id to its records:
+
+        - The version that becomes inactive gets a record of its deactivation. It also gets the end
+          offsets of the other version's carried changelogs, from which a rollback copies the tables
+          back.
+        - The version that becomes active inherits the records of manual edits to carried tables.
         """
         admin, period = self._versions.runtime.clients.admin, self._role_number + 1
         plan = progress.standby.plan or StandbyPlan()
@@ -543,10 +558,11 @@ def _describe_unacked_workers(version: VersionSnapshot) -> Iterator[str]:
 def _clip_ranges_to_end_offsets(
     targets: Mapping[tuple[str, Partition], int], ranges: list[BacklogRange]
 ) -> list[BacklogRange]:
-    """Shorten each range of unprocessed offsets, so that it ends no later than its target.
+    """Cut off each backlog range at the end offset that ``targets`` has for it.
 
-    ``targets`` has the end offsets from an earlier check, so records that arrived since are left
-    out.
+    ``targets`` holds the end offsets from when the cutover began to wait for the backlog, keyed
+    by (subject, partition). Records that arrived since then do not prolong the wait. A range
+    without a target becomes empty.
     """
     return [
         each._replace(end=min(each.end, targets.get((each.subject, each.partition), 0)))
@@ -567,9 +583,11 @@ def _describe_unfinished_workers(progress: Progress) -> list[str]:
 
 
 def _describe_changing_versions(before: Progress, after: Progress) -> list[str]:
-    """Describe each version that is still changing although the cutover has stopped it.
+    """Return a message for each application version that is still changing.
 
-    ``before`` and ``after`` are two snapshots of the blue/green upgrade.
+    A cutover pauses the versions, and then takes two snapshots, ``before`` and ``after``. A
+    version is still changing if its offsets, partition owners or plan differ between them.
+    The standby is checked only in the stage READY.
     """
     pairs = [(before.active, after.active)]
     if after.standby.role.stage is UpgradeStage.READY:
@@ -589,7 +607,10 @@ def _describe_error(error: OnceflowError) -> str:
 
 
 class _WatermarkStallDetector:
-    """Detects a stalled watermark during a blue/green cutover: no more windows are closing."""
+    """Detects that no more windows are closing during a blue/green cutover.
+
+    This means that the watermark has stalled.
+    """
 
     def __init__(self) -> None:
         self._closed: Mapping[str, WindowClosingProgress] = {}

@@ -38,7 +38,8 @@ class VersionPairOffsets(NamedTuple):
 def find_shared_topics(active: VersionSnapshot, standby: VersionSnapshot) -> set[str]:
     """Return the input topics that both versions of a blue/green upgrade read.
 
-    Only in these topics does ``standby`` continue from the offsets of ``active`` after a cutover.
+    After a cutover, ``standby`` reads these topics from the offsets at which ``active`` stopped.
+    No other topic's offsets are carried over.
     """
     plan = standby.plan or StandbyPlan()
     planned = plan.skipped.union(*(table.inputs for table in plan.tables.values()))
@@ -113,8 +114,11 @@ class BacklogRange(NamedTuple):
     ``end`` is exclusive.
 
     Attributes:
-        subject: For a changelog that is being copied, the table's name. For an internal topic, the
-            name of the application version that reads it. Otherwise "".
+        subject: A name whose meaning depends on ``work``:
+
+            - To copy a table: the table's name.
+            - To drain an internal topic: the application version that reads the topic.
+            - Otherwise: "".
     """
 
     work: BacklogKind
@@ -127,8 +131,9 @@ class BacklogRange(NamedTuple):
 class CutoverBacklogReader:
     """Finds the records that the active or standby version must process before a cutover.
 
-    Offsets alone cannot show that a backlog is empty, because transaction markers and aborted
-    records have offsets too. The reader therefore fetches the first record of each offset range.
+    A range of unprocessed offsets does not always contain records, because transaction markers
+    and aborted records take offsets too. To find out whether a range is really empty, the
+    reader tries to fetch its first committed record.
     """
 
     def __init__(self, versions: VersionPairReader) -> None:
@@ -184,9 +189,14 @@ class CutoverBacklogReader:
         return ranges
 
     async def drop_empty_ranges(self, ranges: Iterable[BacklogRange]) -> list[BacklogRange]:
-        """Return the offset ranges, without those that are proven to have no committed record.
+        """Return the backlog without the offset ranges that have nothing to process.
 
-        A range that overlaps an open transaction is kept.
+        A range may hold only transaction markers and aborted records. Such a range is dropped
+        once a read has shown that it has no committed record. A range that overlaps an open
+        transaction is kept, because that transaction may still commit.
+
+        ``SKIP`` and ``BEGIN_COPY`` ranges are not read: their work is needed even without
+        records.
         """
         ranges = [each for each in ranges if each.start < each.end and each not in self._empty]
         # These are settled by an exact offset or a metadata record, whether or not there are

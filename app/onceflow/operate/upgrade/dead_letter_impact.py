@@ -1,6 +1,10 @@
-"""Finds the dead-letter records that matter for a reset or a blue/green upgrade.
+"""Finds the dead-letter records that affect a reset or a blue/green upgrade.
 
-In an upgrade, they can affect the cutover and the removal of a version.
+- A reset may process a failed record again. If the record was also replayed from the DLQ, it
+  would be processed twice.
+- If the standby version failed on a record, its state lacks that record at the cutover.
+- When a version is removed, the list of its failed records must be kept. A later version
+  that rebuilds a table from the input has to skip those records.
 """
 
 from __future__ import annotations
@@ -76,10 +80,13 @@ async def _read_redrive_receipts(
 
 
 async def count_shadow_failures(runtime: EngineRuntime, standby: str) -> int:
-    """Count the records that an upgrade's inactive version (``standby``) failed to process.
+    """Count the records that are missing from a standby's state because they failed.
 
-    Its state lacks these records. A record that was replayed from the DLQ counts until ``standby``
-    has processed the copy.
+    ``standby`` is the inactive version in a blue/green upgrade. The failed records are read
+    from its DLQ.
+
+    Replaying a record from the DLQ writes a copy of the record. The record still counts as
+    missing until ``standby`` has processed that copy.
     """
     failures = await DeadLetterReader(runtime.clients, standby).read_new_dead_letters()
     if not failures:
@@ -111,9 +118,11 @@ async def count_shadow_failures(runtime: EngineRuntime, standby: str) -> int:
 async def _count_unprocessed_records(
     runtime: EngineRuntime, version: str, records: Collection[tuple[Partition, int]]
 ) -> int:
-    """Return how many of these records an application version has not yet committed.
+    """Return how many of ``records`` the application ``version`` has yet to process.
 
-    First wait up to `_REPAIR_S_MAX` for the count to reach zero.
+    Each record is given as (partition, offset). It counts as processed once the version's
+    committed offset is past it. The version gets up to `_REPAIR_S_MAX` seconds to process
+    all the records before the remaining ones are counted.
     """
     if not records:
         return 0
@@ -132,11 +141,12 @@ async def _count_unprocessed_records(
 async def add_version_effects_to_reset_plan(
     runtime: EngineRuntime, plan: ResetPlan, state: StoppedAppState
 ) -> tuple[ResetPlan, list[tuple[Partition, int]]]:
-    """Add a reset's effects on dead-letter records and other app versions to its plan.
+    """Complete a reset plan with its effects on dead letters and on other app versions.
 
     Returns:
-        The extended plan, and the (partition, offset) of each failed record that was replayed from
-        the DLQ. A reset could process these records twice.
+        The completed plan, and the original (partition, offset) of each failed record that
+        has been replayed from the DLQ. After the reset, the app could process such a record
+        twice: once as the original, and once as the replayed copy.
     """
     own, family = plan.app_id, await read_version_family(runtime)
     metadata, is_standby = family.notes[own], family.get_role(own).stage in SHADOW_STAGES
@@ -170,10 +180,13 @@ async def add_version_effects_to_reset_plan(
 def _build_lineage_reset_records(
     metadata: MetadataRecords, tables: TableResetMode
 ) -> Iterator[tuple[bytes, bytes | None]]:
-    """Yield tombstones for the blue/green upgrade metadata that a reset makes obsolete.
+    """Yield tombstones for the metadata records that a reset makes obsolete.
 
-    If the reset empties the tables of the upgrade's inactive version, also yield a metadata record
-    that notes this reset.
+    - Every reset deletes the offsets at which the application first began to read its input.
+    - A reset that empties the tables also deletes the records of manual table edits.
+    - If those tables belong to the standby version of a blue/green upgrade, the standby's
+      plan and progress are deleted too. In this case, the function also yields one record
+      that is not a tombstone. That record increments the standby's reset count.
     """
     outdated = [*iter_first_offset_keys(metadata)]
     if tables is TableResetMode.EMPTIED:

@@ -91,11 +91,11 @@ class UpgradeFinishOptions:
     """The options of ``upgrade finish``, which removes unused application versions.
 
     Attributes:
-        abandon: Whether to remove the standbys that were never active. By default, the formerly
-            active versions are removed.
-        accept: Whether to proceed even if dead-letter records were not replayed, or a sink cannot
-            be checked.
-        only: The application id of the only version to remove. "" sets no such limit.
+        abandon: If False, remove the old versions, which were active before a cutover. If
+            True, remove the new versions (standbys) that have never been active.
+        accept: Whether to proceed even if dead-letter records were not replayed, or a sink
+            cannot be checked.
+        only: If not empty, remove only the version with this application id.
     """
 
     abandon: bool = False
@@ -328,9 +328,13 @@ def _find_topics_with_id_prefix(version: str, topics: Collection[str]) -> set[st
 async def _count_unreplayed_dead_letters(
     runtime: EngineRuntime, family: AppVersionFamily, version: str
 ) -> int:
-    """Count the records in an application version's DLQ that were never replayed.
+    """Count the dead letters of an application version that still need to be replayed.
 
-    A record does not count if a reset reprocesses it, or if it failed in shadow mode.
+    These dead letters are not counted:
+
+    - those that were already replayed from the DLQ;
+    - those whose original record is processed again because of an application reset;
+    - those that failed in shadow mode.
     """
     dlq, routing = (
         await open_dlq_of_version(runtime, family, version),

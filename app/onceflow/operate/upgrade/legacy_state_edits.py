@@ -1,13 +1,13 @@
-"""Finds manual table edits that earlier onceflow releases made without recording them.
+"""Finds manual table edits that were made with earlier onceflow releases.
 
-In the changelog, such an edit looks like any other write. But it can be recognized by its
-timestamp, because it was made while all workers were stopped.
+Those releases did not record such edits, and in the changelog an edit looks like any other
+write. Only its timestamp sets it apart, because it was made while all workers were stopped.
 
-The topic in which the application backs up its offsets shows when the workers were stopped. This
-approach has two limitations:
+This module finds these downtimes in the offset backup topic. It can miss a downtime in two
+cases:
 
-- Compaction can remove this information once it is four hours old.
-- The topic does not show a downtime that began because a worker was killed.
+- The records that show the downtime are over four hours old, and have been compacted away.
+- The downtime began because a worker was killed.
 """
 
 from __future__ import annotations
@@ -52,9 +52,12 @@ class AppDowntime(NamedTuple):
 def find_downtimes(clients: KafkaClients, app_id: str) -> list[AppDowntime]:
     """Return the periods in which all workers of an application were stopped.
 
-    They are used to find manual table edits, which earlier onceflow releases did not record. So
-    only the time under those releases is covered. Periods with a reset or a rescale are left out.
-    This call does blocking I/O.
+    Earlier onceflow releases did not record manual table edits. Such an edit can still be
+    recognized, because its changelog record was written while no worker was running.
+
+    Only the time during which the application ran on those releases is covered. A period with
+    a reset or a rescale is left out, because these commands write to changelogs too. This
+    call does blocking I/O.
     """
     found, held, since_ms = list[AppDowntime](), set[bytes](), None
     for key, metadata, at_ms in _read_backed_up_markers(clients, app_id):
@@ -94,10 +97,11 @@ def _read_backed_up_markers(clients: KafkaClients, app_id: str) -> Iterator[tupl
 def find_corrections_during(
     downtimes: Sequence[AppDowntime], run: RecordRun
 ) -> Iterator[StateCorrection]:
-    """Yield a manual table edit for each changelog record written during a downtime.
+    """Yield the manual table edits among the changelog records in ``run``.
 
-    All workers were stopped then, so no worker wrote the record. The changelog must belong to a
-    non-windowed table.
+    A downtime is a period in which all workers were stopped. No worker can have written a
+    record with a timestamp in such a period, so that record is a manual edit. The changelog
+    must belong to a non-windowed table.
     """
     times_ms = run.kafka_timestamps
     for from_ms, until_ms in downtimes:

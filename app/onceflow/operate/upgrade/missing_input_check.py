@@ -1,9 +1,14 @@
 """Finds deleted input that a blue/green upgrade needs in order to rebuild a table.
 
-The upgrade's inactive version (the standby) rebuilds the table. Retention and DeleteRecords remove
-the beginning of a partition. Compaction removes records from the middle. A removed record does not
-matter in three cases: the active version never read it, the standby read it before the removal, or
-its windows are closed.
+The upgrade's inactive version (the standby) rebuilds a table by reading the input topics again.
+Kafka may have removed some of that input. Retention and DeleteRecords remove the beginning of a
+partition, and compaction removes records from the middle.
+
+A removed record does not matter in any of these cases:
+
+- The active version never read the record either.
+- The standby read the record before it was removed.
+- All windows that contain the record are closed.
 """
 
 from __future__ import annotations
@@ -38,7 +43,10 @@ _UNBOUNDED: Final = frozenset({"table", "set", "timers", "wall-clock timers", "v
 
 
 def has_windows(table: StandbyTablePlan) -> bool:
-    """Return whether each entry of a table depends only on a limited period of event time."""
+    """Return whether a table is windowed, so that an input record matters only for a while.
+
+    In other tables, any past input record can still affect an entry.
+    """
     return table.definition.traits["kind"] not in _UNBOUNDED
 
 
@@ -77,7 +85,9 @@ class RebuildInputChecker:
     ) -> None:
         """Fetch the input topics' log start offsets, and find out which topics are compacted.
 
-        No records are read while a cutover has paused the output (``is_paused``).
+        A topic with ``cleanup.policy=compact`` may not have lost any records yet, so this
+        method reads it to look for gaps in the offsets. While a cutover has paused the output
+        (``is_paused``), it skips that read and assumes that records were removed.
         """
         self._active, self._standby, admin = active, standby, self._clients.admin
         partitions = sorted(each for each in active.committed if each.topic in topics)
@@ -107,9 +117,11 @@ class RebuildInputChecker:
         return False
 
     def describe_deleted_input(self, table: StandbyTablePlan) -> str:
-        """Describe the input that Kafka deleted before it could be read to rebuild ``table``.
+        """Describe the input of ``table`` that Kafka deleted before the standby could read it.
 
-        The upgrade's inactive version rebuilds the table. Return "" if no such records exist.
+        The standby is the inactive version in a blue/green upgrade. To rebuild ``table``, it needs
+        the records that the active version has read. Return "" if none of the unread records were
+        deleted.
         """
         active, standby = self._active.offsets, self._standby.offsets
         ranges = {
@@ -128,16 +140,19 @@ class RebuildInputChecker:
         *,
         is_paused: bool,
     ) -> str:
-        """Describe the input records that are missing for rebuilding one table.
+        """Describe the input that the standby lacks for rebuilding a table, or return "".
 
-        In a blue/green upgrade, the inactive version (the standby) rebuilds the table. Return "" if
-        no records are missing.
+        In a blue/green upgrade, the standby version rebuilds the table from the input topics. It
+        may miss records that the active version has read, for example because of retention or
+        compaction. For a windowed table, unread offsets are ignored if they affect no open window.
 
         Args:
             table: The standby's plan for filling the table.
-            closed: The watermarks that the standby has reported for the table.
-            comparison: Compares this table with the active version's table; may be None.
-            is_paused: Whether a cutover has paused the output. If so, this method reads no records.
+            closed: The watermarks up to which the standby has closed the table's windows.
+            comparison: Holds the table's contents in both versions, which show the earliest
+                window. May be None.
+            is_paused: Whether a cutover has paused the output. If so, this method reads no
+                records.
         """
         causes: list[str] = []
         ranges = self._find_unread_ranges(table)
@@ -162,7 +177,11 @@ class RebuildInputChecker:
         return ", and ".join(causes)
 
     def _find_unread_ranges(self, table: StandbyTablePlan) -> dict[Partition, range]:
-        """Return the input offsets that an upgrade's active version read, but the other missed."""
+        """Return the offsets of a table's input that the standby version has never read.
+
+        Only offsets that contributed to the active version's table are included. Each partition's
+        range ends no later than the offset at which the standby began to read.
+        """
         active, manifest = self._active, self._active.manifest
         source = None if manifest is None else manifest.tables.get(table.source)
         # A carried table also contains the input of earlier versions.
@@ -191,10 +210,13 @@ class RebuildInputChecker:
         closed: WindowClosingProgress | None,
         comparison: RebuiltTableComparator | None,
     ) -> bool:
-        """Return whether all open windows of a rebuilt table begin after its missing input.
+        """Return whether none of a rebuilt table's open windows needs the missing input.
 
-        ``ranges`` has the offsets of the missing input. ``closed`` has the watermarks of the
-        version that rebuilds the table. This call does blocking I/O.
+        That is the case if all open windows begin after the missing records. Return False if this
+        cannot be established yet.
+
+        ``ranges`` holds the offsets of the missing records. ``closed`` holds the watermarks of
+        the standby version, which rebuilds the table. This call does blocking I/O.
         """
         if not self._first_times_ms.keys() >= ranges.keys():
             return False
@@ -214,7 +236,12 @@ class RebuildInputChecker:
         return max(self._first_times_ms[each] for each in ranges) + margin_ms < start_ms
 
     async def _fetch_timestamps_after_gaps(self, ranges: Mapping[Partition, range]) -> None:
-        """Fetch and cache the timestamp of the first record after each range of missing input."""
+        """Fetch and cache the timestamp of the first record after each gap in the input.
+
+        ``ranges`` has each partition's gap: the offsets that the standby version could not
+        read. The timestamps show how recent the missing records may be, and so whether they
+        could belong to a window that is still open.
+        """
         clients = self._clients
         positions = {
             partition: max(unread.stop, self._log_starts[partition])

@@ -107,18 +107,21 @@ class RebuiltTableReport(NamedTuple):
 
 @dataclass(eq=False)
 class _RebuiltTableCheckState:
-    """A table that a blue/green upgrade rebuilds from the input, and the results of checking it.
+    """The check results for one table that is rebuilt in a blue/green upgrade.
 
-    The inactive version (the standby) rebuilds the table.
+    The standby version computes such a table from the input topics, instead of copying it
+    from the active version.
 
     Attributes:
-        comparison: Compares the table with the active version's table. None if the active version
-            has no comparable table.
+        comparison: Compares the table with the active version's table. None if the active
+            version has no comparable table.
         outcome: The result of the last comparison. None if the standby was too far behind.
-        missing: Describes the input that the table needs, but the standby has not read.
-        corrections: The store keys of the entries that were edited manually in the active version,
-            but not in the standby.
-        unrecorded: The manual edits that earlier onceflow releases made without recording them.
+        missing: A description of the input that the table needs but that the standby has not
+            read, or "".
+        corrections: The store keys of the entries that were edited manually in the active
+            version, but not in the standby.
+        unrecorded: The manual edits that were made with earlier onceflow releases, which
+            kept no record of such edits.
     """
 
     name: str
@@ -131,9 +134,11 @@ class _RebuiltTableCheckState:
     unrecorded: list[StateCorrection] = field(default_factory=list[StateCorrection])
 
     def apply_run(self, run: RecordRun, downtimes: Sequence[AppDowntime]) -> None:
-        """Pass changelog records to this table's comparison, and note manual edits.
+        """Pass changelog records to this table's comparison, and detect manual edits among them.
 
-        Records of other tables are ignored.
+        A record in the active version's changelog counts as a manual edit if it was written
+        during one of the ``downtimes``, when all workers were stopped. Edits are detected only in
+        plain tables. Records of other tables' changelogs are ignored.
         """
         if self.comparison is not None and run.topic in self.comparison.changelogs:
             self.comparison.apply_run(run)
@@ -147,7 +152,12 @@ class _RebuiltTableCheckState:
 
     @property
     def may_close_more_entries(self) -> bool:
-        """Whether an upgrade's inactive version may lag the active one in closing windows."""
+        """Whether the standby may still have windows to close or timers to fire in this table.
+
+        This refers to the windows and timers that the active version has already handled. Their
+        callbacks can change any table of the standby, so a difference between the two versions
+        may be temporary.
+        """
         definition = self.plan.definition
         # An outer join emits its unmatched records through timers, which are not compared.
         is_outer_join = bool(definition.owner) and definition.traits["kind"] == "timers"
@@ -280,7 +290,9 @@ class RebuiltTableChecker:
     async def _compare_while_running(self) -> None:
         """Compare the rebuilt tables with the active version's tables, without pausing output.
 
-        Entries that change while the two versions catch up with each other are skipped.
+        The two versions keep running, so they are rarely at the same offsets. This method
+        therefore waits for each version to catch up with the other. Entries that change during
+        the wait are not compared.
         """
         for table in self._tables:
             table.outcome, table.examples = None, []
@@ -420,10 +432,16 @@ class RebuiltTableChecker:
             )
 
     def _must_equal_predecessor(self, table: _RebuiltTableCheckState) -> bool:
-        """Return whether a cutover requires a rebuilt table to equal the active version's table.
+        """Return whether a rebuilt table must equal the active version's table for a cutover.
 
-        The new code may change a table on purpose. So equality is required only if a difference
-        could have another cause, such as missing input.
+        A difference is normally allowed, because the new code may compute other values on
+        purpose. Equality is required if the rebuild itself could have caused a difference:
+
+        - Some of the table's input is missing.
+        - The table depends on the order of its input.
+        - The table holds the user's timers, or has an ``on_expire`` callback.
+
+        Equality is never required if the standby was active before, as in a rollback.
         """
         has_cause = (
             bool(table.missing)
@@ -434,7 +452,14 @@ class RebuiltTableChecker:
         return has_cause and not self._was_standby_active_before
 
     def _depends_on_input_order(self, table: _RebuiltTableCheckState) -> bool:
-        """Return whether a rebuilt table may differ because inputs were interleaved differently."""
+        """Return whether the order of input records could explain a rebuilt table's differences.
+
+        Kafka does not order records across topics. If a table is computed from several topics, the
+        two versions may therefore have processed the same records in a different order.
+
+        The result is False if the table's definition has changed, because differences are then
+        expected. It is also False for tables that onceflow itself maintains, such as join buffers.
+        """
         plan, closed = table.plan, self._get_reported_watermarks(table)
         # An earlier release publishes no definitions, but its reports show the window step.
         steps_ms = {each.windows.step_ms for each in closed if each is not None}
@@ -492,7 +517,9 @@ class RebuiltTableChecker:
     ) -> Iterator[tuple[str, bool]]:
         """Yield the reasons why a rebuilt table could give wrong results after a cutover.
 
-        Each reason comes with a flag, which is True if the table is known to be affected.
+        Each item is ``(reason, is_certain)``. ``is_certain`` is True if the table is known to be
+        affected. ``is_paused`` says whether the cutover has stopped both versions at the same
+        offsets.
         """
         active, outcome, differences = self._active.name, table.outcome, table.differences
         remedy = _describe_remedy(table.plan)
@@ -544,9 +571,10 @@ class RebuiltTableChecker:
             yield f"{text} Alternatively, carry {_CARRY_ADVICE}" if can_carry else text, is_certain
 
     def _describe_unmatched_callbacks(self, table: _RebuiltTableCheckState) -> str:
-        """Describe the timers or ``on_expire`` calls that are pending in only one app version.
+        """Describe the timers or ``on_expire`` calls that a cutover would lose or repeat.
 
-        After a cutover, these callbacks would be lost or fire twice. Return "" if there are none.
+        A callback is lost if it is pending only in the active version. It fires twice if it is
+        pending only in the standby version. Return "" if there are no such callbacks.
         """
         lost = [each for each in table.differences if each.standby is None]
         repeated = [each for each in table.differences if each.active is None]
@@ -590,10 +618,12 @@ def _compute_ttl_cutoffs_ms(
     now_ms: int,
     number: int,
 ) -> tuple[int | None, int | None]:
-    """Return the TTL cutoff of partition ``number`` in both versions of a blue/green upgrade.
+    """Return the TTL cutoffs of partition ``number``, as ``(active, standby)``.
 
-    An entry has expired if it was last written at or before the cutoff. The result, ``ttls`` and
-    the watermarks are all pairs, with the active version first.
+    An entry has expired if it was last written at or before the cutoff. A cutoff is None if
+    the table has no TTL in that version, or if the TTL needs a watermark that is unknown.
+
+    ``ttls`` and the result of ``get_watermarks_ms`` are ``(active, standby)`` pairs too.
     """
 
     def compute_cutoff_ms(ttl: TtlDefinition | None, watermark_ms: int | None) -> int | None:
@@ -611,10 +641,14 @@ def _compute_due_times_ms(
     least_ms: int | None,
     number: int,
 ) -> tuple[int | None, int | None]:
-    """Return the time up to which windows are closed, or timers due, in partition ``number``.
+    """Return the times up to which windows are closed, or timers due, in one partition.
 
-    The result has one time per version of the blue/green upgrade: ``(active, standby)``.
-    ``least_ms`` is a lower limit for the watermark.
+    ``number`` is the partition. ``active`` and ``standby`` are the progress reports of the
+    two versions in a blue/green upgrade. The result is ``(active time, standby time)``, or
+    ``(None, None)`` if no watermark is known.
+
+    Both times are derived from the watermark that the active version reported. That report
+    may be out of date, so ``least_ms`` is used instead if it is later.
     """
     active, standby = active or standby, standby or active
     if active is None or standby is None:

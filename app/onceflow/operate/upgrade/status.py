@@ -44,13 +44,14 @@ class Progress(NamedTuple):
     Tables are identified by their names in the standby.
 
     Attributes:
-        inputs: The two versions' committed offsets in each input partition that they both read.
+        inputs: The two versions' committed offsets in each input partition that both read.
         only_active, only_standby: The windowed tables and timers that exist only in the active
             version, or only in the standby.
-        overlap_ms: Maps each rebuilt table to the length of the period that would be emitted twice:
-            by the active version, and in the standby's first window.
-        cut_sessions: The rebuilt tables whose session windows close earlier in the standby than in
-            the active version.
+        overlap_ms: If a rebuilt table's window size has changed, the standby's first window
+            may overlap windows that the active version has already emitted. This maps each
+            such table to the length of the overlap.
+        cut_sessions: The rebuilt tables whose session windows close earlier in the standby
+            than in the active version. A cutover could lose some of their sessions.
     """
 
     active: VersionSnapshot
@@ -115,7 +116,12 @@ def compute_upgrade_progress(
 
 
 def describe_window_overlap(progress: Progress) -> str:
-    """Explain why a blue/green cutover waits for a window boundary that both versions share."""
+    """Return the status message for a cutover that waits because windows would overlap.
+
+    If a blue/green upgrade changes the window size, a new window may cover a period that the
+    old version has already emitted. The cutover then waits for a window boundary that both
+    versions share.
+    """
     return (
         f"windows of {', '.join(progress.overlap_ms)} would overlap a period that "
         f"{progress.active.name} has already emitted, until the window boundaries of both versions "
@@ -138,7 +144,11 @@ class CutoverRisks(NamedTuple):
 
 
 def find_static_cutover_blockers(progress: Progress) -> Iterator[str]:
-    """Yield the reasons that block a cutover and can be found without reading any table."""
+    """Yield a message for each obstacle to a cutover that metadata alone reveals.
+
+    No table is read. An example is an agent that is paused in the active version, but would
+    start running in the standby.
+    """
     active, standby = progress.active.name, progress.standby.name
     if not progress.is_rollback:  # The old version has always lacked the new version's tables.
         yield from _describe_possible_renames(progress)
@@ -243,9 +253,10 @@ class CutoverRiskChecker:
         return risks
 
     async def _count_shadow_failures(self, standby: str) -> int:
-        """Count the records that the upgrade's inactive version (``standby``) failed to process.
+        """Count the records that failed in the standby version of a blue/green upgrade.
 
-        A count of zero is cached until that version's dead-letter topic grows.
+        Counting reads the standby's dead-letter topic. If the count is zero, the topic is not
+        read again until it grows.
         """
         admin = self._runtime.clients.admin
         topics = await admin.describe_topics([dead_letter_topic_name(standby)])

@@ -87,14 +87,16 @@ _DECODE_ERRORS: Final = (DeserializationError, TaskCorrupted, ValueError, TypeEr
 def select_row_decoder(
     table: StandbyTablePlan, declared: Iterable[RowDecoder]
 ) -> RowDecoder | None:
-    """Return the row decoder for comparing a table between the versions of a blue/green upgrade.
+    """Return a row decoder for comparing a table in the two versions of a blue/green upgrade.
 
-    Return None if the table's rows cannot be compared.
+    Most kinds of table can be decoded from their definition in the upgrade plan. The other
+    kinds need a decoder from the application's code. Return None if no decoder fits, in which
+    case the table cannot be compared.
 
     Args:
-        table: The inactive version's plan for filling the table.
-        declared: The candidate decoders from the imported application. Each belongs to a table that
-            has this table's name in either version.
+        table: The standby version's plan for filling the table.
+        declared: The decoders that the imported application has for this table. They are
+            looked up under both the old and the new name, in case the table was renamed.
     """
     kind = table.definition.traits.get("kind", "")
     if (interval := get_join_interval(table)) is not None:
@@ -116,20 +118,22 @@ def is_user_timer_table(table: StandbyTablePlan) -> bool:
 
 
 def get_window_lookback_ms(table: StandbyTablePlan) -> int:
-    """Return how far into the past a read of this table needs entries, or 0.
+    """Return how much history a read of this table needs, in milliseconds.
 
-    For a sliding window, this is the window size. See `WindowType.lookback_ms`. The value comes
-    from the table definition that was published for a blue/green upgrade.
+    A read of a sliding window needs the entries of one window size. For a table that needs
+    no history, the result is 0. This is the same value as `WindowType.lookback_ms`, but
+    taken from the table definition that was published for a blue/green upgrade.
     """
     window_type = WINDOW_TYPES.get(table.definition.traits["kind"])
     return 0 if window_type is None else get_table_duration_ms(table, window_type.lookback_trait)
 
 
 def get_table_duration_ms(table: StandbyTablePlan, trait: str) -> int:
-    """Return a duration from a table's definition, or 0 if the table has no such duration.
+    """Return a duration, such as the window size, from a table's definition.
 
-    ``trait`` names the duration, for example ``"window size"``. The definition is the one that was
-    published for a blue/green upgrade.
+    Each version of a blue/green upgrade publishes its table definitions as named *traits*.
+    ``trait`` is such a name, for example ``"window size"``. Return 0 if the table has no such
+    trait.
     """
     return int(table.definition.traits.get(trait, "0").removesuffix(" ms"))
 
@@ -144,10 +148,10 @@ def get_join_interval(table: StandbyTablePlan) -> JoinInterval | None:
 
 
 class RowLocation(NamedTuple):
-    """The partition number and the store key of a table row.
+    """Identifies a row when two tables are compared: (partition number, store key).
 
-    It identifies the row when two tables are compared. If their partition counts differ, the number
-    is always 0.
+    If the two tables have different partition counts, the same key can be in different
+    partitions. The partition number is then always 0, so that rows are matched by key alone.
     """
 
     number: int
@@ -158,8 +162,8 @@ class VersionEntryDifference(NamedTuple):
     """A table entry whose value differs between an upgrade's active version and its standby.
 
     ``active`` and ``standby`` are the two values. A value is None if that version lacks the entry.
-    For a timer, each value is a pair: a window that starts at the timer's due time, and the timer's
-    value.
+    In a timer table, each value is a pair ``(window, timer value)``. The start of the window is the
+    timer's due time.
     """
 
     key: EntryKey
@@ -168,14 +172,17 @@ class VersionEntryDifference(NamedTuple):
 
 
 class RebuildComparisonResult(NamedTuple):
-    """The result of comparing a rebuilt table with the active version's, in a blue/green upgrade.
+    """The result of comparing a rebuilt table with the same table in the active version.
+
+    In a blue/green upgrade, the standby version rebuilds the table from the input.
 
     Attributes:
         compared: The number of entries that were compared.
         differences: The entries that differ, in no particular order.
-        unsettled: The number of rows that were skipped because they changed during the comparison.
-        has_due: Whether the rebuilt table still has windows or timers that the active version has
-            already closed.
+        unsettled: The number of rows that were skipped because they changed during the
+            comparison.
+        has_due: Whether the rebuilt table has yet to close windows or fire timers that the
+            active version has already closed or fired.
     """
 
     compared: int
@@ -230,9 +237,10 @@ class RebuiltTableComparator:
         """
 
     def apply_run(self, run: RecordRun) -> None:
-        """Update the in-memory copy of a table with records from its changelog.
+        """Apply changelog records to the in-memory copy of the active or the standby table.
 
-        Records of the two changelogs may be applied concurrently.
+        The topic of ``run`` determines which copy is updated. A call for one copy may run
+        concurrently with a call for the other copy.
         """
         number = run.number if self._is_copartitioned else 0
         rows = (self._active if run.topic == self.changelogs[0] else self._standby)[number]
@@ -261,24 +269,27 @@ class RebuiltTableComparator:
                 written[run.topic].update(RowLocation(number, store_key) for store_key in changed)
 
     def ignore_further_writes(self, *, is_active: bool) -> None:
-        """Make the next comparison skip every row that one version writes after this call.
+        """Make the next comparison skip every row that the given version writes from now on.
 
-        ``is_active`` selects the active version if True, and the standby if False.
+        While the two versions run at different offsets, such a row may differ without being
+        wrong. ``is_active`` selects the active version if True, and the standby if False.
         """
         self._changing[self.changelogs[0 if is_active else 1]] = set()
 
     def compare(
         self, closed_ms: Callable[[int], tuple[int | None, int | None]], *, is_paused: bool
     ) -> RebuildComparisonResult | None:
-        """Compare the unexpired entries of the standby's and the active version's table.
+        """Compare the standby's table with the active version's, ignoring expired entries.
 
         Return None if the rows cannot be decoded. This call blocks.
 
         Args:
-            closed_ms: Returns a partition's expiry cutoffs as (active version, standby). A cutoff
-                of None means that nothing has expired.
-            is_paused: Whether the cutover has stopped both versions at the same input. If not,
-                recently written rows are skipped.
+            closed_ms: A function from a partition number to the times up to which entries have
+                expired, as (time in the active version, time in the standby). A time is None if
+                nothing has expired.
+            is_paused: Whether the cutover has paused both versions at the same input offsets.
+                If False, the comparison skips the rows that were written after
+                `ignore_further_writes`.
         """
         changing = set[RowLocation]().union(*(() if is_paused else self._changing.values()))
         self._changing = {}
@@ -326,7 +337,10 @@ class RebuiltTableComparator:
     def _get_open_entries(
         self, rows: dict[bytes, bytes], store_keys: Collection[bytes], closed_ms: int | None
     ) -> tuple[dict[EntryKey, Any], int]:
-        """Return the entries that have not expired by ``closed_ms``, and how many have."""
+        """Decode the rows at ``store_keys``, and return (unexpired entries, expired count).
+
+        ``closed_ms`` is the event time up to which entries have expired, or None if unknown.
+        """
         stored = {key: rows[key] for key in store_keys if key in rows}
         if self._has_simple_rows and self._decoder.layout is StoreKeyLayout.PLAIN:
             live = [each for each in stored.items() if not is_row_expired(each[1], 0, closed_ms)]
@@ -406,7 +420,10 @@ def _diff_entries(
 
 
 def _are_values_equivalent(one: Any, other: Any) -> bool:
-    """Return whether two values are equal, ignoring differences in their serialization."""
+    """Return whether two table values are equal, even if they are serialized differently.
+
+    For example, the order of JSON fields does not matter, and ``1`` equals ``1.0``.
+    """
     if isinstance(one, bytes) and isinstance(other, bytes):
         if one == other or not (one.startswith(_DIGEST_PREFIX) or other.startswith(_DIGEST_PREFIX)):
             return one == other or canonicalize_row(one) == canonicalize_row(other)
@@ -427,9 +444,13 @@ def _compute_digest(value: bytes) -> bytes:
 
 
 def _shorten_value(row: bytes) -> bytes:
-    """Return a compact stand-in for a large table value, to save memory.
+    """Return a short replacement for a large table value, to save memory in a comparison.
 
-    The stand-in has the value's digest, its first bytes, and its write time if the table has a TTL.
+    The replacement consists of:
+
+    - a digest of the value, by which it is compared;
+    - the first bytes of the value, to show as an example;
+    - the entry's write time, if the table has a TTL.
     """
     value = strip_write_time(row)
     excerpt = value.lstrip()[: _EXAMPLE_BYTES + 1]

@@ -59,12 +59,13 @@ class VersionSnapshot(NamedTuple):
 
     Attributes:
         name: The version's application id.
-        begun: The version's predecessor, output topics and renamed tables.
-        reports: Maps each worker instance's id to that worker's latest report on the upgrade.
+        begun: The description that the version's workers publish: which version it replaces,
+            which topics it sends to, and which tables and agents it has renamed.
+        reports: The latest upgrade progress report of each worker, by worker instance id.
         committed: The version's committed offsets. Partitions without an offset are omitted.
         notes: The metadata records in the version's offset backup topic.
-        assigned: The partitions that were assigned to the version's workers at any time since the
-            command started.
+        assigned: The partitions that were assigned to the version's workers at any time since
+            the CLI command started.
         members: The number of workers in the version's consumer group.
     """
 
@@ -180,7 +181,8 @@ class _VersionStateReader:
     async def read_snapshot(self, stability: OffsetReadConsistency) -> VersionSnapshot:
         """Read the current state of this application version from Kafka.
 
-        The committed offsets in the result are at least as recent as the workers' reports.
+        The workers' upgrade progress reports are read first, and the committed offsets afterwards.
+        So the offsets in the result are at least as recent as the reports.
         """
         admin = self._clients.admin
         group = await self._clients.factories.describe_group(admin, self._name)
@@ -275,10 +277,11 @@ class VersionPairReader:
         return await self.read_version(self.active), standby
 
     async def check_can_take_over(self, active: VersionSnapshot, standby: VersionSnapshot) -> None:
-        """Check that a cutover to ``standby`` would leave exactly one active version.
+        """Check that ``standby`` may take over, so that exactly one version is active afterwards.
 
         Raises:
-            ConfigError: a third version is involved, or the upgrade was finished.
+            ConfigError: the two versions are no longer an active version and its standby. For
+                example, a cutover to a third version has begun, or the upgrade was finished.
         """
         for version in (active, standby):
             check_not_retired(standby.name, version.notes)
@@ -338,10 +341,12 @@ async def open_version_pair(
 ) -> VersionPairReader:
     """Return a reader for the two versions of this application's blue/green upgrade.
 
-    A new version that has never run gets up to ``wait_s`` to start its workers.
+    This application may be a new version whose workers have never run. In that case, wait up to
+    ``wait_s`` for them to start, and pass a message about the wait to ``report``.
 
     Raises:
-        ConfigError: The application has no other version.
+        ConfigError: The application is not part of an upgrade, or the other version no longer
+            exists.
     """
     own, predecessor = str(runtime.app.conf.id), runtime.context.settings.predecessor
     metadata, until_s = await fetch_version_metadata(runtime, own), env.monotonic() + wait_s
@@ -380,7 +385,8 @@ async def open_version_pair(
 def _have_version_workers_started(metadata: MetadataRecords) -> bool:
     """Return whether an application version's workers have started and own partitions.
 
-    The inactive version of a blue/green upgrade must also have published how it fills its tables.
+    The standby version of a blue/green upgrade counts as started only once it has also
+    published its `StandbyPlan`, which says how it fills its tables.
     """
     is_planning = (
         find_role(metadata).stage in SHADOW_STAGES

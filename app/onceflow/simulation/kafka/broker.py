@@ -193,7 +193,8 @@ class Broker:
     ) -> None:
         """Add consumer offsets to a transaction (TxnOffsetCommit).
 
-        Group membership is validated only if the client identifies itself as a member.
+        If ``metadata`` identifies a member of the consumer group, that membership is validated.
+        An anonymous request skips this check.
         """
         stored = self.offsets[metadata.group_id]
         self.transactions.verify_write(transactional_id, producer, stored)

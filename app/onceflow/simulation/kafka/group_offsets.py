@@ -47,7 +47,11 @@ class GroupOffsets:
         self._stable_reads: list[tuple[Sequence[Partition], ReplyHandle[Offsets]]] = []
 
     def get_decided_offsets(self) -> Offsets:
-        """Return the group's committed offsets, including those that clients cannot see yet."""
+        """Return the group's committed offsets, including those that clients cannot see yet.
+
+        A transaction's offsets count as committed once the coordinator accepts the commit.
+        Clients see them only after the transaction marker has been written.
+        """
         return {partition: write.committed for partition, write in self._decided.items()}
 
     def commit_offsets(self, offsets: Mapping[Partition, OffsetAndMetadata]) -> None:
@@ -64,7 +68,10 @@ class GroupOffsets:
         self._pending.setdefault(producer_id, {}).update(writes)
 
     def mark_pending_offsets_committed(self, producer_id: int) -> Offsets:
-        """Record that a producer's pending offsets are committed, and return them."""
+        """Move a producer's offsets from *pending* to *decided*, and return them.
+
+        Clients cannot see the offsets until `apply_control_record` is called.
+        """
         writes = self._pending.get(producer_id, {})
         _merge_offset_commit_records(self._decided, writes)
         return {partition: write.committed for partition, write in writes.items()}

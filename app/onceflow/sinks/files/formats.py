@@ -138,7 +138,10 @@ def locate_buffer_file_sections(footer: BufferFileFooter) -> Iterator[BufferFile
 
 
 def read_section(path: Path, location: BufferFileSectionLocation) -> bytes:
-    """Read the serialized rows of one output directory from a buffer file."""
+    """Read one section of a buffer file, and verify its checksum.
+
+    A section holds the serialized rows that are destined for one output directory.
+    """
     section = location.section
     with path.open("rb") as file:
         file.seek(location.start_bytes)

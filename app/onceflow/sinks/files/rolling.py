@@ -1,8 +1,8 @@
 """Writes committed rows from hidden buffer files to the output files that readers see.
 
-One such operation is called a *roll*. A buffer file, also called a *segment*, holds the rows of one
-transaction. It is named after the worker instance (incarnation) and the number of the commit
-(commit epoch).
+The file sink first keeps the rows of each transaction in a buffer file, also called a
+*segment*. The file is named after the worker instance (incarnation) and the number of the
+commit (commit epoch). A *roll* turns a group of buffer files into output files.
 
 ::
 
@@ -13,22 +13,25 @@ transaction. It is named after the worker instance (incarnation) and the number 
 
 A roll needs no locks. It has these steps:
 
-1. Move the buffer files into the roll's directory. The ``rename`` is atomic, so only one roll gets
-   each file.
-2. Write the output files, and then the manifest. Until the manifest exists, readers see nothing,
-   and the roll can be redone.
+1. Move the buffer files into the roll's directory. The ``rename`` is atomic, so only one roll
+   gets each file.
+2. Write the output files, and then the manifest. Until the manifest exists, readers see
+   nothing, and the roll can be redone.
 3. Move each output file to its final place. This ``rename`` cannot happen twice.
 4. Delete the buffer files that the manifest lists, and then the manifest.
 
-A worker keeps updating the modification time of its roll's directory. If the updates stop, another
-worker takes over the roll by renaming the directory. If the first worker resumes later, it finds
-nothing under the old name. However, a move from step 1 may still complete late, for example on an
-unresponsive file server. That buffer file is not in the manifest, so it is moved back to
-``waiting``.
+A worker may die or hang during a roll. To show that it is alive, it keeps updating the
+modification time of the roll's directory. If the updates stop, another worker takes over the
+roll by renaming the directory. If the first worker resumes later, it finds nothing under the
+old name.
 
-An output file's name starts with the sink's name, which is unique within the directory. The
-incarnation and commit epoch of the file's first rows follow. The incarnation cannot come first,
-because it may begin with an underscore. Readers skip files whose names begin with an underscore.
+One of the first worker's moves from step 1 may still complete after the takeover, for example
+on an unresponsive file server. The manifest does not list that buffer file, so the file is
+moved back to ``waiting``.
+
+An output file's name starts with the sink's name, which is unique within the directory. Next
+come the incarnation and commit epoch of the file's first rows. The incarnation cannot come
+first: it may begin with an underscore, and readers skip files whose names begin with one.
 """
 
 from __future__ import annotations
@@ -79,7 +82,11 @@ class _NewOutputFile(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _OutputFileManifest(msgspec.Struct, frozen=True):
-    """Lists a set of new output files, and the buffer files that they were written from."""
+    """Lists the finished output files of a roll, and the buffer files that they replace.
+
+    With this list, another worker can complete an interrupted roll: it publishes ``files``,
+    and then deletes the buffer files in ``segments``.
+    """
 
     segments: list[str]
     files: list[_NewOutputFile]
@@ -136,10 +143,12 @@ class FileRoller:
         create_directory_durably(self._rolling)
 
     def adopt_rows_of_worker_instance(self, incarnation: Incarnation) -> None:
-        """Make this worker responsible for the buffered rows of the instance ``incarnation``.
+        """Make this worker responsible for the buffered rows of a worker instance.
 
-        This worker will write those rows to output files. The rows of a fenced worker instance are
-        taken over automatically, without this call.
+        This worker will write those rows to output files. The sink calls this method with the
+        instance that a sink transaction belongs to, which is normally this worker itself.
+
+        The rows of a fenced worker instance are taken over automatically, without this call.
         """
         # Without the lock: a roll may take seconds, and a prepare must not wait for it.
         self._own_incarnations |= {incarnation}
@@ -170,7 +179,10 @@ class FileRoller:
             self._write_buffer_files_to_output(aged)
 
     def write_own_rows_to_files(self) -> None:
-        """Write all of this worker's buffered rows to output files, regardless of the limits."""
+        """Write all of this worker's buffered rows to output files now.
+
+        This does not wait until the rows reach a limit on their count, size or age.
+        """
         with self._lock:
             self._resume_interrupted_output_files()
             self._write_buffer_files_to_output(
@@ -178,7 +190,11 @@ class FileRoller:
             )
 
     def write_rows_on_shutdown(self, now_s: float) -> None:
-        """Write this worker's buffered rows, and other workers' overdue rows, to output files."""
+        """Write this worker's buffered rows to output files before it shuts down.
+
+        Rows that other workers have buffered are written too, if they have reached the age
+        limit. Those workers may have died, and this worker may be the last one running.
+        """
         with self._lock:
             self._resume_interrupted_output_files()
             segments = _list_buffer_files(self._waiting)
@@ -209,9 +225,10 @@ class FileRoller:
             self._finish_output_files(self._rolling / name)
 
     def _select_own_buffer_files(self, segments: set[str]) -> set[str]:
-        """Return the buffer files in ``segments`` that this worker created or has taken over.
+        """Return the buffer files in ``segments`` that this worker is responsible for.
 
-        This call also takes over the files of fenced worker instances.
+        A worker is responsible for the files that it created. This call also makes it responsible
+        for the files of any fenced worker instance that appears in ``segments``.
         """
         ended = {
             _parse_buffer_file_name_or_raise(name).incarnation for name in segments

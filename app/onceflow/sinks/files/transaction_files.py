@@ -32,10 +32,10 @@ When a worker dies, another worker finishes its transactions, and must see the s
 user declares the directory as ``shared`` or ``local``, and a file in the directory records this
 choice. A local directory is bound to the first host that uses it.
 
-A worker cannot detect on its own whether other hosts see the same directory. So the directory has
-an id (``identity``), which the workers compare. Suppose that a worker takes over from a worker with
-a different directory. It would find neither the old worker's transaction nor its marker file, and
-would stop before it processes anything.
+A worker cannot detect on its own whether other hosts see the same directory. A wrong ``shared``
+declaration shows only when a worker takes over from a worker with a different directory. The new
+worker then finds neither the old worker's transaction nor its marker file, and stops before it
+processes anything.
 """
 
 from __future__ import annotations
@@ -149,10 +149,12 @@ def read_host_identity() -> str:
 
 
 def verify_sink_directory(directory: Path, location: Location, host: str) -> SinkDirectoryInfo:
-    """Check that this host may use a sink's directory, and return the directory's info.
+    """Check that this host may use a file sink's directory, and return its stored info.
 
-    The first call stores ``location`` and ``host`` in the directory. A local directory may later be
-    declared shared, but not the reverse.
+    ``location`` declares whether the directory is local to one host or shared by all hosts.
+    The first call stores ``location`` and ``host`` in the directory. From then on, only that
+    host may use the directory as a local one. A local directory may later be declared shared,
+    but not the reverse.
     """
     hidden = directory / ".onceflow"
     try:
@@ -217,9 +219,10 @@ def _probe_file_system(hidden: Path) -> None:
 
 
 def _load_or_create_directory_info(path: Path, ours: SinkDirectoryInfo) -> SinkDirectoryInfo:
-    """Read the description of a sink's directory from the file ``path``.
+    """Read the file ``path``, which describes a sink's directory. Create it if it is missing.
 
-    If the file does not exist, first create it from ``ours``.
+    ``ours`` is the description to write into a new file. If several workers try to create the
+    file, the first succeeds, and all of them return its description.
     """
     temporary = path.with_name(f".{path.name}.{ours.identity}")
     replace_durably(temporary, msgspec.json.encode(ours))
@@ -306,7 +309,11 @@ class PreparedTransactionFiles:
             ) from error
 
     def commit_branch(self, branch: BranchId) -> FinishOutcome:
-        """Commit a prepared transaction durably, so that its rows will go to output files."""
+        """Durably commit a prepared transaction.
+
+        The transaction's buffer file moves to the directory ``waiting``. Its rows are written to
+        the output files later.
+        """
         committed = self.waiting / f"{branch.incarnation}.{branch.commit_epoch}"
         for path in self._iter_prepared_file_paths(branch):
             if (self._read_marker_epoch(branch.incarnation) or 0) < branch.commit_epoch:
@@ -404,10 +411,11 @@ class PreparedTransactionFiles:
                 continue  # branches are left in it
 
     def _iter_prepared_file_paths(self, branch: BranchId) -> Iterator[Path]:
-        """Yield the path of a prepared transaction's file, looking it up again each time.
+        """Yield the current path of a prepared transaction's file, once per attempt to use it.
 
-        Another process may move the file at any time, so the caller may need several attempts. The
-        iteration ends when the file no longer exists.
+        Another process may move the file at any time. If the file is no longer at the yielded
+        path, the caller continues the loop to get the new path. The iteration ends if the file no
+        longer exists anywhere.
         """
         name = str(branch.commit_epoch)
         for _ in range(FILES_MOVES_MAX):

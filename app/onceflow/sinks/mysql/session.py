@@ -280,9 +280,10 @@ class MySQLSession(SqlSession[MySQLError]):
                 return  # it was lost already
 
     def acquire_named_lock(self, lock: str) -> None:
-        """Acquire a named lock on this connection.
+        """Acquire a named lock (``GET_LOCK``) for this connection.
 
-        If another connection holds the lock, that connection is killed.
+        A connection that this worker has lost may still be open on the server, and hold the lock.
+        So any other connection that holds the lock is killed.
         """
         while not self.holds_lock(lock):
             [(taken,)] = self.execute(f"SELECT GET_LOCK('{lock}', 0)")

@@ -272,8 +272,9 @@ class MySQL(Participant):
     def _build_marker_update(self, branch: BranchId) -> str:
         """Return the SQL statement that records ``branch`` as the worker's last commit.
 
-        The statement stores the transaction's number (its epoch). It never lowers the stored
-        number, and has no effect for a fenced worker.
+        Each worker instance has a marker row in the database. The statement sets that row's
+        ``commit_epoch`` to the number of the transaction ``branch``. The row stays unchanged if
+        it already has a higher number, or if the worker has been fenced.
         """
         scope, _, markers = self._require_open()
         passes = "standing = 'active' AND commit_epoch < VALUES(commit_epoch)"
@@ -357,8 +358,9 @@ class MySQL(Participant):
     ) -> _T:
         """Call ``attempt``, and retry it after a lost connection until the timeout expires.
 
-        ``incarnation`` identifies a worker instance. If that instance's connection blocks the call,
-        kill the connection and retry.
+        Pass ``incarnation`` if the call acts on the transaction or marker row of one worker
+        instance. That instance may still be connected to MySQL, and its connection can block
+        the call. This method then kills the blocking connection and retries.
         """
 
         def should_retry(error: MySQLError) -> bool:

@@ -258,8 +258,13 @@ class MySQLTableValidator:
     def _check_upsert_key(self, names: set[str], auto_increment: set[str]) -> set[str]:
         """Check that the table's unique indexes allow upserts on the sink's key.
 
-        ``names`` holds the table's column names. Return the auto-increment columns outside the key;
-        rows must not set these. Return an empty set if the sink has no key.
+        Args:
+            names: The names of all the table's columns.
+            auto_increment: The names of its auto-increment columns.
+
+        Returns:
+            The columns that rows must not set: the auto-increment columns that are not part of
+            the key. The set is empty if the sink has no key.
         """
         if not self._key:
             return set()

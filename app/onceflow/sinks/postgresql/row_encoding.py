@@ -80,7 +80,11 @@ class RowEncodingPlan:
         return 8 * len(values) + sum([len(values[index]) for index in self.string_indexes])
 
     def convert_values(self, values: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Return a copy of a row with only immutable values that ``str()`` can format."""
+        """Return a copy of a row in which the values listed in ``conversions`` have become text.
+
+        The row is formatted only later, just before the commit. Every value in the copy is
+        immutable, so it cannot change in the meantime, and ``str()`` can format it.
+        """
         changed = list(values)
         for index, convert in self.conversions:
             changed[index] = convert(changed[index])
@@ -283,7 +287,11 @@ def _get_text_row_plan(
 
 
 def arrow_to_text_rows(columns: tuple[str, ...], table: ArrowTable) -> list[ShapedRow]:
-    """Convert an Arrow table to rows of strings, each paired with its encoding plan."""
+    """Convert an Arrow table to a list with one ``(plan, texts)`` pair per row.
+
+    ``texts`` holds the row's values as strings, with None for NULL. ``plan`` is the
+    `RowEncodingPlan` that describes how to format them.
+    """
     return [
         build_text_row(columns, texts, is_delete=False)
         for texts in bulk_load_encoding.table_to_text_rows(table)
@@ -335,9 +343,10 @@ def format_array_literal(kind: ColumnTypeCategory, values: Sequence[Any]) -> str
 
 @dataclass(slots=True, eq=False)
 class StatementBatch:
-    """A batch of rows that one SQL statement can write, plus one DELETE for any deletions.
+    """Rows of one transaction that are written to PostgreSQL together.
 
-    All rows in the batch belong to the same transaction.
+    One SQL statement writes the rows. If the batch also has deletions, they take one additional
+    DELETE statement.
     """
 
     columns: tuple[str, ...]
@@ -360,17 +369,20 @@ class StatementBatch:
     """
 
     def find_yielded_value_for_row(self, row: int) -> int:
-        """Return the index of the yielded value that a row came from.
+        """Return which of the agents' yielded values contained the row at index ``row``.
 
-        ``row`` is the 0-based position of the row in this batch.
+        An agent passes rows to the sink by yielding them, and one yielded value can hold several
+        rows. ``row`` counts from 0 within this batch. The result is the value's position in the
+        whole transaction.
         """
         return self.yields[bisect_right(self.starts, row) - 1]
 
 
 def split_into_statements(yields: Sequence[EncodedRows]) -> list[StatementBatch]:
-    """Group the rows of one transaction into batches of rows with the same columns.
+    """Split one transaction's rows into batches of consecutive rows with the same columns.
 
-    Writing the batches in order has the same result as writing the rows one by one.
+    Each batch needs one SQL statement, plus one DELETE if it includes deletions. Writing the
+    batches in order has the same result as writing the rows one by one.
     """
     batches: list[StatementBatch] = []
     batch: StatementBatch | None = None

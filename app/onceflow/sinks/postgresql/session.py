@@ -142,9 +142,13 @@ def parse_dsn(dsn: str) -> dict[str, Any]:
 
 
 def _get_default_sslmode(params: dict[str, Any]) -> dict[str, str]:
-    """Return ``sslmode=verify-ca`` if a CA certificate is configured and no mode was chosen.
+    """Return the default ``sslmode`` for a connection, as a dict of connection parameters.
 
-    In its default mode, libpq would reconnect without TLS if the server failed verification.
+    In libpq's default mode, a client reconnects without TLS if the server fails verification.
+    That would defeat a configured CA file. So if there is such a file, the default becomes
+    ``verify-ca``. Otherwise the dict is empty.
+
+    A mode that the user has chosen takes precedence.
     """
     known = {each.keyword.decode(): each for each in pq.Conninfo.get_defaults()}
     ca_file = params.get("sslrootcert") or (known["sslrootcert"].val or b"").decode()

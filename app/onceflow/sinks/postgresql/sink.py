@@ -286,10 +286,13 @@ class PostgreSQL(Participant):
             self._session.execute(statement)
 
     def _advance_marker_row(self, branch: BranchId) -> None:
-        """Record ``branch`` as the worker's last commit, within the open transaction.
+        """Store the epoch of ``branch`` in the worker instance's marker row.
 
-        This stores the transaction's number (its epoch). Raise `Superseded` if the same or a higher
-        number is already stored, or if the worker is fenced.
+        The update is part of the open database transaction. So once that transaction commits, the
+        row proves the commit.
+
+        Roll back and raise `Superseded` if the instance is fenced, or if the row already holds
+        the same or a higher epoch.
         """
         scope = self._require_open()[0]
         changed = self._session.execute_update(
@@ -346,10 +349,11 @@ class PostgreSQL(Participant):
         return MarkerRow(CommitEpoch(found[0][0]), Standing(found[0][1])) if found else None
 
     def _should_retry_busy_transaction(self, gid: str, error: psycopg.Error) -> bool:
-        """Return whether ``error`` means that another session is using the prepared transaction.
+        """Return whether to retry a commit or rollback, because the prepared transaction is busy.
 
-        If half of the caller's time limit has passed, also terminate that session. Its client is
-        probably gone.
+        A prepared transaction is busy while another session is working on it. If it is still busy
+        after half of the time limit (``FINISH_S_MAX``), that session's client is probably gone.
+        This method then also terminates that session.
         """
         if not isinstance(error, pg_errors.ObjectNotInPrerequisiteState):
             return False

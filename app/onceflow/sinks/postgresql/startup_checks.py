@@ -1,7 +1,7 @@
 """Checks the server and the table of a PostgreSQL sink before any record is processed.
 
-The checks find problems that only an operator can fix. Such a problem would later make a prepare
-fail. The error messages explain the fix.
+The checks look for problems that would later make a transaction fail in its prepare phase,
+and that only an operator can fix. The error messages explain the fix.
 
 This module also creates the marker table, which records each worker instance's last commit.
 """
@@ -163,10 +163,12 @@ def validate_sink_table(
 ) -> tuple[list[PostgreSQLColumn], str]:
     """Check that the server and the table are suitable for a sink.
 
-    If ``create_table`` is given, a missing table is created first.
+    If the table is missing and ``create_table`` is given, the table is created first.
+    ``create_table`` maps column names to SQL types.
 
     Returns:
-        The columns that rows may have, and the name of the table's schema.
+        The columns that the sink may write, and the name of the PostgreSQL schema that
+        contains the table.
     """
     _check_server_version_and_role(session)
     if create_table is not None:

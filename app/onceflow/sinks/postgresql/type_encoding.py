@@ -97,7 +97,12 @@ def format_date_string(value: Any) -> str:
 
 
 def format_time_string(value: Any) -> str:
-    """Format a string for a ``time`` column, which stores no zone."""
+    """Prepare a string value for a ``time`` column, which has no date and no time zone.
+
+    PostgreSQL would silently drop a date or a zone. So a string with a date raises
+    `SerializationError`. A string with a zone gets a second zone, which makes PostgreSQL
+    reject it.
+    """
     text = format_zoned_time_string(value)
     return text if _TIME.fullmatch(text) else _append_suffix_to_prevent_truncation(text, " UTC")
 
@@ -117,11 +122,14 @@ def format_naive_time(value: Any) -> str:
 
 
 def _append_suffix_to_prevent_truncation(text: str, suffix: str) -> str:
-    """Append ``suffix`` to a date or time string, so that PostgreSQL cannot drop part of it.
+    """Append ``suffix``, so that PostgreSQL rejects a string that it would otherwise truncate.
 
-    For example, a ``timestamp`` column silently drops the zone of ``2024-05-01 10:00 CET``. With a
-    second zone appended, PostgreSQL rejects the string instead. ``suffix`` is a time zone or a time
-    of day.
+    PostgreSQL silently drops the parts of a date or time that a column cannot store. For
+    example, a ``timestamp`` column drops the zone of ``2024-05-01 10:00 CET``. Appending
+    ``" UTC"`` gives that string two zones, so PostgreSQL rejects it. A string without a zone
+    stays valid.
+
+    ``suffix`` is the part that the column cannot store: a time zone, or a time of day.
     """
     return text if text.strip().lower() in _SPECIAL_TIME_WORDS else text + suffix
 
@@ -359,15 +367,18 @@ A converter also applies to subclasses of its type. The first converter that mat
 
 
 def can_format_with_str(kind: ColumnTypeCategory, python: type) -> bool:
-    """Return whether ``str()`` can format this Python type for a column of this kind.
+    """Return whether ``str(value)`` gives valid text for a column of this kind.
 
-    The type must match exactly; subclasses do not count.
+    ``python`` is the value's type. A subclass of a supported type does not count as supported.
     """
     return python in _STR_FORMATTED_TYPES.get(kind, ())
 
 
 def find_text_converter(kind: ColumnTypeCategory, python: type) -> Callable[[Any], str] | None:
-    """Return the converter for a Python type, or None if the column does not accept it."""
+    """Return the function that formats values of the type ``python`` as PostgreSQL text.
+
+    Return None if a column of the category ``kind`` does not accept that type.
+    """
     if may_convert_to_builtin_scalar(python):
         return partial(_format_as_builtin_scalar, kind)
     if python is bool and kind is not ColumnTypeCategory.JSON:

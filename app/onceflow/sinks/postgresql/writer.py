@@ -205,10 +205,14 @@ class TableWriter:
         )
 
     def _upsert(self, columns: Sequence[str], literals: list[str], delete_flags: list[str]) -> None:
-        """Upsert the last row of each key, unless that row is a deletion.
+        """Upsert a batch of rows with one statement.
 
-        ``literals`` has one array literal per column. ``delete_flags`` is empty or has one flag per
-        row.
+        If several rows have the same key, only the last one counts. If that row is a deletion,
+        this method writes nothing for the key.
+
+        ``literals`` holds one PostgreSQL array literal per column, with that column's value for
+        every row. ``delete_flags`` says for each row whether it is a deletion, and may be empty if
+        no row is.
         """
         names = ", ".join(map(_quote_for_query, columns))
         key = ", ".join(map(_quote_for_query, self._key))
@@ -260,7 +264,8 @@ class TableWriter:
 class RowDataError(Exception):
     """PostgreSQL rejected a write because of the data in its rows.
 
-    ``culprit`` is the index of the yielded value that caused the error, or None if it is unknown.
+    The rows come from the values that agents yielded to the sink. ``culprit`` is the index
+    of the rejected value among them, or None if it is unknown.
     """
 
     def __init__(self, error: psycopg.Error, culprit: int | None) -> None:
@@ -272,9 +277,11 @@ class RowDataError(Exception):
 def find_rejected_rows(
     writer: TableWriter, rows: Sequence[EncodedRows], session: PostgreSQLSession
 ) -> dict[int | None, psycopg.Error]:
-    """Find the values that PostgreSQL rejects, with trial writes that are rolled back.
+    """Find the yielded values that PostgreSQL rejects, with writes that are rolled back.
 
-    The result maps indexes in ``rows`` to errors. The search stops at the session's deadline.
+    ``rows`` has one item for each value that an agent yielded. The result maps the index of
+    each rejected item to its error. The search has a time limit, so the result may be
+    incomplete.
     """
 
     def try_write_rows(part: Sequence[EncodedRows]) -> psycopg.Error | None:

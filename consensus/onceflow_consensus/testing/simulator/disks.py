@@ -112,7 +112,10 @@ class AtomicWriteDisk:
 
 
 class SectorLevelSimulatedDisk:
-    """The real ``DurableLog`` on a simulated disk with sectors."""
+    """A simulated node's storage: the real ``DurableLog``, on top of a ``MemoryDisk``.
+
+    The disk is simulated sector by sector, so a crash can leave a write half finished.
+    """
 
     def __init__(self, device: MemoryDisk) -> None:
         self.device = device
@@ -159,8 +162,9 @@ class SectorLevelSimulatedDisk:
     def corrupt_random_byte(self, rng: Random) -> str:
         """Corrupt a random byte of acknowledged data, and return the byte's location.
 
-        The last batch and the empty space after it are never chosen. Damage there would look like
-        an interrupted write.
+        The byte is in a log segment or in the newest snapshot. It is never in or after a
+        segment's last batch of writes, because damage there could be mistaken for an interrupted
+        write.
         """
         device = self.device
         last_segment = list_segments(device)[-1]

@@ -132,7 +132,10 @@ class EngineInvariantChecker:
             node.forget_leader()
 
     def get_log_adoption_sources(self) -> set[PeerId]:
-        """Return the replicas whose log is being copied by a would-be Paxos leader."""
+        """Return the replicas from which Paxos proposers are currently fetching the log.
+
+        In the prepare phase, a proposer adopts the log of one acceptor before it can lead.
+        """
         states = [node.state for node in self._nodes.values() if isinstance(node, PaxosNode)]
         return {state.proposal.source for state in states if state.phase is ProposerPhase.PREPARE}
 

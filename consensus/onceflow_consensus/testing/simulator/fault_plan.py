@@ -132,7 +132,8 @@ class FaultScenario:
 def _adjust_setup_for_slow_disks(setup: SimulationSetup) -> SimulationSetup:
     """Adjust a setup so that network messages are faster than disk writes.
 
-    The adjusted setup also limits each message to one log entry.
+    The leader can then change while disks are still writing the previous leader's entries. The
+    adjusted setup also limits each message to one log entry.
     """
     return replace(
         setup,

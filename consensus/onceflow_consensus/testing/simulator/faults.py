@@ -83,10 +83,10 @@ def _maybe_request_read(world: SimulatedCluster, replica: SimulatedReplica) -> N
 def _request_reads_around_network_fault(
     world: SimulatedCluster, replica: SimulatedReplica, delay_ms: int
 ) -> None:
-    """Request a read from ``replica`` after ``delay_ms``, and possibly another one now.
+    """Request reads from ``replica`` to check that a network fault causes no stale read.
 
-    This is used when a network fault is injected, to catch a lagging replica that returns stale
-    data.
+    A replica that the fault cuts off falls behind, and must not answer with old data. One read
+    is requested after ``delay_ms``. At random, another read is requested immediately.
     """
     _maybe_request_read(world, replica)
     world.schedule(delay_ms, partial(requests.request_read_from_replica, world), replica)

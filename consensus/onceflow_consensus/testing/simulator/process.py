@@ -110,10 +110,13 @@ class SimulatedProcess:
         """Process all work that is currently pending."""
 
     def tick(self, incarnation: int) -> SimulatedProcess | None:
-        """Tick the engine unless paused, and schedule the next tick. Return self if it ticked.
+        """Advance the engine's clock by one tick, and schedule the next tick.
 
-        Do nothing if the process has crashed since this call was scheduled. ``incarnation`` is the
-        process's crash count at that time.
+        Return this process if the engine ticked, and None otherwise. A paused process skips the
+        tick, but still schedules the next one.
+
+        ``incarnation`` is the process's crash count at the time when this call was scheduled. If
+        the process has crashed since then, the call does nothing.
         """
         if incarnation != self.incarnation:
             return None
@@ -136,12 +139,15 @@ class SimulatedProcess:
             self.step(message)
 
     def _deliver_after_pause(self, message: PeerMessage) -> SimulatedProcess:
-        """Deliver a message that arrived during a pause."""
+        """Deliver a message that arrived while this process was paused, and return ``self``."""
         self.receive(message)
         return self
 
     def step(self, message: PeerMessage) -> None:
-        """Pass a message to the engine, and count it if the engine rejects it."""
+        """Pass a message to the engine.
+
+        If the engine rejects the message, count the rejection instead of raising the error.
+        """
         try:
             self.node.step(message)
         except ConsensusError:
@@ -153,10 +159,11 @@ class SimulatedProcess:
         self.environment.rules.check_replica(self.peer_id)
 
     def resume(self, incarnation: int) -> SimulatedProcess | None:
-        """Resume a paused process, and deliver the events that it missed. Return self if resumed.
+        """Resume a paused process, and deliver the events that it missed.
 
-        Do nothing if the process has crashed since this call was scheduled. ``incarnation`` is the
-        process's crash count at that time.
+        This call is scheduled in advance, and ``incarnation`` is the process's crash count at that
+        time. If the process has crashed since then, or is not paused, do nothing and return None.
+        Otherwise return the process.
         """
         if incarnation != self.incarnation or self.life is not ProcessState.PAUSED:
             return None
@@ -195,10 +202,10 @@ class SimulatedProcess:
             environment.counts["torn tails"] += 1
 
     def restart(self, incarnation: int) -> SimulatedProcess | None:
-        """Restart the process from its disk if it is down. Return self if restarted.
+        """Restart a crashed process from its disk. Return self, or None if not restarted.
 
-        Do nothing if the process has crashed again since this call was scheduled. ``incarnation``
-        is the process's crash count at that time.
+        A restart is scheduled in advance, and ``incarnation`` is the process's crash count at that
+        time. Do nothing if the process has crashed again since then, or if it is not down.
         """
         if incarnation != self.incarnation or self.life is not ProcessState.DOWN:
             return None

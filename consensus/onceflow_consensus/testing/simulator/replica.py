@@ -45,9 +45,10 @@ _NO_LIMIT = 2**62
 def send_overlapping_append(
     state: RaftState | PaxosState, message: PeerMessage, distance: int, count: int
 ) -> None:
-    """Make a leader send a variant of the append ``message`` that starts earlier in the log.
+    """Make a leader send an append request that starts earlier in the log than ``message``.
 
-    The variant starts up to ``distance`` entries earlier, and carries up to ``count`` entries.
+    The request goes to the same peer, which may already have some of its entries. It starts
+    up to ``distance`` entries earlier than ``message``, and carries up to ``count`` entries.
     """
     log, to = state.log, message.to
     index = max(log.first_index - 1, message.index - distance)
@@ -167,9 +168,10 @@ class SimulatedReplica(SimulatedProcess):
             self.schedule_snapshot_report(message, PeerSendResult.SNAPSHOT_FAILED)
 
     def _maybe_replace_append(self, message: PeerMessage) -> bool:
-        """At random, send a variant of an append message that starts earlier in the log.
+        """At random, replace a leader's append with one that starts earlier in the log.
 
-        Return True if the variant was sent in place of ``message``.
+        This tests how a follower handles entries that it may already have. Return True if the
+        append was replaced, in which case the caller must not send ``message``.
         """
         rules, fuzz = self.environment.rules, self.rng
         is_append = bool(message.entries) and rules.is_leading(self.peer_id)

@@ -199,9 +199,10 @@ class SafetyPropertyChecker:
             )
 
     def acknowledge_write(self, peer_id: PeerId, entry: Entry) -> None:
-        """Count a client's write as acknowledged, because the replica ``peer_id`` applied it.
+        """Count a write as acknowledged if its client sent it to the replica ``peer_id``.
 
-        Do nothing if the client sent the write to a different replica.
+        Call this when that replica has applied ``entry``. Every replica applies the entry, but
+        only the replica that received the write responds to the client.
         """
         if self.pending_writes.get(entry.data) == peer_id:
             del self.pending_writes[entry.data]
@@ -348,8 +349,8 @@ class ChecksumStateMachine:
     def apply(self, entries: tuple[Entry, ...]) -> None:
         """Add committed entries to the running checksum.
 
-        Entries that a restored snapshot already covers are skipped. They can occur if the engine
-        handed them out before the restore.
+        A snapshot may be restored while entries from the consensus engine still wait to be
+        applied. The entries that the snapshot covers are skipped.
         """
         for entry in entries:
             # Skip entries that were delivered before a snapshot arrived.
