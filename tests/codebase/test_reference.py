@@ -19,7 +19,7 @@ from onceflow.observe.rdkafka_metrics import STATISTICS_CATALOGUE
 from onceflow.settings import PREFERRED_NAMES, SETTING_NAMES, Settings
 from onceflow.supervisor.restart_policy import REACTIONS
 from reference.log_events import described
-from reference.markdown import inline, sections, table, with_code
+from reference.markdown import inline, paragraphs, sections, table, with_code
 from reference.registry import DOCS, GENERATORS, generated
 
 EXCEPTIONS = [
@@ -160,6 +160,11 @@ def test_names_in_text_for_a_terminal_become_code(text, expected):
 def test_signs_of_markdown_in_a_text_are_shown_as_they_are():
     assert inline("a <b>\n  * `<c>*`") == r"a &lt;b> \* `<c>*`"
     assert table(["a"], [["b|c"]]).endswith(r"| b\|c |")
+
+
+def test_a_list_in_a_docstring_keeps_its_items():
+    text = "Cases\n- as text:\n\n- one\n  item\n- two\n\n1. first\n2. second"
+    assert paragraphs(text) == "Cases - as text:\n\n- one item\n- two\n\n1. first\n2. second"
 
 
 def test_a_section_whose_first_name_is_gone_is_noticed():

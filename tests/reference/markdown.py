@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 
 WIDTH = 100
 CODE = re.compile(r"(`[^`]*`)")
+LIST_ITEM = re.compile(r"(?:-|\d+\.) ")
 
 
 def inline(text: str) -> str:
@@ -19,10 +20,20 @@ def inline(text: str) -> str:
 
 def paragraphs(text: str) -> str:
     """Turn the paragraphs of a docstring or help text into wrapped Markdown."""
-    return "\n\n".join(
-        textwrap.fill(inline(each), WIDTH, break_long_words=False, break_on_hyphens=False)
-        for each in re.split(r"\n\s*\n", text.strip())
+    return "\n\n".join(wrapped_block(each) for each in re.split(r"\n\s*\n", text.strip()))
+
+
+def wrapped_block(text: str) -> str:
+    """Wrap one paragraph, or each item of a bulleted or numbered list."""
+    is_list = LIST_ITEM.match(text) is not None
+    wrapper = textwrap.TextWrapper(
+        WIDTH,
+        subsequent_indent="    " if is_list else "",
+        break_long_words=False,
+        break_on_hyphens=False,
     )
+    items = re.split(rf"\n(?={LIST_ITEM.pattern})", text) if is_list else [text]
+    return "\n".join(wrapper.fill(inline(each)) for each in items)
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

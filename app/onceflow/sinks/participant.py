@@ -243,7 +243,7 @@ class Participant(ABC):
     def raise_marker(self, incarnation: Incarnation) -> None:
         """Fence a worker instance: make all its later `prepare` calls raise `Superseded`.
 
-        The sink has a *marker row* for each instance, which holds the epoch of the instance's
+        The sink has a marker row for each instance, which holds the epoch of the instance's
         last commit. Mark that row as fenced, and leave its epoch unchanged.
 
         A transaction of the instance may hold a lock on the row. If that transaction is still
