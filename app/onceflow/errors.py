@@ -180,7 +180,8 @@ class OutsideRecord(OnceflowError):
     - A table is written while no input record is being processed. Examples are writes from a web
       view or a periodic task, and writes after the record is finished.
     - An operation would wait for its own transaction to commit, such as ``ask()`` inside an agent.
-    - Too many records that were sent from outside agents are waiting for a commit.
+    - Code that is not in an agent sends a record while too many such records are already
+      waiting for a commit.
     """
 
 
@@ -243,8 +244,8 @@ class LaterVersion(OnceflowError):
 class StorageFailed(OnceflowError):
     """The disk of the local state stores is full or has failed.
 
-    The worker exits. Free or replace the disk and restart it. Nothing is lost: whatever the stores
-    lack is restored from the changelogs.
+    The worker exits. Free up space or replace the disk, and then restart the worker. Nothing is
+    lost: any missing state is restored from the changelogs.
     """
 
 

@@ -128,18 +128,20 @@ Far fewer windows are usually open, and a cache miss costs only 1 us.
 STORE_FLUSH_MS = 20_000
 """How long a state store's changes may stay in memory before they are flushed to disk.
 
-This limits how much a killed worker must restore. The memtable size also limits that, to about a
-second of work.
+A killed worker must restore its unflushed changes from the changelog. This interval limits
+their number. A full memtable is flushed earlier, and holds about a second of work.
 
-Frequent flushes make RocksDB merge more files: at 5 s, a change costs 9 us of CPU instead of 6 us
-(10 million entries, 8,000 changes a second).
+Frequent flushes make RocksDB merge more files. With an interval of 5 s, a change costs 9 us
+of CPU instead of 6 us (10 million entries, 8,000 changes a second).
 """
 
 STORE_CLOSE_S_MAX = 5.0
-"""Timeout for flushing a state store when it is closed.
+"""How long to wait for a state store's flush before the store is closed.
 
-Flushing 10 MB takes a second on a slow disk. After the timeout, rocksdict flushes the tables one by
-one. That is a problem only if the process is killed between two tables.
+Flushing 10 MB takes a second on a slow disk. If the wait times out, the store is closed
+anyway, and rocksdict flushes the remaining data one table at a time. This is harmless
+unless the process is killed between two tables. Entries could then be on disk without
+their changelog offset.
 """
 
 STORE_CLOCK_SKEW_MS = 300_000
@@ -151,8 +153,8 @@ If the time is further ahead, the store's age is unknown, so the store is rebuil
 STORE_STALL_S_MAX = 1.0
 """How long a state store write waits for the memtables to shrink to their memory budget.
 
-The write then proceeds anyway. If the disk is too slow, memory therefore still grows, but only by
-one transaction's changes per second.
+After this time, the write proceeds anyway. So memory can still grow if the disk is too slow.
+But each transaction then waits a second, which limits the rate of growth.
 """
 
 STORE_OPEN_FILES_MIN = 64
@@ -210,8 +212,8 @@ That many failures take about a minute. The worker then stops, so that operators
 REFUSED_BACKOFF_S = 1.0
 """How long a worker waits after the broker has rejected its offset commit.
 
-Until the next heartbeat updates the worker's group membership, a new transaction would be aborted
-too.
+A rejection means that the worker's group membership is outdated. The next heartbeat
+updates the membership. Until then, the broker would reject a new commit too.
 """
 
 RUN_RECORDS_MAX = 2_000
@@ -256,29 +258,36 @@ It limits memory use if records are large.
 HOLD_S = 5.0
 """How long the poll thread waits for slow agents to catch up before it pauses partitions.
 
-Pausing is expensive, because librdkafka discards its prefetched records, up to a full backlog. The
-wait lets an agent that processes 10,000 records a second clear half of a full backlog.
+Pausing is expensive, because librdkafka discards the records that it has prefetched. In
+5 s, an agent that processes 10,000 records a second clears half of the maximum backlog
+(`FLIGHT_RECORDS_MAX`).
 """
 
 HOLD_OTHERS_S = 0.5
-"""How long the poll thread waits before pausing congested partitions, if others could be read.
+"""A shorter ``HOLD_S``, which applies if only some of the partitions are congested.
 
-It replaces the longer ``HOLD_S``, so that the other partitions do not starve. They are then polled
-until the backlog exceeds its limit by 50 %. With this value, an agent at 200,000 records a second
-loses no throughput.
+Under backpressure, the poll thread stops fetching and waits for the agents to catch up.
+That wait also starves the partitions that are not congested. So after this time, the
+thread pauses the congested partitions. It then polls the other partitions until the
+backlog of unprocessed records exceeds its limit by 50 %.
+
+With this value, an agent that processes 200,000 records a second loses no throughput.
 """
 
 HOLD_POLL_INTERVAL_S = 0.1
 """Interval between consumer polls while the poll thread waits under backpressure.
 
-Rebalance callbacks run only in a poll, so this is their maximum delay. Each poll adds one record to
-the backlog: fifty during ``HOLD_S``.
+Rebalance callbacks run only during a poll, so the wait delays them by at most this
+interval. Each poll adds one record to the backlog. A full wait of ``HOLD_S`` therefore
+adds fifty records.
 """
 
 REVOKE_S_MAX = 10.0
-"""Hard timeout for a partition revocation. The engine's own timeout of 5 s comes first.
+"""The default for how long the poll thread waits for a revocation to be handled.
 
-The partitions are then dropped without a clean handover, and the broker rejects any later commit.
+When this time is up, the thread drops the partitions without a clean handover, and the
+broker rejects any later commit. The engine's own timeout (``revoke_bound_s``, 5 s by
+default) must expire first, so a worker replaces this value with twice that timeout.
 """
 
 LOST_S_MAX = 1.0
@@ -325,8 +334,9 @@ It is slightly below Kafka's default limit for topics.
 WATCHED_EPOCHS = 16
 """After Kafka rejects a record, the worker tracks every send for this many commits.
 
-Tracking identifies the rejected record. The aborted input is reprocessed, so the same record is
-rejected again within a few commits.
+Sends are normally not tracked, so the worker cannot tell which input record caused the
+rejection. It aborts the transaction and reprocesses the input. Within a few commits,
+Kafka rejects the same send again, and this time the worker can find the input record.
 """
 
 ABORT_STEP_S = 1.0
@@ -357,9 +367,10 @@ enough for a leader election.
 """
 
 ADMIN_LATE_S = 1.0
-"""Extra time for librdkafka to end an admin request after the request's timeout.
+"""Extra time to wait for an admin request after the request's timeout has passed.
 
-This avoids replacing the admin client while the request is still in flight.
+If a request does not end in time, the admin client is replaced. The extra time lets
+librdkafka end the request first, so that the client is not replaced in mid-request.
 """
 
 ADMIN_RETRY_S = 0.1
@@ -369,9 +380,9 @@ ADMIN_THREADS = 16
 """Number of threads for blocking admin calls. They mostly wait and use little CPU."""
 
 PENDING_SENDS_MAX = 100_000
-"""Maximum number of records sent from outside agents that may be waiting for a commit.
+"""Maximum number of uncommitted sends from code that runs outside of agents.
 
-At about 1 kB each, they take 100 MB. A larger backlog means that commits are stalled.
+At about 1 kB each, these records take 100 MB. A larger backlog means that commits are stalled.
 """
 
 WATCHED_KEYS_MAX = 10_000
@@ -450,8 +461,10 @@ s. But it can also wait forever for a broker event (librdkafka #5456).
 COMMIT_S_MAX = 10.0
 """Timeout for committing or aborting a Kafka transaction.
 
-After the timeout, the outcome must be read from the metadata of the committed offsets (the commit
-marker). A producer is discarded anyway if the call takes more than a second.
+After a timeout, the outcome is unknown. It must be read from the metadata of the committed offsets
+(the commit marker).
+
+Even without a timeout, the producer is discarded if the call takes longer than ``SLOW_END_TXN_S``.
 """
 
 FENCE_S_MAX = 15.0
@@ -467,13 +480,17 @@ PRODUCER_STOP_S = 10.0
 """Timeout for flushing non-transactional sends when the process exits."""
 
 RETRY_BACKOFF_S_MAX = 5.0
-"""Limit on the growing delay before a failing record is retried.
+"""The maximum delay before a failing record is retried.
 
-Its partition is paused meanwhile. A longer configured backoff replaces this limit.
+The delay grows with each retry, and the record's partition is paused during the delay. If
+the user configures a longer backoff, that backoff is the maximum instead.
 """
 
 DEAD_LETTER_HEADER_BYTES_MAX = 8_000
-"""Maximum size of the traceback in a dead letter's header. The end, with the error, is kept."""
+"""The maximum size of the traceback in a dead letter's header.
+
+A longer traceback loses its beginning, because the error message is at the end.
+"""
 
 CLOSING_S_MAX = 0.25
 """Time budget per transaction for ``on_window_close`` callbacks.
@@ -482,24 +499,26 @@ No record is processed during these callbacks. Later transactions close the rema
 """
 
 CLOSING_SHARE = 0.2
-"""While input is waiting, closing windows gets only this fraction of its time budget.
+"""The fraction of ``CLOSING_S_MAX`` that is spent on closing windows while input is waiting.
 
-The budget is ``CLOSING_S_MAX`` per transaction. A transaction may still use all of it until it has
-closed as many windows as it changed. Otherwise agents could open windows faster than they are
-closed.
+This lower limit applies only after a transaction has closed as many windows as it changed. Until
+then, the transaction may use the whole of ``CLOSING_S_MAX``. Otherwise agents could open windows
+faster than the worker closes them.
 """
 
 CLOSING_TIMES_BOUNDED = 16
-"""With ``--until-end``, a transaction may spend this many times longer on closing windows.
+"""The factor by which ``--until-end`` multiplies the time budget for closing windows.
 
-The normal budget is ``CLOSING_S_MAX``. Such a bounded run has no new records to delay, and each
-extra transaction can take seconds on a busy machine.
+The normal budget, ``CLOSING_S_MAX`` per transaction, is short so that new records are not
+delayed. A run with ``--until-end`` has no new records to delay. A larger budget lets it
+close the windows in fewer transactions, each of which can take seconds on a busy machine.
 """
 
 EXPIRED_ROWS_PER_EPOCH = 2_000
-"""Maximum expired windows that one transaction deletes per partition, in about 4 ms.
+"""The maximum number of expired windows that one transaction deletes per partition.
 
-At the default commit interval, that is 20,000 a second: more than an application can keep creating.
+Deleting that many takes about 4 ms. At the default commit interval, the limit allows 20,000
+deletions a second. An application cannot create windows that fast for long.
 """
 
 POLL_ALIVE_S = 5.0
@@ -517,8 +536,8 @@ A read that takes longer is assumed to be blocked by an open transaction.
 OFFSETS_ATTEMPT_S = 0.2
 """Timeout of the first attempt to read committed offsets. It doubles with each retry.
 
-It is short because librdkafka can hang even after it has found the group coordinator (as in
-librdkafka #5456).
+A request can hang in librdkafka even after the group coordinator has been found (as in
+librdkafka #5456). With a short timeout, such a request is soon retried.
 """
 
 OFFSETS_RETRY_S = 0.02
@@ -553,10 +572,11 @@ poll would delay that commit.
 """
 
 PENDING_DIAGNOSIS_S = 2.0
-"""Part of an offset read's timeout that is reserved for diagnosing a blocked read.
+"""The time that is reserved for finding out why committed offsets cannot be read.
 
-The cause is an open transaction or an unavailable group coordinator. The diagnosis uses a new
-client, which needs a few tenths of a second to find the coordinator.
+This time is taken out of the read's timeout. A read can be blocked by an open
+transaction or by an unavailable group coordinator. The diagnosis uses a new client,
+which needs a few tenths of a second to find the coordinator.
 """
 
 REPLICA_POLL_RECORDS = 10_000
@@ -582,10 +602,11 @@ A store is rebuilt if its last write is older than half of the changelog's ``del
 """
 
 CAREFUL_RECORDS_MAX = 1_024
-"""Maximum records per transaction while a worker searches for a record that crashes it.
+"""Maximum records per transaction while a worker searches for a poison pill.
 
-The search starts with small transactions, and ends when they outgrow this size. Isolating such a
-record (a poison pill) takes about 20 crashes.
+A poison pill is a record that crashes the worker. The search starts with small transactions, and
+multiplies their size by `CAREFUL_GROWTH` after each commit. It ends when the size exceeds this
+limit. Isolating a poison pill takes about 20 crashes.
 """
 
 CAREFUL_GROWTH = 4
@@ -641,10 +662,14 @@ RESTORE_PROGRESS_S = 1.0
 """How often the progress of a restore is reported."""
 
 WATCH_S = 2.0
-"""When a commit has waited this long for the agents, the worker notes their current records.
+"""The delay before a waiting commit checks again which records the agents are processing.
 
-If the commit then times out, only a record that had started by this point can be blamed. The wait
-begins when the worker pauses its input for the commit.
+Before a commit, the worker pauses its input and waits for the agents to finish their
+records. It checks which records are in progress when the wait begins, and again after this
+delay. If the wait times out, a record that is still in progress is blamed only if one of
+these checks saw it.
+
+The delay is capped at a quarter of ``record_timeout_s``.
 """
 
 PIECE_RECORDS_FIRST = 128
@@ -654,9 +679,10 @@ The agents get the records in chunks, so that they stay in step.
 """
 
 PIECE_RECORDS_MAX = 2_048
-"""Maximum records per chunk, for a partition that several agents read.
+"""The maximum chunk size in records, for a partition that several agents read.
 
-Chunks of this size keep the agents in step without slowing fast agents.
+The agents get the records in chunks, so that they stay in step. Chunks of this size are
+large enough not to slow fast agents.
 """
 
 PIECE_S_LONG = 1.0
@@ -666,9 +692,10 @@ Agents that share a partition get its records in chunks. A slow chunk delays com
 """
 
 PIECE_S_SHORT = 0.1
-"""The chunk size may grow if the agents process a chunk of records faster than this.
+"""The processing time below which a chunk of records counts as fast.
 
-Agents that share a partition get its records in chunks.
+Agents that share a partition get its records in chunks. After a fast chunk, the chunk size
+may grow.
 """
 
 GID_BYTES_MAX = 63
@@ -715,9 +742,10 @@ commits or aborts, and a database needs a few seconds to write them.
 """
 
 FILES_MOVES_MAX = 100
-"""How many times a files sink tries to access a transaction's file that keeps being moved.
+"""How many times a files sink tries to access a file that another process may be moving.
 
-The sink itself moves a file only twice, so more failures mean that another program is interfering.
+The file holds a prepared transaction. The sink itself moves such a file only twice, so more
+failed attempts mean that another program is interfering.
 """
 
 FILES_DIRECTORY_BYTES_MAX = 200
@@ -754,7 +782,8 @@ transactions hold locks in the sink, but do not block the stream.
 AWAIT_BRANCHES_S_MAX = 5.0
 """How long a commit waits for an earlier prepared sink transaction to finish.
 
-The open Kafka transaction must end within 30 s. After the timeout, its input is reprocessed.
+After this time, the open Kafka transaction is aborted and its input is reprocessed. The wait
+must be well below Kafka's transaction timeout, which is 30 s with the default settings.
 """
 
 PARTICIPANT_LOCK_S_MAX = 3.0
@@ -776,8 +805,10 @@ until the call times out.
 """
 
 PARTICIPANT_CALL_RETRY_S_MAX = 0.5
-"""Maximum delay between attempts within one call to a two-phase sink, so that a restarted server is
-reached soon after it is back.
+"""Maximum delay before a failed request to a two-phase sink is retried.
+
+It applies to the retries within a single sink call. The delay is short, so that the sink
+reconnects soon after its server has restarted.
 """
 
 CONNECT_S_MAX = 5
@@ -834,9 +865,10 @@ If they do not arrive, the coordinator still notices the stop when the worker's 
 """
 
 MYSQL_RESPONSE_S_MAX = 5.0
-"""Timeout of one MySQL response. A longer wait means that the server is unreachable.
+"""The timeout for one MySQL response, after which the server counts as unreachable.
 
-Statements are limited to ``MYSQL_STATEMENT_BYTES_MAX``, and lock waits to 3 s.
+A healthy server should respond sooner, because a statement has at most
+``MYSQL_STATEMENT_BYTES_MAX`` bytes, and a lock wait lasts at most 3 s.
 """
 
 MYSQL_DELETIONS_MAX = 200
@@ -874,7 +906,7 @@ other writers of the file are not blocked for long.
 OUTBOX_POLL_S = 0.2
 """Poll timeout of the consumer that applies an outbox topic to a database.
 
-The consumer notices new partitions up to this late.
+The consumer may take up to this long to notice a new partition.
 """
 
 OUTBOX_MEASURE_S = 5.0
@@ -887,9 +919,10 @@ The partition's next owner applies the remaining messages.
 """
 
 OUTBOX_UNTOLD_MAX = 100
-"""Maximum rejected outbox messages that are sent to the dead-letter queue in one batch.
+"""How many rejected outbox messages may be on their way to the dead-letter queue at once.
 
-These are Kafka records with rows that the sink's database rejected. Each has up to 256 KiB.
+An outbox message is a Kafka record with rows for a sink, and has up to 256 KiB. If the
+sink's database rejects the rows, the message is copied to the dead-letter queue.
 """
 
 PAGE_PARTITIONS_MAX = 50
@@ -943,8 +976,10 @@ takes about 500 bytes.
 """
 
 CHECKED_DEAD_LETTERS_MAX = 10_000
-"""Number of the newest dead letters per partition that `onceflow check` reads. With their
-tracebacks they are about 50 MB, which take a second to read.
+"""How many dead letters `onceflow check` reads from the end of each partition.
+
+This many dead letters amount to about 50 MB, including their tracebacks. Reading them
+takes a second.
 """
 
 REPLAY_DEAD_LETTERS_MAX = 500
@@ -957,13 +992,16 @@ REPLAY_BYTES_MAX = 8_000_000
 """The size at which ``onceflow dlq replay`` stops adding records to a transaction."""
 
 TOMBSTONES_MAX = 100_000
-"""Maximum entries that a reset deletes per transaction, which takes under a second."""
+"""Maximum table entries that a reset deletes in one transaction.
+
+A transaction of this size takes less than a second.
+"""
 
 RESCALE_SAMPLE_RECORDS = 1_000
-"""How many recent records per partition a rescale samples to check their partitioning.
+"""The number of recent records per partition whose partitioning is checked for a rescale.
 
-With two partitions, the sample has a 99 % chance to detect a different partitioner that wrote 1 %
-of the records.
+Suppose that a topic has two partitions, and that 1 % of its records were written with a
+different partitioner. A sample of this size detects that with a probability of 99 %.
 """
 
 RESCALE_PIECE_RECORDS = 200_000
@@ -1009,10 +1047,10 @@ declare billions of items. Decoding takes a millisecond per thousand items.
 """
 
 AVRO_DEFAULTS_MAX = 10_000
-"""Maximum values created when one Avro record's fields are filled with their defaults.
+"""Maximum number of values that the defaults of one Avro record may expand to.
 
-Defaults can be nested, so the number can double with each level of a schema. Encoding this many
-values takes milliseconds.
+Defaults can be nested, so the number can double with each level of a schema. At the limit,
+encoding the values takes milliseconds.
 """
 
 AVRO_DECIMAL_BYTES_MAX = 4_096

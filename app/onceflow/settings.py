@@ -1,11 +1,18 @@
-"""Every setting: its unit, default, meaning and limits, and where an effective value came from.
+"""Defines all settings, with their units, defaults, meanings and limits.
 
-Precedence is arguments, then the environment (``ONCEFLOW_*``), then the file (``onceflow.toml``),
-then the default. ``Settings.load`` takes all of them as inputs and reads nothing else, so that the
-same inputs give the same settings. The query string of a broker URL counts as arguments.
+A setting takes its value from the first of these sources that has one:
 
-This is the only module that imports pydantic. It must never import a higher-level package: those
-receive plain values or a ``Settings``.
+1. Arguments, including the query string of a broker URL.
+2. The environment (``ONCEFLOW_*``).
+3. The settings file (``onceflow.toml``).
+4. The default.
+
+``Settings.load`` remembers the source of each value. It receives the arguments, the
+environment and the file as parameters, and reads nothing else. The same inputs therefore
+give the same settings.
+
+This module must never import a higher-level package. Higher-level packages receive plain
+values or a ``Settings``. No other module imports pydantic at module level.
 """
 
 from __future__ import annotations
@@ -57,17 +64,27 @@ ALIASES: Mapping[str, str] = {
     "state_history": "keep_past",
     "verify_state_history": "verify_past",
 }
-"""The preferred names of settings, each with the original name of its field. Every source accepts
-both. The attributes of `Settings` and the output of ``onceflow config`` keep the original ones."""
+"""Maps the preferred name of a setting to its original name.
+
+Both names are accepted wherever a setting can be given. The attributes of `Settings` and the
+output of ``onceflow config`` use the original names.
+"""
 PREFERRED_NAMES = {original: alias for alias, original in ALIASES.items()}
 
 _PORT_MAX = 65_535
 _MIB = 1024 * 1024
 SIMILAR = 0.8
-"""Similarity at which an unknown variable counts as a misspelled setting. Others are ignored."""
+"""The similarity (0 to 1) at which an unknown name counts as a misspelling of a known name.
+
+An ``ONCEFLOW_*`` variable or a keyword argument with such a name is an error. An unknown
+name below this threshold passes the spelling check.
+"""
 _SERVICE_LINK = re.compile(r"_SERVICE_(HOST|PORT(_\w+)?)$|_PORT(_\d+_[A-Z]+(_[A-Z]+)?)?$")
-"""Matches the variables that Kubernetes and Docker set for the services of a namespace. A service
-``onceflow`` sets ``ONCEFLOW_PORT``, and ``onceflow-coordinator`` sets names that resemble settings.
+"""Matches the environment variables that Kubernetes and Docker define for each service.
+
+For example, they define ``ONCEFLOW_PORT`` for a service named ``onceflow``. The variables
+for a service named ``onceflow-coordinator`` resemble settings, and must not be reported
+as misspelled settings.
 """
 _OTHER_VARIABLES = frozenset({"BROKER", "FILE", "GROUP_BY_NAMES", "INTO", "INTO_INPUTS"})
 """``ONCEFLOW_*`` variables that are not settings, because other code reads them."""
@@ -75,8 +92,10 @@ _OTHER_VARIABLES = frozenset({"BROKER", "FILE", "GROUP_BY_NAMES", "INTO", "INTO_
 _NUMERIC_OPTION = re.compile(r"(\.ms|bytes|messages|\.size)$")
 """Matches the names of librdkafka options that are sizes, counts or durations."""
 _NUMBER_MAX = 2**31 - 1
-"""The largest number that librdkafka accepts. Larger numbers wrap around, and only the leading
-digits of a string are read: 4 GiB become 0, and "30s" becomes 30 ms.
+"""The largest number that librdkafka accepts for an option.
+
+librdkafka silently misreads invalid numbers, so onceflow checks them first. A number
+above this limit wraps around: 4 GiB becomes 0. A unit is ignored: "30s" becomes 30 ms.
 """
 _SIZE_OPTION = re.compile(r"(bytes|\.size)$")
 _FRACTIONAL_OPTIONS = frozenset({"linger.ms", "queue.buffering.max.ms"})
@@ -87,7 +106,11 @@ _SECRET = re.compile(
 )
 MASK = "********"
 _URL_CREDENTIALS = re.compile(r"(?<=://)(?:(?!,\s*\w+://).)*@", re.DOTALL)
-"""Matches up to the last @ of each URL, because a password may contain any other separator."""
+"""Matches the ``user:password@`` part of each URL in a comma-separated list.
+
+The match extends to the URL's last ``@``, because a password may contain separators such
+as ``/`` or ``@``.
+"""
 
 
 class OnError(StrEnum):
@@ -164,22 +187,27 @@ class Settings(BaseModel):
     latency; a longer one needs fewer transactions."""
 
     commit_interval_max_ms: Annotated[int, Field(ge=1, le=60_000)] = 2_000
-    """Upper limit of the adaptive commit interval, in milliseconds. The interval grows while agents
-    always have input and commits take more than a tenth of the time, but never beyond
-    record_timeout_s. Set it equal to commit_interval_ms for a fixed interval."""
+    """Upper limit of the adaptive commit interval, in milliseconds. A worker whose agents are
+    constantly busy lengthens the interval if commits take more than a tenth of its time. The
+    interval never grows beyond record_timeout_s. For a fixed interval, use the same value as for
+    commit_interval_ms.
+    """
 
     commit_early_ms: Annotated[int, Field(ge=1, le=60_000)] = 20
-    """Minimum milliseconds between two commits when the worker commits early because no input is
-    left to process. On average there is still at most one commit per commit_interval_ms. Set it
-    equal to commit_interval_ms to disable early commits."""
+    """Minimum milliseconds from one commit to an early commit. A worker commits early when it has
+    no input left to process. On average there is still at most one commit per commit_interval_ms.
+    To disable early commits, set commit_early_ms equal to commit_interval_ms.
+    """
 
     commit_records: Annotated[int, Field(ge=1)] = 100_000
     """Number of input records after which an epoch commits before the commit interval has
     passed."""
 
     commit_bytes: Annotated[ByteSize, Field(ge=_MIB)] = ByteSize(64 * _MIB)
-    """Size of output records, sink rows and changed state at which an epoch commits before the
-    commit interval has passed. It limits the memory that one epoch uses."""
+    """Memory limit for one epoch. An epoch that reaches this size commits before the commit
+    interval has passed. The size includes input records, output records, sink rows, changed
+    state and async I/O results.
+    """
 
     on_error: OnError = OnError.RETRY
     """Error policy for a record that cannot be deserialized, makes an agent raise, or exceeds
@@ -227,26 +255,31 @@ class Settings(BaseModel):
     "leave". With group_protocol=consumer, this setting is ignored and the default applies."""
 
     upgrade_from: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,200}$")] | None = None
-    """Blue/green upgrade: the id of the application that this version replaces. Until the cutover,
-    this version keeps a copy of that application's tables and emits no output. It is needed only
-    for the first start; afterwards the role is read from Kafka."""
+    """Blue/green upgrade: the id of the application that this version replaces. Until the
+    cutover, this version keeps a copy of that application's tables and emits no output. The
+    setting is needed only for the first start. On later starts, a worker reads from Kafka
+    whether its version is active or on standby.
+    """
 
     rebuild: tuple[str, ...] = ()
     """With upgrade_from: the tables and joins to compute from the input, instead of copying their
     state. A list of names, or one string with commas between them."""
 
     after: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,200}$")] | None = None
-    """Like upgrade_from, but every table is computed from the input, and all agents run in shadow
-    mode until the cutover."""
+    """Blue/green upgrade: the id of the application that this version replaces. Unlike
+    upgrade_from, this setting copies no tables. Every table is computed from the input, and
+    all agents run in shadow mode until the cutover.
+    """
 
     renamed: Annotated[str, Field(pattern=r"^[^=,]+=[^=,]+(,[^=,]+=[^=,]+)*$")] | None = None
     """Blue/green upgrade: the tables and agents that have a different name in the old version, as
     "new=old,new=old"."""
 
     silent_calls: SilentCalls = SilentCalls.REFUSE
-    """Whether agents may call external services in shadow mode or with --into, where they would
-    repeat the calls of another version. With "refuse" such a call is blocked, and the worker exits
-    with code 2; with "allow" it is made."""
+    """Whether agents may call external services in shadow mode or with --into. In both
+    cases, a call would duplicate one that the active version makes. "refuse" blocks the call
+    and makes the worker exit with code 2. "allow" lets the call through.
+    """
 
     group_protocol: GroupProtocol = GroupProtocol.CLASSIC
     """Consumer group protocol: "classic", or "consumer" (KIP-848), which needs Kafka 4.3 or
@@ -274,9 +307,10 @@ class Settings(BaseModel):
     files."""
 
     http_exposure: HttpExposure = HttpExposure.REFUSE
-    """Whether the HTTP server may listen on an address other than loopback without both TLS and a
-    token. With "refuse" the worker does not start. Set "allow" only if the network restricts
-    access."""
+    """Whether an unprotected HTTP server may be exposed to the network. With "refuse", a
+    non-loopback address requires both TLS and a token; if either is missing, the worker does
+    not start. Set "allow" only if the network restricts access.
+    """
 
     http_state_token_file: str | None = None
     """Path of a file with the token for interactive queries (/state/). Without it, the state query
@@ -292,9 +326,11 @@ class Settings(BaseModel):
     listens on all interfaces."""
 
     idle_after_ms: Annotated[int, Field(ge=0, le=3_600_000)] = 5_000
-    """Idle timeout: the minimum milliseconds without records before a partition counts as idle and
-    the watermark advances without it. The worker waits longer for a partition whose records have
-    arrived with a delay. It applies to tables with a grace period (grace=)."""
+    """Idle timeout, in milliseconds, for tables with a grace period (grace=). If a partition
+    has no records for this long, it counts as idle, and the watermark advances without it.
+    The value is a minimum: the worker waits longer for a partition whose records have arrived
+    with a delay.
+    """
 
     clock_ahead_ms: Annotated[int, Field(ge=0, le=31_536_000_000)] = 3_600_000
     """Milliseconds by which the event time of a record may be ahead of the wall clock. A record
@@ -303,13 +339,16 @@ class Settings(BaseModel):
 
     state_memory_bytes: Annotated[ByteSize, Field(ge=16 * _MIB)] = ByteSize(256 * _MIB)
     """Memory for the RocksDB block cache and write buffers, shared by all state stores of the
-    process. The cache of table entries that agents have used takes up to half of this amount in
-    addition."""
+    process. A separate cache holds the table entries that agents have used. It can add up to 50%
+    to this amount.
+    """
 
     in_flight_records: Annotated[int, Field(ge=1)] = 200_000
-    """Backpressure limit: partitions are paused when this many records have been fetched but not
-    yet processed. A partition whose own records are all processed is still read, so each partition
-    can exceed the limit by one poll."""
+    """Backpressure limit: the number of records that may be fetched but not yet processed. At this
+    limit, the worker pauses partitions. A paused partition resumes as soon as its own records are
+    processed, even if the total is still at the limit. So the total can exceed the limit by one
+    poll per partition.
+    """
 
     in_flight_bytes: Annotated[ByteSize, Field(ge=_MIB)] = ByteSize(128 * _MIB)
     """Backpressure limit: partitions are paused when this many bytes have been fetched but not yet
@@ -325,14 +364,17 @@ class Settings(BaseModel):
     long, which needs disk on the brokers and makes a restore take longer."""
 
     verify_past: Literal["on", "off"] = "on"
-    """Whether "onceflow replay", "audit" and "state --at" scan the changelogs for signs that Kafka
-    has removed values that they need. With "off" they trust the present topic settings, and can
-    show wrong values if state_history was raised or min.compaction.lag.ms was once lower."""
+    """Whether "onceflow replay", "audit" and "state --at" verify that the state history is
+    complete. They do so by scanning the changelogs for signs that Kafka has removed old
+    values. With "off", the commands trust the present topic settings. They can then show
+    wrong values if state_history or min.compaction.lag.ms was lower in the past.
+    """
 
     coordinator: str | None = None
-    """Client addresses of the coordinator cluster, which logs the transactions of two-phase-commit
-    sinks, as "host:port,host:port". One reachable node is enough. A supervisor that runs a
-    coordinator sets this for its workers."""
+    """Addresses at which clients reach the coordinator cluster, as "host:port,host:port". One
+    reachable node is enough. The cluster logs the transactions of two-phase-commit sinks. If
+    a supervisor runs a coordinator, it sets this value for its workers.
+    """
 
     coordinator_cluster: Annotated[str, Field(min_length=1)] = "onceflow"
     """Name of the coordinator cluster. Its nodes reject clients that give another name."""
@@ -352,8 +394,9 @@ class Settings(BaseModel):
     """Bearer token that the worker presents to the Schema Registry."""
 
     schema_registry_tls: str | None = None
-    """Path of a directory with ca.crt, to verify the Schema Registry, and for mutual TLS also with
-    tls.crt and tls.key."""
+    """Path of a directory with the TLS files for the Schema Registry. The file ca.crt verifies
+    the registry's certificate. Mutual TLS also needs the files tls.crt and tls.key.
+    """
 
     schema_subjects: Literal["topic", "record", "topic-record"] = "topic"
     """Subject name strategy for writing. For a topic "orders" and a record type "Order", "topic"
@@ -361,14 +404,18 @@ class Settings(BaseModel):
     "orders-Order"."""
 
     schema_registration: Literal["refuse", "allow"] = "refuse"
-    """Whether a schema that the Schema Registry does not have yet is registered automatically
-    ("allow") or is an error ("refuse")."""
+    """Whether onceflow may register schemas in the Schema Registry. With "allow", the schema is
+    generated from the record class and registered automatically. With "refuse", records are
+    written with the latest registered schema, and a missing schema is an error.
+    """
 
     typed_keys: Literal["auto", "plain", "quoted"] = "auto"
-    """How keys are written to topics that have no key serializer and a key type such as UUID, an
-    enum, a date, a NewType or "str | None": as "plain" text, or "quoted" as JSON strings. The form
-    decides a key's partition. "auto" keeps the form that the application has used so far, and is
-    "plain" for a new one. Both forms are always read."""
+    """Whether typed keys are written as "plain" text or as "quoted" JSON strings. A typed key
+    has a type such as UUID, an enum, a date, a NewType or "str | None". The setting applies
+    to topics without a key serializer. The two forms can send the same key to different
+    partitions. "auto" keeps the form that the application has used so far, and means "plain"
+    for a new application. Workers can always read both forms.
+    """
 
     topic_ids: Literal["required", "optional"] = "required"
     """Whether workers refuse to run on brokers that report no topic ids. With "optional" they run
@@ -383,9 +430,11 @@ class Settings(BaseModel):
     """Number of worker processes that "onceflow worker" runs under one supervisor."""
 
     crash_point: str | None = None
-    """Fault injection for tests, as "name" or "name:n": the process kills itself with SIGKILL when
-    it passes that point of an epoch for the n-th time. Of several processes only the first does so,
-    once. Never set it in production."""
+    """Fault injection for tests, as "name" or "name:n", where "name" is a point in an epoch.
+    The worker kills itself with SIGKILL the n-th time that it reaches this point. A
+    supervisor passes ONCEFLOW_CRASH_POINT only to its first worker, and only once. Never use
+    this setting in production.
+    """
 
     kafka: Annotated[dict[str, object], Field(repr=False)] = {}
     """Configuration properties of librdkafka for all Kafka clients, such as kafka.security.protocol
@@ -618,7 +667,11 @@ def resolve_aliases(
 
 
 def settings_file(environ: Mapping[str, str], directory: Path) -> Path | None:
-    """Find the file to load: ``ONCEFLOW_FILE``, else ``onceflow.toml`` in ``directory``, if any."""
+    """Return the path of the settings file, or None if there is no such file.
+
+    The environment variable ``ONCEFLOW_FILE`` can name the file. The default is
+    ``onceflow.toml`` in ``directory``.
+    """
     named = environ.get(FILE_VARIABLE)
     if named:
         path = directory / named

@@ -377,10 +377,10 @@ class _SortedKeys:
             del self._lists[at], self._lasts[at]
 
     def iter_keys_after(self, prefix: bytes, after: bytes) -> Iterator[bytes]:
-        """Yield keys in sorted order, starting at ``prefix`` and skipping those up to ``after``.
+        """Yield the keys that are ``>= prefix`` and ``> after``, in sorted order.
 
-        The iteration continues past the keys that start with ``prefix``, so the caller must stop
-        it.
+        The keys need not start with ``prefix``. A caller that wants only matching keys must
+        stop at the first key that does not match.
         """
         first = max(prefix, after)
         at = bisect_left(self._lasts, first)

@@ -31,9 +31,10 @@ if TYPE_CHECKING:
 
 TABLE_FILE = "legacy_names.txt"
 REMOVED = "removed"
-"""The label of a ``legacy_names.txt`` line that lists names that no longer exist.
+"""The label in ``legacy_names.txt`` for names that no longer exist.
 
-An example is ``removed: document_of_list``. Other lines have a module name in place of this label.
+An example line is ``removed: document_of_list``. Other lines have a module name in place
+of this label.
 """
 
 
@@ -121,10 +122,10 @@ class _RemovedModuleLoader(_LegacyNamesSourceLoader):
 
 
 class _LegacyModuleFinder:
-    """An import hook that keeps one package's imports from earlier releases working.
+    """An import hook that lets code import a package's old module and object names.
 
-    The hook covers the removed modules and the moved or renamed objects that are listed in
-    the package's ``legacy_names.txt``.
+    The old names are listed in the package's ``legacy_names.txt``. They belong to modules
+    that were removed, and to objects that were moved or renamed.
     """
 
     def __init__(self, package: str) -> None:

@@ -174,10 +174,10 @@ MAX_CLIENTS = 1024
 """Maximum client connections per node. Further connections are rejected."""
 
 MAX_CONNECTIONS = 2 * 1024
-"""The maximum number of connections per listening address.
+"""The maximum number of connections per listening address, including unfinished handshakes.
 
-Connections that are still in their handshake count too. At the limit, the oldest of these is closed
-to make room for a new connection. If there is none, the new connection is closed.
+At the limit, a new connection replaces the oldest connection that is still in its
+handshake. If all handshakes are finished, the new connection is closed instead.
 """
 
 MAX_GREETING_BYTES = 16 * 1024
@@ -241,15 +241,17 @@ Syncing such a small write takes about as long as passing it to the thread and b
 """
 
 SLOW_WRITE_MS = 4.0
-"""The average write duration above which log writes move to the writer thread.
+"""The disk counts as slow if the average duration of a log write exceeds this value.
 
-On the event loop, such slow syncs would block this node's reads.
+Small writes normally run on the event loop, where a slow disk would block this node's
+reads. So while the disk is slow, all writes run on the writer thread.
 """
 
 SLOW_DISK_BACKOFF_MS = 150
-"""How long log writes stay off the event loop after a slow disk sync.
+"""How long the writer thread handles all log writes after the disk was found to be slow.
 
-The period is short, because even a fast disk has an occasional slow sync on a busy machine.
+The period is short, because the slowness is often temporary. On a busy machine, even a
+fast disk has an occasional slow sync.
 """
 
 COMMIT_NOTICE_MS = 5

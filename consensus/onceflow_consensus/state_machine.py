@@ -53,9 +53,9 @@ class StateMachine(Protocol):
     def take_snapshot(self) -> Iterator[bytes]:
         """Return the present state in chunks of about ``SNAPSHOT_CHUNK_BYTES``.
 
-        The chunks must reflect the state at the time of the call, even if further commands are
-        applied, and may be consumed on another thread. The call itself must be cheap, because it
-        blocks the event loop.
+        The caller may read the chunks on another thread, while further commands are applied. The
+        chunks must still reflect the state at the time of the call. The call itself must be
+        cheap, because it blocks the event loop.
         """
         ...
 

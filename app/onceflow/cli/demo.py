@@ -61,12 +61,14 @@ def demo(
     is 0 only for VERIFIED.
 
     Hourly statistics are written to SQLite, or to PostgreSQL with two-phase
-    commit. To choose, set ONCEFLOW_DEMO_POSTGRES to a connection string,
-    "local" or "off". If the variable is not set, the demo uses the PostgreSQL
-    server on this host's default socket, provided that the server allows at
-    least 8 prepared transactions and the user may create a schema. The demo
-    creates its own schema and drops it at the end. If the demo is killed, the
-    schema is left behind.
+    commit. ONCEFLOW_DEMO_POSTGRES selects the database: "off" for SQLite,
+    "local" for the PostgreSQL server on this host's default socket, or a
+    connection string for another server. If the variable is not set, the demo
+    tries the local server and falls back to SQLite.
+
+    A PostgreSQL server must allow at least 8 prepared transactions, and the
+    user needs permission to create a schema. The demo creates its own schema
+    and drops it at the end. If the demo is killed, the schema is left behind.
 
     Example: onceflow demo --flights 20000
     """

@@ -76,9 +76,11 @@ def succession(
 ) -> None:
     """Blue/green upgrade: show status, cut over or roll back.
 
-    This is the earlier form of 'onceflow upgrade', which shows more and has a
-    dry run. Both work with upgrade_from= and with after=. Without --switch or
-    --back, this command only shows the status.
+    This is the earlier form of 'onceflow upgrade'. That command shows more
+    detail and has a dry run. For either command, the new version must name the
+    old version with the App argument upgrade_from= or after=.
+
+    Without --switch or --back, this command only shows the status.
 
     With --switch, the old version stops at a cutover offset in each input
     partition, and the new version emits output from those offsets on. The old

@@ -107,11 +107,11 @@ class ReplayCliOptions:
     ] = None
     with_calls: CallsOption = False
     again: Annotated[int | None, typer.Option("--again", hidden=True)] = None
-    """A hidden option that makes a repeated replay use the same state history as the first.
+    """A hidden option that marks the second run of a saved replay.
 
-    ``--save`` runs each replay twice to find nondeterministic results. The second run reads the
-    inputs in reverse order, and only that run gets this option. The value is an offset in the
-    history's checkpoint topic: the first run read up to there.
+    ``--save`` runs a replay twice to find nondeterministic results. The second run reads the
+    inputs in reverse order, but must use the same replay checkpoints as the first run. So
+    this option gives the offset up to which the first run read the checkpoint topic.
     """
 
     def resolve_period(self) -> tuple[int, int]:
@@ -142,7 +142,7 @@ def replay(
     broker: BrokerOption = None,
     output: OutputOption = "table",
 ) -> None:
-    """Re-run past input locally against the state of that time.
+    """Re-run past input locally, against the state as it was when that input arrived.
 
     Point-in-time replay needs the setting state_history. Your code
     runs in this process, so you can use a debugger. Nothing is written to Kafka

@@ -120,17 +120,20 @@ def rescale(
 ) -> None:
     """Increase the partition count and redistribute state.
 
-    Stop all workers first. All topics with the same partition count grow
-    together. Without --execute, the command is a dry run.
+    Stop all workers first. The application's topics that have the same
+    partition count as TOPIC grow with it. Without --execute, the command is a
+    dry run.
 
-    A rescale takes two runs. The first run adds the partitions. Then start the
-    workers, which process only the old partitions. When the settling time
-    (--settle) has passed, stop the workers and run the command again to move
-    the state. With --producers-stopped, one run does both steps.
+    A rescale takes two runs, because producers need time to learn the new
+    partition count (the settling time, --settle). The first run adds the
+    partitions. Then start the workers, which process only the old partitions.
+    When the settling time has passed, stop the workers and run the command
+    again to move the state. With --producers-stopped, one run does both steps.
 
     The command changes nothing and exits with code 4 if workers are running, if
     unread records would be separated from their state, or if a transaction is
-    in doubt. If it is interrupted, run it again. See app/docs/rescaling.md.
+    in doubt. If the command is interrupted, run it again. See
+    app/docs/rescaling.md.
 
     Example: onceflow rescale shop:app orders=32 --execute
     """

@@ -418,12 +418,11 @@ class ManualTxnResolution:
     ) -> bool:
         """Check the operator's choice of commit or abort, and return whether it had to be forced.
 
-        The choice is compared with what Kafka, the sinks and the coordinator's log show:
+        The choice is compared with what Kafka, the sinks and the coordinator's log show. If
+        there is no contradiction, return False.
 
-        - If nothing contradicts the choice, return False.
-        - If something contradicts it and ``self.is_forced`` is False, raise an error.
-        - If something contradicts it and ``self.is_forced`` is True, record it in the coordinator's
-          log as a forced (heuristic) outcome. Then return True.
+        A contradiction raises an error, unless ``self.is_forced`` is True. In that case, record
+        the choice in the coordinator's log as a forced (heuristic) outcome, and return True.
         """
         recorded = await txn_log.fetch_decision(self.branch)
         against = f"the register says {recorded.name.lower()}" if recorded is not None else ""

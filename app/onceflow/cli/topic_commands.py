@@ -153,11 +153,11 @@ def send(
 ) -> None:
     """Send records to a topic, one per line. Each line is a value, for example a JSON object.
 
-    If you specify an application, the command creates the topic if the
-    application declares it and it is missing. It also uses the application's
-    serializers for keys, and for values that have a schema. A line printed by
-    'topic read -o json' or 'kcat -J' is sent as a whole record, with its key,
-    timestamp and headers.
+    A line printed by 'topic read -o json' or 'kcat -J' is sent as a whole record,
+    with its key, timestamp and headers.
+
+    If you specify an application, its serializers encode the keys, and any values
+    that have a schema. A missing topic is created if the application declares it.
 
     Example: onceflow topic send shop:app orders --key customer --file orders.jsonl
     """

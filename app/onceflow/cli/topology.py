@@ -63,9 +63,11 @@ def topology(
 ) -> None:
     """Show an application's topics, agents, tables and sinks, and how they are connected.
 
-    The command needs no running broker. It finds an agent's output topics by
-    looking for their variable names in the agent's code. With state_history,
-    --resources also queries Kafka to estimate the size of the state history.
+    The command needs no running broker. To find an agent's output topics, it
+    looks for their variable names in the agent's code.
+
+    If the application sets state_history, then --resources also estimates the
+    size of the state history. This estimate does query Kafka.
 
     Example: onceflow topology shop:app -o mermaid
 

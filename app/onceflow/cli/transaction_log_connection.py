@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 Result = TypeVar("Result")
 
 _CLEANUP_MARGIN_S = 5.0
-"""The seconds that are added to a command's timeout for closing threads and connections."""
+"""Extra seconds beyond a command's timeout, in which threads and connections can close."""
 
 Endpoints = Annotated[
     str | None,

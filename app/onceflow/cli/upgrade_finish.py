@@ -59,13 +59,13 @@ def finish(
 ) -> None:
     """Delete the internal topics, consumer group and sink bookkeeping of inactive versions.
 
-    Stop their workers first. Afterwards a rollback is no longer possible, and
-    their application ids cannot be used again. Input and output topics are
-    never deleted. Without --execute, the command is a dry run.
+    Stop the workers of the inactive versions first. Once a version is deleted,
+    you cannot roll back to it or reuse its application id. Input and output
+    topics are never deleted. Without --execute, the command is a dry run.
 
-    The command changes nothing and exits with code 4 if those workers are
-    running, if their sinks have unfinished work, or if dead-letter records were
-    not replayed. If it is interrupted, run it again.
+    An inactive version may still have running workers, unfinished work in its
+    sinks, or dead-letter records that were not replayed. The command then changes
+    nothing and exits with code 4. If the command is interrupted, run it again.
 
     Example: onceflow upgrade finish shop:app --execute
     """

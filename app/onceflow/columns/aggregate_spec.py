@@ -116,8 +116,8 @@ class AggregateSpec:
     def get_closed_window_bounds(self, watermark_ms: int | None) -> ClosedWindowBounds | None:
         """Return the boundary between the closed and the open windows at a given watermark.
 
-        Return None if no window is closed because the watermark is unknown, or because
-        ``grace_ms`` is None. Without ``grace_ms``, windows never close.
+        Return None if the watermark is unknown. Also return None if ``grace_ms`` is None,
+        because windows without a grace period never close.
         """
         if watermark_ms is None or self.grace_ms is None:
             return None

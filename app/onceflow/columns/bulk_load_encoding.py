@@ -131,9 +131,10 @@ def find_columns_with_nulls(table: ArrowTable) -> set[str]:
 def convert_columns_to_text(
     table: ArrowTable, converters: Mapping[str, Callable[[Any], str]]
 ) -> ArrowTable:
-    """Return the table with each column named in ``converters`` converted to strings.
+    """Return a copy of the table in which some columns are converted to strings.
 
-    Nulls stay null.
+    ``converters`` maps the name of each such column to a function that converts one value. Nulls
+    stay null.
     """
     for name, convert in converters.items():
         values = [None if each is None else convert(each) for each in table[name].to_pylist()]

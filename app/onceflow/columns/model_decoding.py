@@ -577,8 +577,9 @@ def _score_union_alternative(members: Any, value: Any, names: frozenset[str]) ->
     """Score how well one type of a union fits a JSON document. A higher score is better.
 
     A document may be valid for several types of a union, and the scores decide between them.
-    For a JSON object, a class scores higher the more of the object's fields it uses. A Faust
-    model that the object names explicitly scores highest.
+    If the document is a JSON object, a class gets one point for each field that it shares
+    with the object. If the object's ``__faust`` field names a Faust model, that model gets
+    the highest score.
 
     Args:
         members: the parsed JSON document.

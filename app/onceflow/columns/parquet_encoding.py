@@ -101,7 +101,7 @@ def to_arrow_schema(source: object) -> ArrowSchema:
 
 
 class ParquetRowEncoder:
-    """Validates data against a Parquet file's schema, and serializes it as an Arrow stream.
+    """Validates rows against a Parquet file's schema, and serializes them as an Arrow stream.
 
     Raises:
         ConfigError: ``partition_by`` is not a column of the schema, or the schema has a type that
@@ -338,8 +338,8 @@ def _nested_cast_loses_data(array: ArrowArray, wanted: ArrowType) -> bool:
 def _get_child_fields(arrow_type: ArrowType) -> list[ArrowField]:
     """Return the fields directly inside a nested Arrow type, such as a struct's fields.
 
-    For a map, only the value field is returned. The key field needs no check for nulls,
-    because map keys are never null.
+    For a map, only the value field is returned. The fields are used to check for nulls, and
+    a map's keys are never null.
     """
     if not pa.types.is_nested(arrow_type):
         return []

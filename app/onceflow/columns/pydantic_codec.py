@@ -49,10 +49,11 @@ done for these validators, because they must see the original JSON.
 _QUOTE_SAFE_TYPES: Final = frozenset(
     {"decimal", "int", "none", "bool", "list", "dict", "model-fields"}
 )
-"""The pydantic schema types that allow a JSON number to be safely replaced by a string.
+"""The pydantic schema types that are safe in a union with ``Decimal``.
 
-Replacing ``1.50`` with ``"1.50"`` keeps its digits for a ``Decimal`` field. This is safe in a union
-of these types, because only ``decimal`` among them accepts such a string.
+For a ``Decimal`` field, the JSON number ``1.50`` is replaced with the string ``"1.50"``, to
+keep its digits. In a union, another type might accept that string instead. Among the types
+listed here, only ``decimal`` accepts it.
 """
 
 _UNTYPED: Final = frozenset({"any", "function-plain", "function-wrap", "is-instance"})

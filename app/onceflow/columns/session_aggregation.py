@@ -3,23 +3,26 @@
 Changed and ended sessions are emitted once per Kafka transaction.
 `decisions.event_time.session_windows` defines which records belong to the same session.
 
-The transaction's new records are first grouped into sessions per key, with columnar operations.
-These new sessions are then merged with the stored sessions in Python, one by one. The cost of
-merging therefore depends on the number of keys, not on the number of records.
+The transaction's new records are first grouped into sessions per key, with columnar
+operations. These new sessions are then merged with the stored sessions in Python, one by
+one. The cost of merging therefore depends on the number of keys, not on the number of
+records.
 
-A record that lags the watermark by more than the gap plus the grace period is late, unless it can
-join an open session. Any earlier record may have opened that session. So such a record is checked
-as soon as its batch arrives, taking all earlier records into account.
+A record may lag the watermark by more than the gap plus the grace period. The record is then
+late, unless it can join an open session. This is checked as soon as the record's batch
+arrives. The check takes all earlier records into account, because any of them may have
+opened a suitable session.
 
 The state store has two entries per record key:
 
-- A timer, which schedules a check of whether the key's sessions have closed. Its store key begins
-  with the due time, which is encoded like the start of a window.
-- The session row, which holds the key's open sessions and the timer's due time. Its store key is
-  the byte ``0xfe`` followed by the record key.
+- A timer, which schedules a check of whether the key's sessions have closed. Its store key
+  begins with the due time, which is encoded like the start of a window.
+- The session row, which holds the key's open sessions and the timer's due time. Its store
+  key is the byte ``0xfe`` followed by the record key.
 
-A timer that fires too early is harmless, but a timer must never fire too late. A session that grows
-only closes later, so its timer need not be moved. See `decisions.event_time.timer_firing_order`.
+A timer must never fire too late, but may fire too early. So the timer need not be moved when
+a session grows and its closing time gets later. See
+`decisions.event_time.timer_firing_order`.
 """
 
 from __future__ import annotations
@@ -68,8 +71,8 @@ keys sort before this prefix.
 INDEX_VALUE_PREFIX: Final = b"session"
 """The prefix that marks a state store value as a timer for closing session windows.
 
-The value of a fixed-size window starts with its record count. These bytes would be an impossible
-count, so the two kinds of value cannot be confused.
+The prefix also shows whether a store holds session windows or fixed-size windows. The value of a
+fixed-size window starts with a record count, and no realistic count is encoded as ``b"session"``.
 """
 
 CACHED_KEYS_MAX: Final = 50_000
@@ -79,9 +82,9 @@ Each key takes about 400 bytes.
 """
 
 _EXACT_BELOW: Final = 1 << 62
-"""The limit for computing session window sums and sort keys in int64.
+"""The bound below which sums and sort keys can be computed in int64 without overflow.
 
-Numbers below this limit cannot overflow.
+If a sum or a sort key might reach this bound, the aggregation avoids int64.
 """
 
 
@@ -267,8 +270,8 @@ class ColumnarSessionAggregator:
     def _find_late_records(self, batch: RecordBatch, behind: list[int]) -> list[int]:
         """Return the indexes of the batch's late records.
 
-        ``behind`` holds the indexes of the records whose timestamps are old enough to be late.
-        Such a record is still accepted if it can join an open session of its key.
+        ``behind`` lists the candidates, by index: the records with a timestamp at or before
+        ``_closed_until_ms``. A candidate is late unless it can join an open session of its key.
         """
         self._aggregate_buffered_records()
         [chunk] = self._key_extractor.extract(batch).chunks.values()
@@ -492,10 +495,11 @@ def _drop_records(batch: RecordBatch, left_out: list[int]) -> RecordBatch:
 
 
 def encode_timer_index_value(numbers: tuple[str, ...]) -> bytes:
-    """Return the value to store for a timer that closes session windows.
+    """Return the value of an entry in the timer index that closes session windows.
 
-    A session's aggregates are stored as bare numbers. The timer's value records which
-    aggregates these numbers are, as in ``b"session of count,sum"``.
+    The aggregates of a session are stored as numbers without names. The returned value lists
+    their names, as in ``b"session of count,sum"``. This lets a worker detect that the stored
+    aggregates differ from the declared aggregates.
     """
     return b"%b of %b" % (INDEX_VALUE_PREFIX, ",".join(("count", *numbers)).encode())
 

@@ -60,16 +60,17 @@ _DATE_YEARS: Final = range(1970, 2100)
 _SHORT_YEARS: Final = range(2020, 2100)
 """The years that a two-digit year may mean. For example, ``260307143000`` is in 2026.
 
-The range starts at 2020, because earlier dates would look like current Unix times in seconds.
+The range starts at 2020, because a current Unix time in seconds could otherwise be
+mistaken for a date. For example, ``1712031430`` would read as 2017-12-03 14:30.
 """
 
 _DAY_MS: Final = 86_400_000
 _TOLERANCES_MS: Final = (_DAY_MS, 366 * _DAY_MS)
-"""The allowed distances, in ms, between an ambiguous timestamp and the Kafka timestamp.
+"""How close an ambiguous timestamp must be to the record's Kafka timestamp, in ms.
 
-A number in a record may be either a date written as digits or a Unix time. The distances are tried
-in order, until exactly one of these interpretations is close enough to the record's Kafka
-timestamp.
+A number in a record may be either a date written as digits or a Unix time. If exactly one
+of the two interpretations is within a day of the Kafka timestamp, that one is chosen.
+Otherwise the test is repeated with a year.
 """
 
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -412,7 +413,7 @@ def _try_convert_local_times_in_bulk(times: list[datetime], zone: tzinfo) -> lis
     Return None if a naive datetime falls within a daylight saving time change.
     """
     offsets_ms: dict[int, int] = {}
-    """The zone's UTC offset, cached per minute: the lookup costs more than everything else."""
+    """Caches the UTC offset for each minute, because ``zone.utcoffset`` is the slowest step."""
     found: list[int] = []
     for each in times:
         if each.tzinfo is not None:

@@ -8,10 +8,10 @@ Large inputs are grouped with Arrow, without a Python loop over the records. The
 table with the columns ``start`` (int64, ms), ``key`` (binary) and ``count`` (int64). The columns
 ``sum``, ``min`` and ``max`` are added if they are needed.
 
-Small inputs are grouped in plain Python, by `group_without_arrow`, because Arrow has a fixed
-overhead. One aggregation makes a hundred Arrow calls of about 5 microseconds each. Python needs
-only a fifth of that total for fifty records, which is about what one partition receives in a 20 ms
-transaction.
+Small inputs are grouped in plain Python, by `group_without_arrow`, because Arrow has a
+fixed overhead of about 0.5 ms per aggregation (a hundred calls of 5 microseconds each).
+In a 20 ms transaction, one partition receives about fifty records. Python groups that
+many in about 0.1 ms.
 
 Python and Arrow give identical numbers, because they add floats in the same order: by record, and
 then by pane. Only the order of the keys within a window differs.

@@ -218,10 +218,10 @@ class WindowRowCodec:
         )
 
     def unpack_row(self, row: bytes | None) -> tuple[NumberKind, int, list[int | float]]:
-        """Decode the row of one window into ``(integer or float, record count, aggregates)``.
+        """Decode the row of one window into ``(number kind, record count, aggregates)``.
 
-        The aggregates are the sum, minimum and maximum, or those of them that ``self.numbers``
-        names. If ``row`` is None, the result describes an empty window.
+        There is one aggregate for each name in ``self.numbers``, such as the sum or the minimum.
+        If ``row`` is None, the result describes an empty window.
         """
         packed = self._concatenate_rows([row], NumberKind.INTEGER)
         kind = NumberKind(packed[0] & 1)
@@ -229,7 +229,7 @@ class WindowRowCodec:
         return kind, head >> 1, numbers
 
     def _concatenate_rows(self, rows: Sequence[bytes | None], kind: NumberKind) -> bytes:
-        """Concatenate the stored values of several windows, which all have the same size.
+        """Concatenate the stored values of several windows. Each value has ``row_bytes`` bytes.
 
         A None in ``rows`` stands for a window that is not stored yet. It is replaced by an empty
         window, whose numbers are integers or floats according to ``kind``.

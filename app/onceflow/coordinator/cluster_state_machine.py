@@ -27,10 +27,10 @@ STATE_VERSION = 1
 class _ClusterSnapshotHeader(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The header of a snapshot that holds the key-value store and the transaction log.
 
-    Nodes of older releases have only the key-value store, and must reject such a snapshot.
-    They can name the unknown state machine in their error only if they can decode the
-    header. It therefore has all the fields that they expect, including the otherwise unused
-    ``writes`` and ``keys``.
+    A node of an older release has only the key-value store, and must reject such a snapshot.
+    Its error message should name the snapshot's state machine (``machine``), so the old node
+    must be able to decode the header. For this reason, the header includes the fields
+    ``writes`` and ``keys``: old nodes expect them, but they are otherwise unused.
     """
 
     machine: str

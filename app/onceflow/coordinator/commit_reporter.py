@@ -59,10 +59,10 @@ log = EventLogger(__name__)
 _RECORDED = frozenset(
     {TxnLogChangeResult.APPLIED, TxnLogChangeResult.ALREADY, TxnLogChangeResult.FORGOTTEN}
 )
-"""The coordinator's response codes that mean a worker's report was delivered successfully.
+"""The coordinator's response codes that count as success for a worker's report.
 
-FORGOTTEN means that the transaction has ended and was dropped from the coordinator's log. It counts
-as a success, because the worker could not have known that.
+FORGOTTEN means that the reported transaction has ended, and that the coordinator has
+dropped it from the log. Such a report is merely late, which is not an error.
 """
 
 _LOGGED_CHARS_MAX = 300

@@ -61,11 +61,14 @@ At ten commits per second, that is 100 seconds of history.
 """
 
 COORDINATOR_FORGOTTEN_KEPT = 10_000
-"""How many worker instances the coordinator tracks per application to detect late reports.
+"""For how many worker instances per application the log remembers dropped transactions.
 
-The transaction log drops old transactions, and a late report must not recreate them. So the log
-remembers the last dropped transaction of each instance. Beyond this limit, the oldest instance is
-forgotten: no late report is expected after that many restarts.
+Workers report their transactions to the coordinator's transaction log, which eventually drops
+the ended ones. A delayed report must not recreate a dropped transaction. So the log remembers
+the last dropped transaction of each instance.
+
+Beyond this limit, the oldest instance is forgotten. No report from that instance is expected
+after so many restarts.
 """
 
 COORDINATOR_WORKERS_MAX = 1_000

@@ -237,9 +237,9 @@ class TxnLogChangeResult(IntEnum):
 
     APPLIED = 0
     ALREADY = 1
-    """The report had no effect, because the log already has it or a later report.
+    """The report had no effect, because it is a duplicate or a later report has superseded it.
 
-    Sending a report twice is therefore harmless.
+    A worker can therefore safely send a report twice.
     """
     CONTRADICTS = 2
     """The report says "committed" but the log says "aborted", or the reverse.

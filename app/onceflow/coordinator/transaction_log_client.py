@@ -1,15 +1,16 @@
 """Clients that read and write the coordinator's transaction log.
 
-`CoordinatorClient` waits for each response. Callers that must not wait use ``commit_reporter``
-instead.
+`CoordinatorClient` waits for each response. Callers that must not wait use
+``commit_reporter`` instead.
 
-Sending a command twice is harmless, because a command only reports what has already happened. If a
-command's outcome is unknown, for example after a lost session, the client resends the command until
-the call times out.
+The outcome of a command can be unknown, for example after a lost session. The client
+then resends the command until the call times out. A duplicate is harmless, because a
+command only reports what has already happened.
 
-The status page queries each coordinator node separately, so that it can show unreachable nodes. It
-discovers further nodes from the responses of the configured nodes. These responses are only
-displayed, and no other work waits for them.
+`fetch_coordinator_cluster_status` provides data for the status page. It queries each
+coordinator node separately, so that the page can show which nodes are unreachable. It
+starts with the configured nodes, and learns of further nodes from their responses. The
+result is only for display, and no other work waits for it.
 """
 
 from __future__ import annotations

@@ -201,8 +201,8 @@ _CAPACITY = {
 def categorize_txn(transaction: TxnEntry) -> TxnCategory:
     """Return the category under which the log stores and lists a transaction.
 
-    A transaction is *heuristic* if it has ended, but a sink may disagree with Kafka about
-    its outcome.
+    A transaction is ``OPEN`` until it ends. It then becomes ``HEURISTIC`` if a sink may
+    disagree with Kafka about the outcome, and ``ENDED`` otherwise.
     """
     if transaction.state is not TxnState.ENDED:
         return TxnCategory.OPEN

@@ -1,17 +1,18 @@
 """The replicated state machine that holds the coordinator's transaction log.
 
-It implements the interface in ``onceflow_consensus.state_machine``. The state depends only on the
-commands and on the replicated log's clock. This module handles commands, queries, alarms and
-snapshots. ``transaction_log_state`` holds the state of each application.
+It implements the interface in ``onceflow_consensus.state_machine``. The state depends only
+on the commands and on the replicated log's clock. This module handles commands, queries and
+snapshots. It also records an *alarm* if a transaction is reported as both committed and
+aborted. ``transaction_log_state`` holds the state of each application.
 
-- Commands with oversized strings, lists or numbers are rejected. Nodes with different limits would
-  diverge, so changing a limit requires incrementing ``messages.FORMAT_VERSION``.
+- Commands with oversized strings, lists or numbers are rejected. Nodes with different limits
+  would diverge, so changing a limit requires incrementing ``messages.FORMAT_VERSION``.
 - A query runs between command batches and must not delay them, so long responses are paged.
-- A snapshot is a stream of chunks. The header has the state machine's name, the format version and
-  the row count. Each later chunk holds rows of one kind for one application.
-- A node rejects snapshots in a newer format, because it would lose the rows that it does not know.
-- Snapshots are copy-on-write per application. Taking a snapshot copies only the lists of
-  applications and alarms.
+- A snapshot is a stream of chunks. The header has the state machine's name, the format
+  version and the row count. Each later chunk holds rows of one kind for one application.
+- A node rejects snapshots in a newer format, because it would lose any unknown rows.
+- Taking a snapshot copies only the lists of applications and alarms. An application's state
+  is copied later, when a command first changes it (copy-on-write).
 """
 
 from __future__ import annotations

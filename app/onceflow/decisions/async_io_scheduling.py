@@ -1,17 +1,18 @@
 """Decides when async I/O calls start, and when their records reach the agent.
 
-An agent's ``ahead=`` function is called for records before the agent receives them, for example to
-query an external service. These calls run concurrently.
+An agent's ``ahead=`` function is called for records before the agent receives them, for
+example to query an external service. These calls run concurrently.
 
-Calls start in offset order, round-robin across partitions. If calls are ordered by key, a record's
-call waits for the calls of all earlier records with that key. Agents receive the records of a
-partition in order. A record may therefore have to wait for an earlier record, even though its own
-call has completed.
+Calls start in offset order, round-robin across partitions. If calls are ordered by key, a
+record's call waits for the calls of all earlier records with that key. Agents receive the
+records of a partition in order. A record may therefore have to wait for an earlier record,
+even though its own call has completed.
 
-A call's result stays in memory until its record is committed. All partitions share one memory
-budget. A partition starts no further calls once its own results take more memory than the budget
-has left. A stalled partition therefore cannot starve the other partitions. As an exception, a call
-can exceed the budget if the agent has nothing else to read.
+A call's result stays in memory until its record is committed. All partitions share one
+memory budget. A partition may start a call only while it uses less memory than is still
+free. So a stalled partition can take at most about half of the budget, and cannot starve
+the other partitions. As an exception, a call can exceed the budget if the agent has
+nothing else to read.
 """
 
 from __future__ import annotations
@@ -48,15 +49,15 @@ class _PartitionCallQueue:
 
     Fields:
         uncommitted: the offsets of all uncommitted records, in order.
-        completed: the size of the result for each record that needs no further call, by
-            offset.
+        completed: maps the offset of each finished record to the size of its result. A record
+            is finished when it needs no further call.
         size_bytes: the total size of the results in ``completed``.
         ready: a heap of the offsets whose calls may start.
         keys: the key of each unfinished record, by offset. It is used only if calls are
             ordered by key.
         waiting_by_key: for each key, the offsets that wait for the key's current call.
-        batch_limits: for each record whose call failed, by offset, the most records that the
-            retry may batch together.
+        batch_limits: maps the offset of each record whose call failed to the maximum batch
+            size for the retry.
         running: the number of calls in flight.
         urgent_offset: the offset of the record that the agent is waiting for. This record's
             call may start even if the memory budget is used up.
@@ -209,9 +210,10 @@ class AsyncCallScheduler:
             calls.urgent_offset = offset
 
     def schedule_retry(self, partition: Partition, offset: int, together: int) -> None:
-        """Queue the record at ``offset`` for another async call, after its call has failed.
+        """Queue the record at ``offset`` for a retry, after its async call has failed.
 
-        ``together`` is the maximum number of records in that call.
+        The retry may be a batch call. ``together`` is the maximum number of records in the
+        batch.
         """
         self._partitions[partition].batch_limits[offset] = together
         self._mark_record_ready_for_call(partition, offset)

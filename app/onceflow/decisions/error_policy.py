@@ -11,17 +11,18 @@ memory, per agent.
 the same cause, the agent stops retrying such failures. A small sample of records still gets all
 retries. A successful retry turns retries back on.
 
-**Crashes.** A record that crashes the process is a *poison pill*. A crash does not show which
-record caused it. The poison pill may be thousands of records past the committed offset. After
-``PROBATION_ATTEMPTS`` workers have died at the same committed offset, the record at that offset is
-tried alone. The following records are read in a *slow start*: in transactions of 1, 4, 16 ...
-records, one partition at a time. If the process dies again, the committed offset is then closer to
-the poison pill.
+**Crashes.** A record that crashes the process is a *poison pill*. A crash does not show
+which record caused it, and the poison pill may be thousands of records past the committed
+offset. The search begins once ``PROBATION_ATTEMPTS`` workers have died at the same
+committed offset. The record at that offset is tried alone. The following records are read
+in a *slow start*: in transactions of 1, 4, 16 ... records, one partition at a time. Each
+of these commits brings the committed offset closer to the poison pill.
 
-Before each attempt on a possible poison pill, the worker commits an increased attempt count in the
-offset metadata (``SingleRecordAttemptDue``). That count applies to all agents of the topic, so it
-is not used for retries after an exception. If a worker is killed during such a retry, no attempt is
-used up.
+A crash would erase an attempt count in memory. So before each attempt on a possible
+poison pill, the worker increases a count in the offset metadata and commits it
+(``SingleRecordAttemptDue``). All agents of the topic share this count. Retries after an
+exception do not use it, because they are counted per agent. Killing a worker during one
+of those retries therefore uses up no attempt.
 
 This module must never import anything with side effects. It only computes retry delays, and the
 engine waits for them.
@@ -49,11 +50,14 @@ if TYPE_CHECKING:
 
 
 PERMANENT_AFTER_FAILURES = 16
-"""A failure counts as permanent once this many records in a row use up their retries on it.
+"""The number of failed records after which an agent treats a failure as permanent.
 
-The agent then stops retrying failures with that cause. Records that succeed at the first attempt do
-not reset the count. With the default settings, reaching this count takes over 11 s. That gives a
-service time to recover, or a table time to get its first entries.
+The records must exhaust their retries one after another, all for the same cause. Other
+records may succeed in between, as long as they need no retry. Once the count is reached,
+the agent stops retrying failures with that cause.
+
+With the default settings, reaching the count takes over 11 s. In that time, an external
+service can recover, or an empty table can receive its first entries.
 """
 
 PROBE_ONE_IN = 128
@@ -66,7 +70,8 @@ retrying every record.
 _HASH_MULTIPLIER: Final = 2_654_435_761
 """Knuth's multiplicative hash constant, used to pick a sample of failed records to retry.
 
-Hashing the offset keeps the sample even, regardless of gaps between offsets.
+The choice depends on a hash of the record's offset. Gaps between offsets therefore do not
+bias the sample.
 """
 
 
@@ -97,12 +102,12 @@ class RepeatedFailureTracker:
     def is_permanent(self, agent: str, cause: str, offset: int) -> bool:
         """Return whether to skip a record's retries, because its failure seems permanent.
 
-        A failure seems permanent if ``PERMANENT_AFTER_FAILURES`` records in a row have used up
-        their retries in this agent, all with this ``cause``. An empty ``cause`` never counts as
-        permanent.
+        A failure seems permanent if the agent has exhausted its retries on
+        ``PERMANENT_AFTER_FAILURES`` consecutive records, always with this ``cause``. An empty
+        ``cause`` never counts as permanent.
 
-        A small sample of records, chosen by ``offset``, is retried anyway. The sample shows
-        whether retries have begun to succeed again.
+        A few records are retried anyway, to find out whether retries have begun to succeed
+        again. ``offset`` determines whether this record is one of them.
         """
         known, count = self._counts.get(agent, ("", 0))
         return (
@@ -114,10 +119,11 @@ class RepeatedFailureTracker:
 
 
 def is_sampled_for_retries(offset: int) -> bool:
-    """Return whether the record at ``offset`` is retried even if its failure seems permanent.
+    """Return whether the record at ``offset`` belongs to the sample that is still retried.
 
-    One in `PROBE_ONE_IN` records is chosen, to find out whether retries have begun to succeed
-    again. The choice depends only on the offset, so it is the same after an abort.
+    Once a failure seems permanent, an agent stops retrying the records that fail in this way.
+    One in `PROBE_ONE_IN` records is retried anyway, to find out whether retries succeed again.
+    The choice depends only on the offset, so it is the same after an abort.
     """
     return offset * _HASH_MULTIPLIER % 2**32 * PROBE_ONE_IN < 2**32
 
@@ -227,12 +233,14 @@ class CommitAttemptCountBeforeRetry(Struct, frozen=True):
 class ProcessRecordsInOwnEpoch(Struct, frozen=True):
     """A plan to process a few records of one partition in a transaction of their own.
 
+    If a record may crash the process, each attempt to process it is counted in advance. The
+    count is stored in the metadata of the committed offset, so that it survives the crash.
+
     Fields:
         partition: The partition to read.
         records: The number of records to process before the commit.
-        is_recorded: Whether this attempt is already counted in the metadata of the committed
-            offset. That is done in advance for a record that may crash the process. The
-            attempt must then run immediately, or an unrelated crash would be blamed on the
+        is_recorded: Whether this attempt has already been counted in advance. If so, the
+            attempt must not be postponed, because any crash from now on is blamed on the
             record.
     """
 
@@ -264,11 +272,10 @@ IsolationPlan = (
 
 
 class _IsAttemptCountCommitted(Enum):
-    """Whether Kafka's count of a record's attempts already includes the next attempt.
+    """Whether a record's next attempt is already counted in the committed offset metadata.
 
-    A record that may crash the process (a poison pill) cannot have its attempt counted
-    afterwards. So the worker first commits the increased count in the offset metadata, and
-    only then processes the record.
+    A poison pill may crash the process, and a crashed worker cannot count the failed attempt.
+    So the worker first commits the increased count, and only then processes the record.
     """
 
     NO = auto()
@@ -292,10 +299,10 @@ class _FailingOffsetRange(Struct):
     Each failure halves the number, until the failing record is alone.
     """
     attempts: dict[str, int] = field(default_factory=dict[str, int])
-    """Maps each agent's name to its number of failed attempts on this range's failing record.
+    """How often each agent has failed on the bad record in this range, by agent name.
 
-    Only attempts that processed the record alone are counted. Crashes of the process are counted
-    under the key ``_ANY_AGENT``.
+    An attempt counts only after the range was narrowed down to that one record. Crashes of
+    the process are counted under the key ``_ANY_AGENT``.
     """
     recorded: _IsAttemptCountCommitted = _IsAttemptCountCommitted.NO
     """YES if the next attempt on this record is already counted in Kafka's offset metadata.
@@ -306,8 +313,8 @@ class _FailingOffsetRange(Struct):
     seen_attempts: int = 0
     """The poison-pill attempt count that was last committed in the partition's offset metadata.
 
-    If a commit raises the count, the next attempt has been counted in advance. ``recorded`` then
-    becomes YES.
+    A commit with a higher count than this one has counted the next attempt in advance. After
+    such a commit, the field ``recorded`` is set to YES.
     """
     first: Offset | None = None
     """The offset of the first record that exists in the range.
@@ -327,7 +334,7 @@ class _SlowStartAfterCrashes(Struct):
     """
 
     offset: Offset
-    """The partition's committed offset when the record limit was last set. It only grows."""
+    """The partition's committed offset when ``records`` was last set. The offset only grows."""
     records: int = 1
     """The maximum number of records in the next transaction.
 
@@ -614,12 +621,14 @@ class FailurePolicy:
     def get_failure_action(
         self, partition: Partition, offset: Offset, agent: str
     ) -> OnRetriesExhausted | None:
-        """Return the ``on_error`` action for a record on which ``agent`` has no retries left.
+        """Return the action to take if ``agent`` has no retries left for a record, else None.
 
-        Return None if the agent may still receive the record.
+        The action comes from the agent's error policy (``on_error``). None means that the
+        record may be delivered to the agent.
 
-        The result is STOP only for a record that crashed the process. If the agent raised an
-        exception instead, STOP was already applied when its last attempt failed.
+        This method returns STOP only for a record that crashed the process. When an agent
+        raises an exception, STOP is applied as soon as the last attempt fails, before this
+        method is called.
         """
         options = self.get_options(agent)
         if agent in self.get_exhausted_records(partition).get(offset, ()):
@@ -643,10 +652,13 @@ class FailurePolicy:
         return suspects[0].end_offset if suspects else None
 
     def count_failed_attempts(self, partition: Partition, offset: Offset) -> int | None:
-        """Return how often a record has failed when it was processed alone.
+        """Return how often a record has failed in attempts that processed only this record.
 
-        Failures are counted per agent, and the result is the highest of these counts. Return
-        None if ``offset`` is not in a range that is suspected of containing a failing record.
+        When a batch fails, its offsets become a suspect range. The range is narrowed down until
+        one record is left, and that record is then retried alone. These attempts are counted per
+        agent, and the result is the highest count.
+
+        Return None if ``offset`` is not in a suspect range.
         """
         for suspect in self._suspects.get(partition, ()):
             if suspect.offset <= offset < suspect.end_offset:
@@ -708,9 +720,11 @@ class FailurePolicy:
     def _sort_failing_ranges_for_retry(self) -> list[tuple[Partition, _FailingOffsetRange]]:
         """Return the first failing offset range of each partition, in the order to retry them.
 
-        If a record may crash the process, its next attempt is counted in advance, in Kafka's
-        offset metadata. Such ranges come first, because a crash caused by any other record would
-        count against them. Apart from that, ranges with fewer failed attempts come first.
+        Before the worker retries a record that may crash the process, it commits an increased
+        attempt count in Kafka's offset metadata. From then on, any crash is blamed on that record,
+        even if another record caused it. So the ranges with such a committed count come first.
+
+        Apart from that, ranges with fewer failed attempts come first.
         """
         firsts = [(partition, suspects[0]) for partition, suspects in self._suspects.items()]
         return sorted(

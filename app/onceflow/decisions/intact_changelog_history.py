@@ -3,22 +3,23 @@
 Suppose that a key was written at offsets 10 and 50. Once compaction removes the record at
 offset 10, the table's state at offset 30 is lost.
 
-The topic's settings cannot prove that this has not happened, because
+The topic's settings do not show what compaction has removed, because
 ``min.compaction.lag.ms`` may have been lower in the past. So this module inspects the
 records themselves, and relies on two facts:
 
-- A removed record leaves a gap in the offsets. Nothing is missing before the first gap.
-- Kafka compacts a prefix of the log, and leaves at most one record per key there. So the
-  first record that repeats a key has not been compacted, and neither has any later record.
+- A removed record leaves a gap in the offsets. So nothing is missing before the first gap.
+- Kafka compacts a prefix of the log, and leaves at most one record per key in that prefix.
+  So the prefix ends before the first record that repeats a key. From that record on,
+  nothing is missing.
 
 The range between the first gap and the first repeated key is uncertain. Any record in it
 may have replaced an older value that is now gone, and any gap may be a removed tombstone.
 The history is known to be intact only after the last record or gap in that range.
 
 Not every gap is a removed record: Kafka's transaction markers also take an offset each,
-and clients do not see them. A gap of one offset is therefore assumed to be a marker,
-unless the records around it have almost the same timestamp. Such records belong to one
-transaction, so no marker can lie between them.
+and clients do not see them. A gap of one offset is therefore assumed to be a marker. The
+exception is a gap between two records with almost the same timestamp. Such records belong
+to one transaction, so no marker can lie between them.
 """
 
 from __future__ import annotations

@@ -175,8 +175,8 @@ def find_replay_start(
 ) -> ReplayStartPosition:
     """Return the offsets and watermarks at which to start a replay from ``timestamp_ms``.
 
-    Each partition starts at its last checkpoint at or before that time. The replay may
-    therefore begin about 30 s earlier than requested.
+    Each partition starts at its last checkpoint at or before that time. Workers write a
+    checkpoint about every 30 s, so the replay may begin that much earlier than requested.
     """
     offsets, tables = dict[Partition, int](), dict[Partition, int]()
     reached: dict[TaskId, Mapping[frozenset[str], int]] = {}
@@ -296,11 +296,11 @@ def find_time_of_offset(
 def find_checkpoint_gap_range(
     checkpoints: Iterable[ReplayCheckpoint], from_ms: int, until_ms: int
 ) -> tuple[int, int] | None:
-    """Return the time range in which the replay checkpoints lack commits, or None.
+    """Return the time range that covers the gaps in the replay checkpoints, or None.
 
-    A checkpoint normally lists each transaction since the previous checkpoint. There is a
-    *gap* if a partition's offset advanced between two checkpoints, but no listed transaction
-    accounts for it. This can happen when a worker crashes.
+    A checkpoint normally lists every transaction since the previous checkpoint. If a worker
+    crashes, some transactions may never be listed. This leaves a *gap*: a partition's offset is
+    higher than in the previous checkpoint, although no listed transaction read that partition.
 
     Only gaps that overlap the period from ``from_ms`` to ``until_ms`` count. The result runs
     from the start of the first gap to the end of the last gap, in milliseconds.

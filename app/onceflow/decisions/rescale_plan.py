@@ -76,8 +76,9 @@ class RescaledTopic:
         """Return the partition in which a record belongs after the rescale.
 
         A producer that still uses an old partition count can put a record in the wrong
-        partition. Such a record belongs in ``chosen``. If no old count explains where the
-        record is, its producer picked the partition on purpose, and the record stays there.
+        partition. If an old count explains where the record is, return the partition that its
+        key hashes to now. Otherwise the producer picked the partition on purpose, and the record
+        stays there.
 
         Args:
             number: The partition that the record is in.
@@ -164,20 +165,21 @@ class RescaleState:
         return replace(self, copied={**self.copied, partition: copied})
 
     def with_entries_moved_back(self, partition: Partition) -> RescaleState:
-        """Return a copy of this state that marks ``partition`` as having its entries back.
+        """Return a copy of this state in which ``partition`` is marked as restored.
 
-        Undoing a rescale copies the table entries from the new partitions back to the old
-        ``partition``. It deletes them from the new partitions afterwards, so duplicates may
-        still exist there.
+        Undoing a rescale takes two steps. First, the table entries are copied from the new
+        partitions back to the old ``partition``. Second, they are deleted from the new
+        partitions. Call this method between the two steps, while the entries exist in both
+        places.
         """
         at = self.copied[partition]._replace(position=_NOTHING_COPIED, is_cleaned=False)
         return replace(self, copied={**self.copied, partition: at})
 
     def without_copy_progress(self, partition: Partition) -> RescaleState:
-        """Return a new state that has no copy progress for ``partition``.
+        """Return a new state in which none of the entries of ``partition`` count as copied.
 
-        This is the last step in undoing the move of one partition's table entries. First delete
-        the copies of those entries from the new partitions.
+        A rescale copies table entries from each old partition to the new partitions. To undo that
+        for one partition, first delete the copies, and then call this method.
         """
         copied = {each: at for each, at in self.copied.items() if each != partition}
         return replace(self, copied=copied)
@@ -264,10 +266,11 @@ def check_rescale_factor(topic: str, before: int, count: int, present: int) -> N
 
 
 _CERTAINTY_LOG_ODDS: Final = log(1e6)
-"""The certainty that a rescale's check of key placement needs, as ``log(1,000,000)``.
+"""Determines how many table keys a rescale must check before it trusts the result.
 
-The check tests whether each table key is in the partition that it hashes to. The chance that all
-checked keys pass by coincidence must be at most one in a million.
+A rescale checks that each table key is in the partition that it hashes to. A few keys could
+pass by coincidence. So there must be enough keys to make the chance of a coincidence at most
+one in a million. The value is the logarithm of these odds.
 """
 
 
@@ -320,10 +323,10 @@ class KeyPartitioningChecker:
 
     @property
     def has_checked_enough_keys(self) -> bool:
-        """Whether so many keys were checked that a wrong key encoding would have been noticed.
+        """Whether enough keys were checked to detect a wrong key encoding.
 
-        With a wrong encoding, a few keys may still hash to the right partition by chance. The
-        value is also true if there were no keys to check.
+        With a wrong encoding, a key may still hash to the right partition by chance, so a few
+        keys prove nothing. The result is also true if there were no keys to check.
         """
         return not self._seen or len(self._seen) * log(self._before) >= _CERTAINTY_LOG_ODDS
 
@@ -331,8 +334,9 @@ class KeyPartitioningChecker:
 _KEYS_COUNTED: Final = 64
 """`KeyPartitioningChecker` stops counting distinct keys when it has seen this many.
 
-It checks that keys are in the partitions that they hash to. Even with two partitions, 20 keys are
-enough to rule out a coincidence.
+The checker tests whether each key is in the partition that it hashes to. A few keys could all pass
+by chance, so the checker counts them. Even with only two partitions, 20 keys are enough to rule
+out chance.
 """
 
 

@@ -25,11 +25,13 @@ So a process that was suspended or starved of CPU between two checks is not repo
 """
 
 SLACK_S = 60.0
-"""The fixed part of the stall timeout, in seconds. The time for retries is added to it.
+"""The fixed part of the stall timeout, in seconds.
 
-Work counts as stalled if it makes no progress within that timeout. This part is much longer than
-normal delays. By default, a transaction lasts 100 ms and a retry delay is at most 5 s. A new leader
-or coordinator is found within 30 s.
+Work counts as stalled if it makes no progress within the stall timeout. The timeout is
+this value plus the time that a record's attempts may take.
+
+The value is well above all normal delays. By default, a transaction lasts 100 ms and a
+retry delay is at most 5 s. Finding a new leader or coordinator takes at most 30 s.
 """
 
 TRIES_MAX = 10
@@ -39,10 +41,10 @@ A record that is retried more often may be reported as stalled.
 """
 
 EXIT_FACTOR = 5
-"""A stalled worker exits once the stall has lasted this many times the stall timeout.
+"""A stalled worker exits after ``EXIT_FACTOR`` times the stall timeout.
 
-The delay gives operators time to inspect the process. It also lets the transactions of dead workers
-time out.
+The delay gives operators time to inspect the process. Also, the stall may be caused by a dead
+worker's open transaction, which can time out during the delay.
 """
 
 

@@ -7,9 +7,9 @@ from a topic. An order is delivered to the agent as soon as one of these is true
 - The table has read every change that existed when the order arrived.
 - The order has waited for 5 seconds.
 
-After a worker starts, the table must first read everything that its topic held at that
-start. Until then, even the timeout delivers no order, because a lookup in the incomplete
-table would be wrong.
+Startup is an exception. The table must first read every change that existed when the
+worker started, because lookups in an incomplete table would be wrong. Until then, orders
+keep waiting, even beyond the 5 seconds.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ class TableReadProgress(NamedTuple):
 def count_deliverable_records(
     times_ms: Sequence[int], tables: Iterable[TableReadProgress], *, has_waited: bool
 ) -> int:
-    """Return how many records from the front of its queue an agent may receive now.
+    """Return how many of an agent's queued records may be delivered now, in queue order.
 
     An agent's ``after=`` option lists tables that must catch up before the agent receives a
-    record. A table has caught up if it has read up to the record's event time, or has read all
-    changes that existed when the record arrived.
+    record. A table has caught up if it has read up to the record's event time, or has read
+    all changes that existed when the record arrived.
 
     Args:
         times_ms: The event times of the queued records.

@@ -45,7 +45,7 @@ _KILL_S = 10.0
 """The timeout for a killed process to exit."""
 
 WORKERS = "workers"
-"""The name that the demo gives to the workers that it runs after its blue/green upgrade.
+"""The name of the demo's workers after the blue/green upgrade.
 
 It is also the name of their data directory.
 """
@@ -101,9 +101,10 @@ class DemoProcess:
         """
 
     def preload(self) -> None:
-        """Launch the process ahead of time, so that its imports are done when `start` is called.
+        """Launch the process early, so that its imports are done when `start` is called.
 
-        The command must wait for `start` after its imports; see `command_preloading`.
+        This is only for programs that finish their imports and then wait for `start`; see
+        `command_preloading`.
         """
         self._preloaded = self._preloaded or self._launch()
 
@@ -257,8 +258,8 @@ _WORKER_SETTINGS = {
 _ORDERED_WORKER_IDS = {"ONCEFLOW_WORKER_ID": WORKERS, "ONCEFLOW_ON_STOP": "leave"}
 """Environment variables that give workers fixed ids, so worker 0 gets the first partitions.
 
-The demo crashes worker 0 during a commit, so that worker must have records to process. This happens
-during a rescale, when only the first partitions are read.
+The demo crashes worker 0 in the middle of a commit, during a rescale. Worker 0 needs records
+to commit, and at that time only the first partitions are being read.
 """
 _UPGRADE_OPTIONS = {"status": "--output=json", "cutover": "--execute", "finish": "--execute"}
 

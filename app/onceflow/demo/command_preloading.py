@@ -1,8 +1,9 @@
 """Lets a command import the engine before the demo needs the command.
 
-Imports take longer than most of the demo's commands run. The demo therefore launches a command
-while the previous step is still in progress. The command imports the engine and waits for one line
-on standard input. Until then it has not imported the application or connected to anything.
+Most of the demo's commands spend more time on imports than on their work. The demo
+therefore launches a command early, while the previous step is still in progress. The
+command imports the engine, and waits for one line on standard input. It does not import
+the application or connect to anything until that line arrives.
 """
 
 from __future__ import annotations

@@ -2,13 +2,16 @@
 
 Each fault imitates a real failure:
 
-- Records are dropped or duplicated, as when offsets and results do not commit together. ``app`` in
-  this module is the demo application with the selected fault.
-- An outdated table entry is written, as by a zombie worker.
-- During an upgrade, the new version emits output too early, or emits windows that the old version
-  already emitted. Both faults produce duplicates.
-- During an upgrade, the new version skips changelog records while it copies a table. Its state is
-  then wrong.
+- Records are dropped or duplicated. This happens when offsets and results do not commit
+  together.
+- An outdated table entry is written, which is what a zombie worker would do.
+- During a rescale, table entries are moved to the wrong partitions.
+- During an upgrade, the new version emits output too early, or emits windows that the old
+  version already emitted. Both faults produce duplicates.
+- During an upgrade, the new version skips changelog records while it copies a table. Its
+  state is then wrong.
+
+The module attribute ``app`` is the demo application with the selected fault.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
 """Finds a PostgreSQL server, and creates, reads and drops the demo's schema in it.
 
-This module also decides whether the demo's hourly statistics go to PostgreSQL or to SQLite. Each
-demo run creates a schema with a unique name, and touches nothing outside that schema. The module
-shares no code with the sinks, so a bug would have to exist in both places to go unnoticed.
+This module also decides whether the demo's hourly statistics go to PostgreSQL or to SQLite.
+Each demo run creates a schema with a unique name, and touches nothing outside that schema.
+
+The demo verifies the sink's output by reading it through this module. The module shares no
+code with the sinks, so a bug in a sink cannot also affect the verification.
 """
 
 from __future__ import annotations

@@ -1,16 +1,20 @@
 """Monitors a demo run through its committed offsets, and displays its progress.
 
-Each poll reads the consumer group's committed offsets. An offset's metadata holds the id of the
-worker instance that committed it, and the sequence number of that commit. So the highest number
-seen for an instance is its commit count.
+Each poll reads the consumer group's committed offsets. An offset's metadata holds the id
+of the worker instance that committed it, and the sequence number of that commit. So the
+highest number seen for an instance is its commit count.
 
-The application has recovered from a worker kill when two conditions hold. First, every partition
-with flights has advanced since the kill. Second, the killed instance no longer owns any partition.
-The second condition matters because the killed instance may have left prepared transactions in the
-sinks. Only a partition's next owner commits them or rolls them back.
+The demo kills workers on purpose. The application has recovered from a kill when both of
+these conditions hold:
 
-``ProgressDisplay`` shows a progress bar on a terminal, and prints an occasional line otherwise. It
-writes to standard error. Only the demo's final result goes to standard output.
+- Every partition of flight records has advanced since the kill, or is fully processed.
+- The killed instance no longer owns any partition. This matters because the instance may
+  have left prepared transactions in the sinks. Only a partition's next owner commits them
+  or rolls them back.
+
+``ProgressDisplay`` shows a progress bar on a terminal, and prints an occasional line
+otherwise. It writes to standard error. Only the demo's final result goes to standard
+output.
 """
 
 from __future__ import annotations

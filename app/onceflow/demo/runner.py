@@ -80,10 +80,10 @@ _OLD_VERSION_DIVISOR = 32
 """The demo publishes 1/N of its flights before its upgrade is complete. This value is N."""
 
 _OLD_VERSION_FLIGHTS_MIN = 1_200
-"""The demo publishes at least this many flights before its blue/green upgrade ends.
+"""The minimum number of flights that the demo publishes before its blue/green upgrade ends.
 
-The old version then closes some windows even in a short run. If this number is more than half of
-all flights, only half are published.
+The minimum ensures that the old version closes some windows, even in a short run. However, the demo
+never publishes more than half of all flights before the upgrade ends.
 """
 
 
@@ -204,7 +204,10 @@ def run_demo(plan: DemoRunOptions) -> DemoRunResult:
 def _read_input_and_expected_results(
     directory: Path, plan: DemoRunOptions
 ) -> tuple[list[FlightRow], ExpectedResults]:
-    """Return the flights in the order of publishing, and their correct results. Blocks."""
+    """Return the flights in the order of publishing, and the results expected for them.
+
+    This call does blocking I/O.
+    """
     flights = sort_for_publishing(read_flights(directory, plan.flights), plan.seed)
     return flights, compute_expected_results(directory, len(flights))
 

@@ -34,9 +34,10 @@ The command cancels the cutover if the workers are too slow. It may then be run 
 """
 
 _CHECKS_PER_POLL = 10
-"""The demo checks a log this many times per poll interval, to time a process kill.
+"""How many times per poll interval the demo checks a process's log.
 
-It kills the process as soon as a certain text appears in the log.
+The demo kills the process when a certain text appears in the log. Frequent checks keep the
+kill close to that moment.
 """
 
 _CUTOVER_LOAD_S = 6

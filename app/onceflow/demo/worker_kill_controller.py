@@ -29,10 +29,10 @@ The value is about ten times the consumer session timeout.
 """
 
 _CRASH_AT_PREPARE = 3
-"""After the upgrade, worker 0 crashes once it has prepared this many sink transactions.
+"""The number of sink transactions that worker 0 prepares before the demo crashes it.
 
-The last of these transactions is left in doubt, and the earlier ones are committed. So the sink has
-to distinguish committed from uncommitted transactions.
+The crash happens after the upgrade. It leaves the last transaction in doubt, while the
+earlier ones are committed. This tests that the sink can tell the two cases apart.
 """
 
 
@@ -174,7 +174,7 @@ class WorkerKillController:
         self.display.report(f"all partitions resumed after {recovery_s:.1f} s")
 
     async def poll_progress(self) -> None:
-        """Read the committed offsets, update the display, and check that all processes run.
+        """Read the committed offsets, update the display, and check that no process has died.
 
         Raises:
             Unreachable: Nothing was committed for too long.

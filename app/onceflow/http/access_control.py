@@ -1,15 +1,17 @@
 """Protects the HTTP status server with address checks, TLS and tokens.
 
-On a loopback address, the server needs no token, because users of the machine can read the process
-anyway. Any other address needs TLS and a token, unless ``http_exposure=allow`` is set.
+On a loopback address, the server needs no token, because it can be reached only from the
+same machine. Any other address needs TLS and a token, unless ``http_exposure=allow`` is
+set.
 
-Prometheus can send the token as a bearer token. Browsers can send it as the basic-auth password,
-with any user name. Tokens are compared in constant time. Health checks need no token, because
-orchestrators cannot present one and the responses reveal only the health state.
+Prometheus can send the token as a bearer token. Browsers can send it as the basic-auth
+password, with any user name. Tokens are compared in constant time. Health checks need no
+token, because orchestrators cannot present one and the responses reveal only the health
+state.
 
-A malicious website could reach a loopback server through a local browser (DNS rebinding). A
-loopback server without a token therefore accepts only ``Host`` headers that cannot belong to a
-website.
+A malicious website could reach a loopback server through a local browser (DNS rebinding).
+A loopback server without a token therefore accepts only ``Host`` headers that cannot
+belong to a website.
 """
 
 from __future__ import annotations

@@ -99,20 +99,20 @@ def _build_response_head(status: int, now_s: int) -> str:
 
 @dataclass(slots=True, eq=False)
 class FastLookupConnectionManager:
-    """Serves the HTTP connections of one event loop that only look up single table keys.
+    """Serves single-key table lookups over HTTP, on one event loop.
 
-    Requests are handled in batches. The web server's loop and the worker's loop each have a
-    manager.
+    The web server and the worker run on separate event loops, and each loop has its own
+    manager. A manager handles the requests of its connections in batches.
 
     Attributes:
         loop: The event loop that serves the connections.
         submit: Passes a query to the worker for execution.
         send_back: Passes an answered query back to this event loop.
         is_authorized: Checks the value of an ``Authorization`` header.
-        web_server: Creates the aiohttp protocol object that serves requests other than single-key
-            lookups. It is None on the worker's loop.
-        other: The manager on the other event loop. A connection moves to the worker's loop for
-            lookups, and to the web server's loop for any other request.
+        web_server: Creates the aiohttp protocol object that serves requests other than
+            single-key lookups. It is None on the worker's loop.
+        other: The manager on the other event loop. A connection moves to the worker's loop
+            for lookups, and to the web server's loop for any other request.
         open: The connections that this manager serves, oldest first.
         _waiting: The connections with unprocessed data.
         _served: The connections that were served in the last batch.
@@ -211,7 +211,7 @@ class LookupConnection(StreamCallbacks):
         self._is_full = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Register the connection, and process any bytes read before it was handed over."""
+        """Register the connection, and process the bytes that were already read from its socket."""
         self._transport = cast("asyncio.Transport", transport)
         self._service.open[self._transport] = None
         self.process_buffer()
@@ -244,8 +244,8 @@ class LookupConnection(StreamCallbacks):
     def _handle_request(self, data: bytes) -> None:
         """Execute a single-key lookup, or hand any other request to the aiohttp server.
 
-        A connection starts on the web server's thread. If the connection is still there and can
-        be moved, it first moves to the worker's event loop, and the lookup runs on that loop.
+        A connection starts on the web server's thread. Before its first lookup, the connection
+        moves to the worker's event loop if possible, and the lookup runs on that loop.
         """
         query = self._parse_lookup(data)
         if query is None:

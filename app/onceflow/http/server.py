@@ -81,7 +81,7 @@ Prometheus allocates this port to OpenTelemetry exporters, and few other program
 _PORT_MAX = 65_535
 
 _own_ports: set[int] = set()
-"""The ports that this process's status servers use. Each application has its own server."""
+"""The ports of the status servers in this process. Each application has its own server."""
 
 _ACCEPT_PASSES = 3
 """How many event loop iterations to wait before closing the server.

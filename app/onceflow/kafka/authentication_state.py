@@ -178,8 +178,9 @@ _SECURITY_OPTIONS = ("https.", "oauth_cb", "sasl.", "security.", "ssl")
 _states: dict[object, tuple[AuthenticationState, Mapping[str, Any]]] = {}
 """Maps each (cluster, credentials) pair to its `AuthenticationState` and client options.
 
-A key identifies a callback option by its ``id()``. Storing the options keeps the callback alive, so
-that its id is not reused.
+The credentials may include a callback, such as ``oauth_cb``. The pair holds only the
+callback's ``id()``. The stored options keep the callback alive, so that Python cannot
+reuse the id.
 """
 
 # A child process has none of its parent's threads, which may hold a lock or be fetching a token.

@@ -29,9 +29,9 @@ class BackpressureState(Enum):
 
     The state returns to OPEN when the records in flight drop to half of the limit.
 
-    A paused partition also resumes as soon as none of its own records is in flight. Otherwise it
-    might never resume, because the in-flight records of other partitions may be waiting for its
-    next records.
+    A paused partition also resumes as soon as none of its own records is in flight. This
+    prevents a deadlock. The records of other partitions may be waiting for records from the
+    paused partition, and the number in flight would then never drop.
     """
 
     OPEN = "open"

@@ -1,14 +1,16 @@
 """Reads changelogs and other topics up to their end, without joining a consumer group.
 
 Workers use this module on a thread, to restore changelogs and to tail topics (global tables and
-replies). CLI commands use it to read whole logs, and to find out how long a partition's next
-committed record has been waiting. That search skips transaction markers and aborted records.
+replies). CLI commands use it to read whole logs. They also use it to find a partition's next
+committed record, which shows how long input has been waiting. Transaction markers and aborted
+records are skipped.
 
-A reader first fetches the high watermarks with a read_uncommitted client. It has caught up when its
-*position* in every partition reaches the high watermark. The last stable offset would be the wrong
-target, because an open transaction keeps it low. Waiting for a record at the last offset would not
-work, because that offset may be a transaction marker or may be compacted away. End-of-partition
-events advance the position past such offsets.
+A reader's target in each partition is the high watermark, which it fetches with a read_uncommitted
+client. The last stable offset would be the wrong target, because an open transaction keeps it low.
+
+The reader has caught up when its *position* reaches the target in every partition. It cannot wait
+for a record at the last offset, because that offset may hold a transaction marker or may be
+compacted away. End-of-partition events advance the position past such offsets.
 
 A new client needs six round trips before its first response. Consecutive readers therefore share
 their clients through a `ReaderPool`.
@@ -474,8 +476,8 @@ _NO_RECORD_CODES = {
 }
 """The consumer error codes that mean "there is no record at the requested offset".
 
-The offset reset error is included, because workers delete processed records from repartition
-topics.
+Workers delete processed records from repartition topics, so the requested offset may lie
+before the start of the log. The consumer reports that case as ``_AUTO_OFFSET_RESET``.
 """
 
 

@@ -111,8 +111,8 @@ class CliTransactionWriter:
     def holds_transactional_id(self) -> bool:
         """Whether this writer has acquired its transactional id and is ready to write.
 
-        If False, call `take_over`. Another invocation of the CLI command may have written in the
-        meantime, so then read the committed data again before you write.
+        While this is False, another run of the CLI command may hold the id and commit records.
+        So call `take_over` first, then read the committed data again, and only then write.
         """
         return self._producer is not None
 

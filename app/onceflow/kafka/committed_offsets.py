@@ -1,47 +1,54 @@
 """Reads a consumer group's committed offsets, and commits offsets for a reset.
 
-The metadata of each committed offset holds a *commit marker*, which identifies the transaction that
-committed the offset. Offsets and markers can be read at three consistency levels:
+The metadata of each committed offset holds a *commit marker*, which identifies the
+transaction that committed the offset. Offsets and markers can be read at three consistency
+levels:
 
-- A *latest* read returns the last committed value, even if an open transaction has a newer value.
-- A *stable* read waits until no transaction is open. Recovery fences the old producer and then
-  needs a stable read. Exactly-once depends on this order: until the producer is fenced, a missing
-  commit may still arrive.
+- A *latest* read returns the last committed value, even if an open transaction has a newer
+  value.
+- A *stable* read waits until no transaction is open.
 - A *proven* read is stable, and also includes every commit that ended before the read began.
 
-A stable read alone can miss commits. During a network partition, a replaced group coordinator may
-keep serving stale offsets. It cannot accept commits, because its replicas follow another broker. A
-proven read therefore commits a test offset (a *probe*) for an unused partition; see
-`CoordinatorProbePartition`. A response is trusted only if it contains that probe, or a later probe
-of another reader.
+Recovery must first fence the old producer, and then make a stable read. Exactly-once depends
+on this order, because an unfenced producer could still commit after the read.
+
+A stable read alone can miss commits. During a network partition, a replaced group
+coordinator may keep serving stale offsets. But that coordinator cannot accept commits,
+because its replicas follow another broker. A proven read uses this fact to detect a stale
+coordinator. It commits a test offset (a *probe*) for an unused partition; see
+`CoordinatorProbePartition`. A response is trusted only if it contains that probe, or a later
+probe of another reader.
 
 Compatibility with earlier onceflow versions:
 
-- Earlier versions read the group's offsets for all non-internal topics, and exit if any metadata is
-  not a commit marker. A probe's metadata is therefore a valid marker that refers to no transaction.
-- A committed offset for the application's offset backup topic is always a probe, so it is reported
-  as missing. Its metadata is ignored, because version c43723ae commits 16 hex digits there.
+- Earlier versions read the group's offsets for all non-internal topics, and exit if any
+  metadata is not a commit marker. A probe's metadata is therefore a valid marker that refers
+  to no transaction.
+- The only offsets ever committed for the application's offset backup topic are probes. So
+  reads report that this topic has no committed offset. They also ignore the metadata, which
+  version c43723ae fills with 16 hex digits instead of a marker.
 
 Clients:
 
-- Offsets are fetched by consumers that never subscribe, and so never join the group. An admin
-  client would crash in librdkafka 2.16 when a broker responds that it is not the coordinator.
-  ``rd_kafka_handle_OffsetFetch`` (rdkafka_request.c) then uses the client's consumer group, which
-  is a null pointer in an admin client.
-- Latest and stable reads use separate consumers, because the isolation level selects the kind of
-  read.
+- Offsets are fetched by consumers that never subscribe, and so never join the group. An
+  admin client would crash in librdkafka 2.16 when a broker responds that it is not the
+  coordinator. ``rd_kafka_handle_OffsetFetch`` (rdkafka_request.c) then uses the client's
+  consumer group, which is a null pointer in an admin client.
+- Latest and stable reads use separate consumers, because the isolation level selects the
+  kind of read.
 - A consumer is closed by its last user, because closing it during a read would crash.
 
 Broker behaviour:
 
-- librdkafka silently retries a stable read while a transaction is open. Only a latest read can
-  distinguish that from an unreachable coordinator.
-- A new coordinator may omit the very last commit until its followers have caught up. This does not
-  affect a worker that takes over partitions. The worker reads after its assignment, and the
-  assignment was logged after all commits of former owners. A proven read simply waits, because its
-  probe is also missing.
-- A reset commits offsets without a member id and generation. Kafka accepts such an ``OffsetCommit``
-  only while the group is empty, so a reset is safe even if a worker starts at the same time.
+- librdkafka silently retries a stable read while a transaction is open. This looks the same
+  as an unreachable coordinator, and only a latest read can distinguish the two.
+- A new coordinator may omit the very last commit until its followers have caught up. This
+  does not affect a worker that takes over partitions. The worker reads after its assignment,
+  and the assignment was logged after all commits of former owners. A proven read simply
+  waits, because its probe is also missing.
+- A reset commits offsets without a member id and generation. Kafka accepts such an
+  ``OffsetCommit`` only while the group is empty, so a reset is safe even if a worker starts
+  at the same time.
 """
 
 from __future__ import annotations
@@ -118,17 +125,17 @@ class CoordinatorProbePartition(NamedTuple):
 
 
 INTERNAL_WITNESS = CoordinatorProbePartition(Partition(CONSUMER_OFFSETS_TOPIC, 0))
-"""The default partition for the test commits that detect a stale group coordinator.
+"""The default partition for a *probe*: a test commit to detect a stale group coordinator.
 
 It is partition 0 of ``__consumer_offsets``. That topic always exists, and no onceflow release
 mistakes it for an input topic.
 """
 
 _REPLACE_S_MAX = 1.0
-"""The timeout of `replace_invalid_probe`, which overwrites an invalid test offset.
+"""How long `replace_invalid_probe` waits for its commit to become visible.
 
-Test offsets are committed to detect a stale group coordinator. Overwriting one can delay a worker's
-takeover of its partitions by this long.
+A probe is a test offset that a worker commits to detect a stale group coordinator.
+Replacing an invalid probe can delay a worker's partition takeover by this long.
 """
 
 
@@ -279,10 +286,13 @@ class CommittedOffsetReader:
         timeout_s: float,
         silence_s: float = 0.0,
     ) -> dict[Partition, OffsetAndMetadata]:
-        """Read committed offsets. The consistency level ``stable`` must be LATEST or STABLE.
+        """Read the committed offsets of exactly these partitions.
 
-        The result is not filtered, so it can include probes. A probe is a test offset that is
-        committed to detect a stale group coordinator. See `fetch_committed` for the timeouts.
+        ``stable`` is the consistency level; only LATEST and STABLE are supported. See
+        `fetch_committed` for the timeouts.
+
+        Unlike `fetch_committed`, this method can return a *probe*: a test offset that is
+        committed to detect a stale group coordinator.
         """
         request = _OffsetRequest(group, partitions, env.monotonic())
         end_s = request.started_s + timeout_s
@@ -428,8 +438,9 @@ class _GroupCoordinatorProbe:
     def is_new_probe_due(self) -> bool:
         """Return whether the caller should create and commit a new test offset (a probe).
 
-        The first probe is due immediately. If a read does not return that probe, another probe is
-        due ``READ_PROOF_RETRY_S`` after the first such read.
+        The first probe is due immediately. The caller commits the probe, and then tries to read
+        it back. The first response that lacks the probe starts a timer of
+        ``READ_PROOF_RETRY_S``. When the timer expires, a new probe is due.
         """
         return env.monotonic() >= self._again_s
 
@@ -444,14 +455,14 @@ class _GroupCoordinatorProbe:
         return TopicPartition(*self.witness.partition, self.witness.offset, self.probe)
 
     def is_confirmed_by_response(self, metadata: str, reader: _OffsetConsumer) -> bool:
-        """Return whether an offset response proves that it came from the group coordinator.
+        """Return whether an offset response provably came from the current group coordinator.
 
-        Only the current coordinator accepts commits. The response is therefore proof if it
-        shows a commit that was made after the check began. That commit may be this process's
-        probe, or the probe of another process.
+        Only the current coordinator accepts commits. So a response is proof if it shows a test
+        offset (a *probe*) that was committed after this object was created. The probe may come
+        from this process or from another process.
 
         ``metadata`` is the metadata of the fetched offset, and ``reader`` is the client that
-        fetched it.
+        fetched the offset.
         """
         if metadata == self.probe:
             return True
@@ -543,7 +554,7 @@ _GROUP_NOT_EMPTY_CODES = frozenset(
         KafkaError.NON_EMPTY_GROUP,
     }
 )
-"""The error codes that mean an offset commit failed because the group has members.
+"""The error codes with which Kafka rejects an offset commit if the group has members.
 
 Kafka accepts a commit from outside the group only while the group is empty.
 """

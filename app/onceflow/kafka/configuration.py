@@ -133,7 +133,7 @@ _READING: Settings = {
     "isolation.level": "read_committed",
     "allow.auto.create.topics": False,
 }
-"""The settings that consumers of records need for exactly-once processing and throughput."""
+"""The consumer settings for reading records exactly once and with high throughput."""
 
 
 @dataclass(frozen=True)

@@ -11,10 +11,11 @@ from msgspec.json import Decoder
 from onceflow.ids import Partition
 
 RESPONSE_AGE_S_MAX = 3.0
-"""A broker's end offsets are trusted for this many seconds after its last response.
+"""How long a broker's end offsets are trusted after its last response, in seconds.
 
-After that, the broker's partitions do not count as fully read. Clients fetch at least twice a
-second, and report statistics every one or two seconds.
+After that, the broker's partitions do not count as fully read. The limit leaves enough time
+for newer end offsets to arrive: a client fetches at least twice a second, and reports the
+offsets in its statistics every one or two seconds.
 """
 
 

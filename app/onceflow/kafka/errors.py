@@ -1,6 +1,7 @@
 """Maps librdkafka's error codes to onceflow's exception classes.
 
-``classify_error`` converts a ``KafkaError`` to an onceflow exception. The checks run in this order:
+``classify_error`` converts a ``KafkaError`` to an onceflow exception. The checks run in
+this order:
 
 1. Whether a record or a setting is the cause, so that every retry would fail.
 2. Whether the producer is fenced.
@@ -10,13 +11,13 @@
 
 An error that matches no rule becomes `OutcomeUnknown`, which is the safe choice.
 
-librdkafka silently retries requests until they time out, and reports the cause only to its error
-callback. ``ConnectionMonitor`` is that callback. It remembers the cause, so that timeout messages
-can include it.
+librdkafka silently retries requests until they time out, and reports the cause only to
+its error callback. ``ConnectionMonitor`` serves as the error callback. It remembers the
+cause, so that timeout messages can include it.
 
-A request that fails with an authentication error counts as retriable here, because the failure may
-be temporary. The `authentication_state` module alone decides whether the credentials are wrong. It
-passes a rejected login on to ``ConnectionMonitor`` only if they are.
+This module treats a request's authentication error as retriable, because the failure may
+be temporary. The `authentication_state` module decides whether the credentials are really
+wrong. Only then does it report the rejected login to ``ConnectionMonitor``.
 """
 
 from __future__ import annotations

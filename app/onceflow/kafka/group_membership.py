@@ -79,10 +79,11 @@ class EmptyAssignmentDetector:
         self._since_s: float | None = None
 
     def is_idle(self, group_metadata: object, now_s: float) -> bool:
-        """Return whether the member joined the group at least `IDLE_S` ago.
+        """Return whether the member has waited at least `IDLE_S` for partitions since joining.
 
-        Call this only while the member has no partitions. True then means that its assignment
-        counts as empty.
+        Partitions may arrive some time after the member joins the group. Once `IDLE_S` has
+        passed, the caller treats the assignment as empty. Call this method only while the member
+        has no partitions.
 
         Args:
             group_metadata: The bytes from ``consumer_group_metadata()``. The member epoch

@@ -162,7 +162,10 @@ async def has_transaction_log(admin: KafkaAdmin) -> bool:
 def _describe_topics(
     names: list[str], client: Any, timeout_s: float
 ) -> tuple[dict[str, Any], list[str]]:
-    """Return the descriptions of the existing topics, and the names of any that ACLs hide."""
+    """Describe topics, and return the pair (descriptions by name, denied topic names).
+
+    A topic is denied if ACLs forbid describing it. Topics that do not exist are left out.
+    """
     described: dict[str, Any] = {}
     denied: list[str] = []
     futures = client.describe_topics(

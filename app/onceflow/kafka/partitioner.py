@@ -21,8 +21,8 @@ def partitions_for(keys: Iterable[bytes], partition_count: int) -> list[int]:
 def partition_for(key: bytes | None, partition_count: int) -> int | None:
     """Return the partition number of a key; None for a null key, which may go anywhere.
 
-    An empty key is hashed like any other key, as in Java. librdkafka's ``murmur2_random`` also
-    chooses a random partition only for a null key.
+    An empty key is not null, so it is hashed like any other key. The Java client and
+    librdkafka's ``murmur2_random`` partitioner do the same.
     """
     if key is None:
         return None

@@ -3,14 +3,14 @@
 The thread decides when records are fetched and when partitions are paused. It also determines
 the order in which assignments, positions and records reach the event loop.
 
-The event loop sends commands to the thread through a ``PollCommandQueue``. They run in order,
-between two polls. The thread calls the event loop only through ``call_soon_threadsafe``. The
-loop therefore sees assignments, revocations and record batches in the order in which they
-occurred.
+The event loop sends commands to the thread through a ``PollCommandQueue``. The commands run in
+order, between two polls. The thread calls the event loop only through
+``call_soon_threadsafe``. The loop therefore sees assignments, revocations and record batches
+in the order in which they occurred.
 
 Starting a partition: A newly assigned partition is paused, and delivers nothing until
 ``start_at`` sets its offset. Batches from before a ``start_at`` call may still be on their way
-to the event loop. To recognize them, each batch is tagged with a number, the *fetch
+to the event loop. To recognize them, the thread tags each batch with a number, the *fetch
 generation*. ``start_at`` increases the partition's generation immediately, but the thread uses
 the new number only after it has done the seek. ``is_current`` returns False for a batch with
 an older number, and the engine drops that batch.
@@ -26,24 +26,29 @@ two steps:
    finished, or when the total in flight drops to half of the limit.
 
 Positions: The thread tracks the position of each started partition. The position is the last
-delivered offset + 1, or initially the start offset. Every resume seeks to this position.
-Correctness therefore does not depend on the positions that librdkafka remembers across pauses
-and rebalances.
+delivered offset + 1, or initially the start offset. Whenever the thread resumes a partition,
+it seeks to this position. Correctness therefore does not depend on the positions that
+librdkafka remembers across pauses and rebalances.
 
-Unexpected offsets: After an assignment, librdkafka may not continue at the thread's position:
+Unexpected offsets: After an assignment, librdkafka sometimes ignores the seek and moves to the
+start of the log. The first record can then be on either side of the thread's position:
 
-- It may jump back to the start of the log. The thread drops the records below its position,
-  and seeks again.
-- It may skip records that the log has lost. So if the first record lies beyond the position,
-  the thread seeks again. Kafka reports the loss only to a fetch at exactly that position.
+- Before the position. The thread drops the fetched records and seeks again.
+- After the position. The gap may be harmless, or the log may have lost the records in it.
+  Kafka reports such a loss only to a fetch at exactly the position. So the thread seeks again
+  in this case too.
 
 Assigning the partition at an explicit offset would not solve this. If that offset is below
 the log start, all later seeks fail (librdkafka #2961).
 
-Self-fencing: Kafka fences a static member if another process seems to use its instance id. The
-member's own delayed request can look like such a process. This happens if a join request
-arrives after its own retry, or if a commit arrives after the member got a new member id. So a
-member rejoins the group if it is fenced shortly after losing a connection or its session.
+Self-fencing: Kafka fences a static member if another process seems to use the member's instance
+id. A delayed request from the member itself can give that impression, in two cases:
+
+- The member retries a join request, and the original request arrives after the retry.
+- A commit request arrives after the member has received a new member id.
+
+So if a member is fenced shortly after losing a connection or its session, it assumes that a
+delayed request was the cause, and rejoins the group.
 
 This module must not decide anything about transactions. It must not import from the layers
 above the ``kafka`` package.
@@ -159,11 +164,13 @@ A consumer that unsubscribes during a join would remain a member of the group.
 """
 
 _LATE_S_MAX = 60.0
-"""How long a static group member may still be fenced by its own delayed request.
+"""How long fencing counts as harmless after a lost connection or group session.
 
-The period starts when a connection or session is lost, and equals the client's request timeout.
-Fencing in this period is treated as harmless. At other times, it means that another process uses
-the same ``group.instance.id``.
+A request from before the loss may reach the broker late, and get a static group member
+fenced. Within this period, a fenced member therefore rejoins the group. At other times,
+fencing means that another process uses the same ``group.instance.id``.
+
+The period equals the client's request timeout.
 """
 
 
@@ -171,7 +178,8 @@ class PollThread:
     """Runs the Kafka consumer on its own thread, and passes its records to the event loop.
 
     Create and use this object on the event loop. The ``on_*`` callbacks run on the event loop, in
-    the order of their events. The module docstring explains the design.
+    the order of their events. Set the attributes ``on_overdue`` and ``is_outdated`` before you
+    call ``start``. The module docstring explains the design.
 
     Args:
         config: The consumer settings from ``build_consumer_config``.
@@ -188,12 +196,11 @@ class PollThread:
         bounds: The size limits and timeouts.
 
     Attributes:
-        on_overdue: Receives the partitions that were released because ``on_revoked`` or ``on_lost``
-            timed out, possibly before it even started. It is called before the next
-            ``on_assigned``. Set it before ``start``.
+        on_overdue: Receives the released partitions if ``on_revoked`` or ``on_lost`` times out.
+            The callback that timed out may never have started. ``on_overdue`` is called before
+            the next ``on_assigned``.
         is_outdated: Receives the first assignment, on the poll thread. It returns whether the
-            assignment is left over from this static member's previous process. Set it before
-            ``start``.
+            assignment is left over from this static member's previous process.
         assignment: The current assignment. It is None before the first assignment and during a
             rebalance.
         flight: Counts the records that are delivered but not yet processed, for metrics.
@@ -343,9 +350,10 @@ class PollThread:
         self._commands.submit(pause_on_poll_thread, "pause")
 
     def is_current(self, run: RecordRun) -> bool:
-        """Return False if ``run`` is stale, because ``start_at`` was called after it was polled.
+        """Return whether the polled records in ``run`` are still valid, rather than stale.
 
-        Only ``start_at`` calls for the same partition count.
+        Polled records become stale when their partition is paused, revoked, or started again with
+        ``start_at``.
         """
         return self._generation.get(run.partition) == run.fetch
 

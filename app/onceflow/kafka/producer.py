@@ -1,23 +1,26 @@
 """The transactional Kafka producer, and the outcomes of its commits and aborts.
 
-Threads: ``begin``, ``produce`` and ``poll`` do not block, and run on the event loop. The blocking
-methods run on a separate transaction thread. librdkafka's calls are safe from both threads.
+Threads: ``begin``, ``produce`` and ``poll`` do not block, and run on the event loop. The
+blocking methods run on a separate transaction thread. librdkafka's calls are safe from
+both threads.
 
-Timeouts: Every blocking call has a timeout, but librdkafka ignores the timeout of ``send_offsets``
-(librdkafka #5456). That call therefore runs on a ``BlockingCallThread``. If it hangs, the thread
-and the producer are abandoned.
+Timeouts: Every blocking call has a timeout, but librdkafka ignores the timeout of
+``send_offsets`` (librdkafka #5456). That call therefore runs on a ``BlockingCallThread``.
+If the call hangs, the thread and the producer are abandoned.
 
-Unusable producers: librdkafka uses version 1 of the transaction protocol, and retries EndTxn
-requests by itself. A delayed duplicate can end the *next* transaction half-way (librdkafka #5423).
-A producer is therefore unusable if its commit or abort had an unknown outcome, was slow, or
-coincided with a connection error. This applies even if the call succeeded. Before the next
-transaction, the caller must destroy the producer, fence its id, and read the metadata of the
-committed offsets (the commit marker).
+Unusable producers: librdkafka uses version 1 of the transaction protocol, and retries
+EndTxn requests by itself. A delayed duplicate of an EndTxn request can end the *next*
+transaction half-way (librdkafka #5423). A producer is therefore unusable if its commit or
+abort had an unknown outcome, was slow, or coincided with a connection error. This applies
+even if the call succeeded. Before the next transaction, the caller must destroy the
+producer, fence its id, and read the metadata of the committed offsets (the commit
+marker).
 
-Replacing the producer also protects against delayed Produce and AddPartitionsToTxn requests. Such a
-request of an aborted transaction could otherwise become part of the next transaction. An abort
-waits for all responses, so a request can be delayed only after a lost connection or a slow abort.
-In either case the producer is replaced, and brokers reject requests with its old producer epoch.
+Delayed writes: An aborted transaction may leave a Produce or AddPartitionsToTxn request
+in flight, which could become part of the next transaction. An abort waits for all
+responses, so this can happen only after a lost connection or a slow abort. Both make the
+producer unusable, so it is replaced. Brokers then reject the delayed request, because it
+has the old producer epoch.
 """
 
 from __future__ import annotations
@@ -653,8 +656,9 @@ The size counts the key and the value. Larger records are passed on immediately.
 _OVERHEAD_BYTES: Final = 100
 """The maximum overhead per record that librdkafka counts against ``message.max.bytes``.
 
-A record this close to the limit is passed to librdkafka without buffering. Any size error is then
-raised by the call that sent the record.
+The producer buffers small records before it passes them to librdkafka. A record is not
+buffered if this overhead could make it too large. Any size error is then raised by the call
+that sent the record.
 """
 
 

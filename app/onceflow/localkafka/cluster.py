@@ -1,14 +1,17 @@
 """Starts and stops a local Kafka cluster of one or three brokers.
 
-A cluster either runs for the duration of a ``with`` block, or outlives the command that started it
-(``start_detached``). Its directory stores the ports, the cluster id and one folder per broker.
+A cluster either runs for the duration of a ``with`` block, or outlives the command that
+started it (``start_detached``). The cluster's directory stores the ports, the cluster id
+and one folder per broker.
 
-A start chooses the ports, writes the configurations and formats empty data directories. It then
-starts the brokers through ``process_guard.py``, and waits until transactions work. If another
-process takes an automatically chosen port first, the start is retried with new ports.
+To start a cluster, this module chooses the ports, writes the configurations and formats
+empty data directories. It then starts the brokers through ``process_guard.py``, and waits
+until transactions work. If another process takes an automatically chosen port first, the
+start is retried with new ports.
 
-For each client port, a file in the cache names the directory of the last cluster that used the
-port. So ``--port`` is enough to find a cluster again.
+``--port`` is enough to find a cluster again. For this purpose, onceflow's cache directory
+has one file per client port. The file holds the path of the last cluster that used the
+port.
 """
 
 from __future__ import annotations
@@ -58,15 +61,19 @@ _KILL_TIMEOUT_S = 10.0
 class LocalKafka:
     """A real Apache Kafka cluster on 127.0.0.1, with its own ports and data.
 
-    By default, the brokers exit with this process, even if it is killed. If ``ONCEFLOW_BROKER`` is
-    set, this object starts nothing and represents the Kafka at that address. It is not thread-safe.
+    By default, the brokers exit when this process ends, even if the process is killed.
+
+    If ``ONCEFLOW_BROKER`` is set, no brokers are started. This object then represents the
+    existing cluster at that address.
+
+    This class is not thread-safe.
 
     Args:
-        directory: the directory for data, configuration and logs; None for a temporary directory,
-            which is removed when the cluster stops.
+        directory: the directory for data, configuration and logs; None for a temporary
+            directory, which is removed when the cluster stops.
         brokers: the number of brokers, 1 or 3.
-        port: the port of the first broker; the others use the following ports. 0 picks free ports,
-            which are reused after a restart.
+        port: the port of the first broker; the others use the following ports. 0 picks free
+            ports, which are reused after a restart.
         heap_mb: the maximum Java heap of each broker.
         settings: Kafka broker settings that override this package's defaults.
         progress: called with a description before each slow step.

@@ -77,11 +77,13 @@ def _spawn_command(
 
 
 def main(arguments: list[str]) -> int:
-    """Start the given command, write its pid file, and return the watchdog's exit code.
+    """Start a command, write its pid file, and return the exit code for this process.
 
-    ``arguments`` is ``MODE PARENT PIDFILE PURGE COMMAND...``. In ``detached`` mode, this process
-    exits immediately. In ``tied`` mode, it waits for the command. If the process PARENT exits
-    first, it kills the command and removes the directory PURGE.
+    ``arguments`` is ``MODE PARENT PIDFILE PURGE COMMAND...``. There are two modes:
+
+    - ``detached``: this process exits immediately, and the command keeps running.
+    - ``tied``: this process waits for the command. If the process PARENT exits first, the
+      command is killed and the directory PURGE is removed.
     """
     mode, parent, pid_file, purge_dir, *command = arguments
     child = _spawn_command(command, Path(pid_file), ProcessLifetime(mode))

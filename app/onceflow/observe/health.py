@@ -276,7 +276,7 @@ class WorkerHealth:
             self._facts.stands = redact_text(why)
 
     def set_outage_reason(self, why: str) -> None:
-        """Record why the worker waits for Kafka; "" if it does not."""
+        """Record why the worker is waiting for Kafka. Pass "" if there is no outage."""
         with self._lock:
             self._facts.disconnected = why
 

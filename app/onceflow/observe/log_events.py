@@ -33,11 +33,13 @@ class LogEvent(StrEnum):
     """debug: The HTTP server has stopped."""
 
     ROWS_IN_CLEAR = "rows_in_clear"
-    """warning: ``http_advertised`` is an ``http://`` URL whose host is not loopback, so workers
-    forward interactive queries, with their token and results, unencrypted.
+    """warning: Workers forward interactive queries without encryption, which exposes the token
+    and the results. The cause is that ``http_advertised`` is an ``http://`` URL whose host is
+    not loopback.
 
-    Action: Advertise an ``https://`` URL. If the network restricts access, set
-    ``http_exposure=allow``."""
+    Action: Advertise an ``https://`` URL. Or, if the network is trusted, set
+    ``http_exposure=allow``.
+    """
 
     WEB_PORT_TAKEN = "web_port_taken"
     """warning: The default port of Faust's web server is in use. The web views are served on the
@@ -72,8 +74,10 @@ class LogEvent(StrEnum):
     Action: ``error`` says what is waiting. Check that agent, broker or sink."""
 
     RUN_GOES_ON = "run_goes_on"
-    """info: Progress of a bounded run (``--until-end``). ``left`` is the amount of remaining work,
-    and ``of`` says where it is."""
+    """info: Progress of a bounded run (``--until-end``). ``left`` is the total amount of
+    remaining work. ``of`` lists up to five things that the run is waiting for, each with its
+    amount.
+    """
 
     RUN_OVER = "run_over"
     """info: A bounded run (``--until-end``) has processed and committed all of its input."""
@@ -101,7 +105,9 @@ class LogEvent(StrEnum):
     """warning: A rescale is not finished. The new partitions of ``topics`` are not consumed yet,
     and the watermark does not advance, so windows stay open.
 
-    Action: Run ``onceflow rescale`` again with ``--execute`` once it reports that it can finish."""
+    Action: Wait until the settling time (``--settle``) has passed. Then stop the workers, and
+    run ``onceflow rescale`` again with ``--execute``.
+    """
 
     ROLE_CHANGED = "role_changed"
     """info: The role of this version in a blue/green upgrade has changed. ``role`` is ``speaks``
@@ -116,10 +122,12 @@ class LogEvent(StrEnum):
 
     CUTOVER_CANCELLED = "cutover_cancelled"
     """warning: A cutover or rollback was cancelled, and the version that was active before is
-    active again. ``waiting_for`` lists what this worker had not finished. If it is empty, the cause
-    was another worker, or the command refused or was interrupted.
+    active again. ``waiting_for`` lists what this worker had not finished. An empty list means that
+    this worker was not the cause. Either another worker had not finished, or the command refused
+    to switch versions, or the command was interrupted.
 
-    Action: Read the output of the command, and this event in the logs of the other workers."""
+    Action: Read the command's output, and look for this event in the logs of the other workers.
+    """
 
     PAST_NOT_KEPT = "past_not_kept"
     """warning: ``state_history`` is set, but the state history cannot be recorded. Processing
@@ -165,11 +173,13 @@ class LogEvent(StrEnum):
     Action: Raise ``state_memory_bytes`` to the value in ``action``, or add workers."""
 
     TABLE_BEGINS_LATE = "table_begins_late"
-    """warning: A table that is materialized from a topic is incomplete. Either the application
-    consumed the topic up to ``offset`` before the table existed, or ``records`` earlier records
-    cannot be read.
+    """warning: A table that is materialized from a topic lacks some of the topic's earlier
+    records. If ``offset`` is logged, the application had consumed the topic up to that offset
+    before the table existed. Otherwise, some records could not be deserialized, and ``records``
+    is their number.
 
-    Action: If the table needs these records, reprocess the topic from its beginning."""
+    Action: If the table needs these records, reprocess the topic from its beginning.
+    """
 
     LATE_AFTER_SILENCE = "late_after_silence"
     """warning: Records arrived late because their partition had been treated as idle, so the
@@ -180,11 +190,14 @@ class LogEvent(StrEnum):
     period (``grace=``)."""
 
     DEDUPLICATION_LATE = "deduplication_late"
-    """warning: A record lags ``lag_s`` behind stream time, which is more than the grace period of
-    ``deduplicate``, so it is unknown whether it is a duplicate. Logged at most once a minute per
-    ``table``; ``onceflow_late_records_total`` counts all such records.
+    """warning: A record arrived too late for ``deduplicate`` to check whether it is a duplicate.
+    The record is ``lag_s`` seconds behind stream time, which exceeds the grace period. Logged
+    at most once a minute per ``table``; ``onceflow_late_records_total`` counts all such
+    records.
 
-    Action: Increase ``grace=``, or set ``late=`` to keep such records from the agent."""
+    Action: Increase ``grace=``, or set ``late=`` to send such records to a topic instead of
+    the agent.
+    """
 
     REPLICA_FOLLOWING = "replica_following"
     """info: The local copies of global tables are catching up with their changelogs; ``remaining``
@@ -194,7 +207,9 @@ class LogEvent(StrEnum):
     """warning: One key of a global table was written from several partitions, so workers may see
     different values for it.
 
-    Action: Give all records that write one table key the same record key."""
+    Action: If several records write the same table key, give them the same record key, so that
+    they are in one partition.
+    """
 
     RECORD_KEY_ELSEWHERE = "record_key_elsewhere"
     """warning: A record is not in the partition that Kafka's Java partitioner (murmur2) chooses for
@@ -206,10 +221,12 @@ class LogEvent(StrEnum):
 
     RECORD_PASSED_ON = "record_passed_on"
     """warning: After a rescale, a producer with stale metadata wrote a record to the former
-    partition of its key. The worker forwards it to the right partition. It takes effect once, but
-    possibly after later records of its key, and other consumers of the topic see it twice.
+    partition of the record's key. The worker forwards the record to the right partition. The
+    record takes effect once, but possibly after later records with the same key. Other
+    consumers of the topic see both the original and the forwarded copy.
 
-    Action: Restart the producers that still use the old partition count."""
+    Action: Restart the producers that still use the old partition count.
+    """
 
     TABLE_KEY_SPLIT = "table_key_split"
     """warning: Records from several partitions write the same table key. State is per partition, so
@@ -220,17 +237,20 @@ class LogEvent(StrEnum):
     merged."""
 
     TABLE_KEY_ELSEWHERE = "table_key_elsewhere"
-    """warning: An agent did not find a key because its entry is in another partition of the table.
-    An agent sees only the partition of its current record.
+    """warning: An agent looked up a key and missed the entry, which is in another partition of the
+    table. An agent sees only the partition of its current record.
 
-    Action: Co-partition the stream with the table; ``action`` says how."""
+    Action: Co-partition the stream with the table. The ``action`` field says how.
+    """
 
     TABLE_ROWS_ELSEWHERE = "table_rows_elsewhere"
     """warning: An agent iterated over a table, or took its length, and got only the entries in the
     partition of its current record. A ranking or a total therefore lacks the other partitions.
 
-    Action: None if a result per partition is intended. Otherwise use a ``GlobalTable`` or a table
-    with one partition. A periodic task or a web view sees all partitions of its own worker."""
+    Action: If you want a result per partition, do nothing. To see all entries, use a
+    ``GlobalTable`` or a table with one partition. To see all partitions that one worker owns,
+    read the table in a periodic task or a web view.
+    """
 
     TABLE_WAIT_OVER = "table_wait_over"
     """warning: Records were processed although the tables in their agent's ``after=`` had not
@@ -240,11 +260,13 @@ class LogEvent(StrEnum):
     Action: Find out what delays the topics in ``waited_for``, or raise ``wait=``."""
 
     TABLE_KEYS_CHANGED = "table_keys_changed"
-    """warning: The program uses keys of another type (``written``) than the table has stored
-    (``stored``). It does not find the existing values and creates new entries.
+    """warning: The program writes keys of a different type than the keys already in the table. So
+    it creates new entries instead of finding the existing ones. ``written`` shows one of the new
+    keys, and ``stored`` shows one of the existing keys.
 
     Action: Restore the former ``key_type`` of the topic, or convert the key before using it. To
-    start with an empty table, rename the table."""
+    start with an empty table, rename the table.
+    """
 
     CHANGELOG_CONFIG = "changelog_config"
     """warning: The retention or cleanup policy of a changelog topic deletes records that its table
@@ -280,11 +302,13 @@ class LogEvent(StrEnum):
     topic."""
 
     TOPIC_MISSING = "topic_missing"
-    """warning or error: A topic does not exist and the worker may not create it (warning), or
-    creating it failed (error). Topics in ``unread`` are not consumed until this is fixed, because
-    their agents need the missing topic.
+    """warning or error: A topic does not exist. This is a warning if the worker is not
+    allowed to create topics, and an error if creating the topic failed. Agents that need the
+    missing topic are stalled. Their input topics, listed in ``unread``, are not consumed
+    until the problem is fixed.
 
-    Action: Create the topic, or correct its name and restart the worker."""
+    Action: Create the topic, or correct its name and restart the worker.
+    """
 
     TIMESTAMP_NEAR_RETENTION = "timestamp_near_retention"
     """warning: A record was sent to ``topic`` with a timestamp that is ``age_s`` old, more than
@@ -294,25 +318,33 @@ class LogEvent(StrEnum):
     Action: Raise ``retention.ms`` of the topic, or send without a timestamp and use ``time=``."""
 
     TIMESTAMP_REPLACED = "timestamp_replaced"
-    """warning: Records for ``topic`` have the current time as their timestamp and their event time
-    in the header ``onceflow-event-time``, because Kafka would delete them early or reject them.
-    onceflow applications read the header; other consumers do not. Logged once per topic.
+    """warning: Records were sent to ``topic`` with the current time as their timestamp.
+    With their event time as the timestamp, Kafka would have deleted them early or rejected
+    them. The event time is in the header ``onceflow-event-time`` instead. onceflow
+    applications read this header; other consumers do not. Logged once per topic.
 
-    Action: If other consumers need the timestamp, raise the topic's retention and time limits."""
+    Action: If other consumers need the event time as the timestamp, raise the topic's
+    ``retention.ms`` and its timestamp limits.
+    """
 
     BROKER_FEATURE_MISSING = "broker_feature_missing"
-    """warning: The brokers lack or deny the optional ``feature``. The worker continues without it;
-    ``meaning`` has the consequence. Each feature is reported once per start.
+    """warning: The brokers do not support an optional feature, or deny access to it. The worker
+    continues without the feature. The field ``feature`` names it, and the field ``meaning``
+    explains the consequence. Each feature is reported once per start of the worker.
 
-    Action: Follow ``action``. ``onceflow check`` lists all missing features."""
+    Action: Follow the advice in the field ``action``. To list all missing features, run
+    ``onceflow check``.
+    """
 
     TOPIC_SETTINGS_UNKNOWN = "topic_settings_unknown"
-    """warning: The worker cannot read the configuration of ``topics``. A record that exceeds a
-    limit of its topic is then detected only when the broker rejects it, and an old event time
-    becomes a record's timestamp even if retention then deletes the record early. The worker assumes
-    that internal topics have the settings that ``onceflow topology`` prints.
+    """warning: The worker cannot read the configuration of ``topics``, so it does not know
+    their limits or their retention. If a record exceeds a limit, the worker finds out only
+    when the broker rejects the record. An output record may get an old event time as its
+    timestamp, and retention may then delete the record early. For internal topics, the worker
+    assumes the settings that ``onceflow topology`` prints.
 
-    Action: Grant the ``DescribeConfigs`` ACL on the topics, or verify their settings."""
+    Action: Grant the ``DescribeConfigs`` ACL on the topics, or verify their settings.
+    """
 
     POSITIONS_NOT_KEPT = "positions_not_kept"
     """warning: The offset backup cannot be written to ``topic``. If the application is stopped for
@@ -321,32 +353,37 @@ class LogEvent(StrEnum):
     Action: Create the topic and grant the ACLs that ``onceflow topology --resources`` lists."""
 
     POSITIONS_RECALLED = "positions_recalled"
-    """warning: Kafka had deleted the committed offsets of ``partitions``, and the worker restored
-    them from the offset backup. ``null`` means that the backup has no offset for that partition.
+    """warning: Kafka had deleted the committed offsets of some partitions, and the worker
+    restored the offsets from the offset backup. ``partitions`` shows each restored offset, or
+    ``null`` if the backup has no exact offset for the partition.
 
-    Action: None to continue where the application stopped. To start from scratch, use ``onceflow
-    reset``."""
+    Action: To continue where the application stopped, do nothing. To start from scratch, use
+    ``onceflow reset``.
+    """
 
     TABLE_READ_AHEAD = "table_read_ahead"
-    """warning: An ``ahead=`` function reads ``table`` for records of ``topic``. It sees only the
-    committed entries of this worker, or of all workers for a global table, and it may see newer
-    entries if it is called again.
+    """warning: An ``ahead=`` function (async I/O) reads ``table`` for records of ``topic``.
+    The function sees only committed entries. Unless the table is global, the function also
+    misses the entries on other workers. A repeated call may see newer entries.
 
-    Action: None for reference data in a global table. Otherwise read the table in the agent, or use
-    ``await table.lookup(key)``."""
+    Action: None if the table is a global table of reference data. Otherwise read the table in
+    the agent, or use ``await table.lookup(key)``.
+    """
 
     TLS_NOT_USED = "tls_not_used"
-    """warning: The TLS option ``option`` is set, but the connection does not use TLS. It is
-    unencrypted, and the server is not verified.
+    """warning: The TLS option ``option`` is set, but the connection does not use TLS. The traffic
+    is unencrypted, and the server is not verified.
 
-    Action: Follow ``action``."""
+    Action: Change the configuration as the log line's ``action`` field describes.
+    """
 
     SENSOR_FAILED = "sensor_failed"
-    """warning: A hook of the Faust sensor ``sensor``, or OpenTelemetry, raised ``error``. Records
-    are processed as without the sensor. The event is logged at most once a minute per sensor;
-    ``failures`` counts all errors so far.
+    """warning: A Faust sensor's hook or an OpenTelemetry call raised ``error``. ``sensor``
+    names the sensor. Record processing is not affected. The event is logged at most once a
+    minute per sensor; ``failures`` counts all errors so far.
 
-    Action: Fix the sensor, whose metrics or spans are incomplete."""
+    Action: Fix the sensor. Until then, its metrics or spans are incomplete.
+    """
 
     REPLIES_INTERRUPTED = "replies_interrupted"
     """warning: Reading the topic with replies to ``ask()`` failed and is retried.
@@ -362,12 +399,14 @@ class LogEvent(StrEnum):
     hanging transaction with ``kafka-transactions.sh find-hanging``."""
 
     TRANSACTION_FORGOTTEN = "transaction_forgotten"
-    """warning: The worker ended hanging transactions, which Kafka had decided but not completed in
-    the partitions in ``committed`` and ``aborted``. If the line has ``error``, the worker could not
-    examine or repair a partition that an open transaction blocks.
+    """warning: The worker ended hanging transactions. Kafka had committed or aborted them, but
+    had left them open in some partitions. The fields ``committed`` and ``aborted`` list these
+    partitions. If the line has the field ``error``, an open transaction blocks a partition,
+    and the worker could not examine or repair that partition.
 
-    Action: Only if the line has ``error``: run ``onceflow txn end-forgotten`` with the ACLs that
-    its help names."""
+    Action: If the line has ``error``, run ``onceflow txn end-forgotten``. The command's help
+    lists the required ACLs. Otherwise no action is needed.
+    """
 
     KAFKA_UNREACHABLE = "kafka_unreachable"
     """warning: A request to Kafka failed or timed out. The work that depends on it waits.
@@ -407,8 +446,9 @@ class LogEvent(StrEnum):
     Action: If this repeats, look for unavailable brokers and for long pauses of the process."""
 
     INCARNATION_FENCED = "incarnation_fenced"
-    """info: This worker fences the transactional ids of ``incarnation``, an earlier worker
-    instance, so that it can no longer commit."""
+    """info: This worker fences the transactional ids of an earlier worker instance, named in
+    ``incarnation``. The earlier instance can then no longer commit.
+    """
 
     FENCED = "fenced"
     """warning: Kafka fenced the producer of this worker: another worker may own its partitions, or
@@ -442,16 +482,20 @@ class LogEvent(StrEnum):
     Action: Check the sink or the Schema Registry."""
 
     BRANCH_IN_DOUBT = "branch_in_doubt"
-    """error: Prepared transactions cannot be completed in the sinks in ``waiting_for``. A running
-    worker cannot prepare further epochs until they respond. If the worker is stopping, the next
-    owner of its partitions completes the transactions.
+    """error: The worker cannot commit or roll back prepared transactions in its sinks.
+    ``waiting_for`` lists the epoch numbers of these transactions. A running worker cannot
+    prepare further epochs until the sinks respond. If the worker is stopping, the next owner
+    of the worker's partitions completes the transactions.
 
     Action: Make the sinks available again. Do not remove them from the application until the
-    transactions are resolved."""
+    transactions are resolved.
+    """
 
     BRANCHES_RESOLVED = "branches_resolved"
-    """info: The worker committed or rolled back prepared transactions that a dead worker or a late
-    PREPARE had left in two-phase-commit sinks."""
+    """info: The worker committed or rolled back leftover prepared transactions in
+    two-phase-commit sinks. A transaction is left over if its worker died, or if its PREPARE
+    reached the sink after the transaction was aborted.
+    """
 
     HEURISTIC_OUTCOME = "heuristic_outcome"
     """critical: A sink and Kafka disagree about a transaction: the sink lost it, or ended it
@@ -469,11 +513,12 @@ class LogEvent(StrEnum):
     there."""
 
     OUTBOX_REFUSED = "outbox_refused"
-    """error: The target of an outbox sink rejected a row because of its data. The row is stored in
-    the table ``onceflow_refused`` there and copied to the dead-letter queue. All other effects of
-    its record are committed.
+    """error: The target database of an outbox sink rejected a row because of the row's data. The
+    row is stored in that database's ``onceflow_refused`` table and copied to the dead-letter
+    queue. All other effects of the input record are committed.
 
-    Action: Fix the data or the table, and replay the row with ``onceflow dlq replay``."""
+    Action: Fix the data or the target table, and replay the row with ``onceflow dlq replay``.
+    """
 
     COORDINATOR_CONNECTED = "coordinator_connected"
     """info: The worker has reached the coordinator cluster, for the first time or after an
@@ -486,11 +531,13 @@ class LogEvent(StrEnum):
     Action: Check the cluster with ``onceflow meta status``."""
 
     COORDINATOR_REFUSED = "coordinator_refused"
-    """error: The coordinator cluster rejected a report about a transaction. Its transaction log
-    lacks this change, or has the opposite outcome. The outcome in Kafka remains authoritative.
+    """error: The coordinator cluster rejected a worker's report about a transaction. The
+    cluster's transaction log now either lacks the reported change or holds the opposite
+    outcome. The outcome in Kafka remains authoritative.
 
-    Action: Read ``reason``. If it reports a contradiction, use ``onceflow txn show`` to find out
-    who decided otherwise."""
+    Action: Read ``reason``. If it reports a contradiction, use ``onceflow txn show`` to find
+    out who decided the opposite outcome.
+    """
 
     RECORD_FAILED = "record_failed"
     """error: Processing a record failed. ``topic``, ``partition`` and ``offset`` identify it if it
@@ -500,8 +547,9 @@ class LogEvent(StrEnum):
     Action: Fix the agent or the data, unless the error is transient."""
 
     RECORD_RETRIED = "record_retried"
-    """info: Records are being retried separately from the others. ``failed_alone`` counts their
-    earlier separate attempts."""
+    """info: One or more records are being retried after a failure. ``failed_alone`` is the
+    number of times that the first record has already failed when it was processed alone.
+    """
 
     RECORD_DEAD_LETTERED = "record_dead_lettered"
     """error: A record was written to the dead-letter queue.
@@ -515,22 +563,27 @@ class LogEvent(StrEnum):
     Action: Read ``error``. The record is not in the dead-letter queue."""
 
     PRIVATE_FIELDS_OMITTED = "private_fields_omitted"
-    """warning: A value was sent to ``topic`` without the ``fields`` whose names begin with an
-    underscore. They are written only if the application itself reads the topic with that class.
+    """warning: A value was sent to ``topic`` without its private fields, which are listed in
+    ``fields``. A field is private if its name begins with an underscore. Private fields are
+    written only if the application itself reads the topic with a structured value type,
+    such as a dataclass.
 
-    Action: None, if the fields are private. To publish them, rename them or send
-    ``dataclasses.asdict(value)``."""
+    Action: None, if the fields are meant to be private. To publish them, rename them or send
+    ``dataclasses.asdict(value)``.
+    """
 
     RECORDS_GIVEN_UP = "records_given_up"
-    """error: An agent dead-lettered or skipped many records in one epoch. ``records`` is their
-    number; only the first 10 have log lines of their own.
+    """error: An agent dead-lettered or skipped many records in one epoch. ``records`` says
+    how many. Only the first 10 are logged individually.
 
-    Action: Look for a common cause, such as a changed input format. ``onceflow agent pause`` stops
-    the agent until it is fixed."""
+    Action: Look for a common cause, such as a changed input format. Use ``onceflow agent
+    pause`` to stop the agent while you fix the cause.
+    """
 
     RECORDS_LEFT_BEHIND = "records_left_behind"
-    """warning: An internal topic has unprocessed records that no agent consumes any more, because
-    an agent, a ``group_by()`` or a join was renamed or removed.
+    """warning: An internal topic has unprocessed records, but no agent consumes the topic any
+    more. The cause is that an agent, a ``group_by()`` or a join was renamed or removed.
 
-    Action: Restore the former name, including that of the agent around a ``group_by()``, or consume
-    the topic with an agent."""
+    Action: Restore the former name, or consume the topic with an agent. If you restore the
+    name of a ``group_by()``, also restore the name of the agent that calls it.
+    """

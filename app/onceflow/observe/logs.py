@@ -1,19 +1,23 @@
 """One logging pipeline for onceflow's events and for the messages of all libraries.
 
-onceflow logs structured events through ``EventLogger``. Faust, mode, aiohttp and librdkafka log
-plain messages through the standard library. Both kinds go to one handler, which writes JSON lines,
-or a readable form on a terminal.
+onceflow logs structured events through ``EventLogger``. Faust, mode, aiohttp and librdkafka
+log plain messages through the standard library. Both kinds go to one handler. The handler
+writes JSON lines, or a readable console format on a terminal.
 
 The keys of a log line are a public interface:
 
 - Every line has ``ts``, ``level``, ``event`` and ``logger``.
 - Once the worker is known, lines have ``app``, ``worker_id`` and ``incarnation``.
-- Where relevant, lines have ``task``, ``commit_epoch``, ``topic``, ``partition`` and ``offset``.
+- Where relevant, lines have ``task``, ``commit_epoch``, ``topic``, ``partition`` and
+  ``offset``.
 - The key of a duration ends in ``_s``.
 
-Secrets are hidden in every line, whichever library wrote it. An event is always one line, whatever
-text it contains. In the console format, only events start at the margin; tracebacks are indented.
-The console shows routine startup events, and library messages below WARNING, only at level DEBUG.
+Secrets are hidden in every line, whichever library wrote it. An event is always one line,
+whatever text it contains.
+
+The console format indents tracebacks, so every unindented line is an event. Unless the log
+level is DEBUG, this format hides routine startup events and all librdkafka messages. It also
+hides the messages of Faust and mode that are below WARNING.
 
 A logging call never raises an exception.
 """
@@ -116,7 +120,7 @@ Their values either never change or appear elsewhere in the line.
 STACK_BEGINS: Final = "Traceback (most recent call last):"
 
 _REPEAT_S: Final = 30.0
-"""How long repeats of a log message about a Kafka outage are suppressed.
+"""The minimum interval between identical log messages about a Kafka outage.
 
 librdkafka uses the same interval.
 """
@@ -297,8 +301,8 @@ def get_librdkafka_logger() -> logging.Logger:
 def bind_process_log_keys(*, app: str, worker_id: str, incarnation: str) -> None:
     """Add the application, worker id and worker instance id to the log lines of all threads.
 
-    A process that runs several applications has no single set of values. There, only code in
-    the current ``contextvars`` context logs the given values, and a context without values
+    If the process runs several applications, no single set of values fits all threads. The
+    values then apply only to the current ``contextvars`` context, and a context without values
     logs "-". Call this function again whenever a context switches to another application.
     """
     keys = {"app": app, "worker_id": worker_id, "incarnation": incarnation}

@@ -57,7 +57,7 @@ class MetricSeries:
     Threads that create the same series concurrently get one shared series.
 
     Attributes:
-        updates: the function that records a value in each series, by label values.
+        updates: maps the label values of each series to the function that updates the series.
     """
 
     def __init__(
@@ -219,7 +219,7 @@ class WorkerMetrics:
                 series.remove_series(values)
 
     def mark_transaction_empty(self) -> None:
-        """Note that the open transaction still has no records, so its age restarts at zero."""
+        """Reset the age of the open transaction to zero, because it has no records yet."""
         # Brokers learn of a transaction only with its first record, so its age starts there.
         self._opened_s = self._clock()
 

@@ -19,7 +19,10 @@ HIDDEN = "***"
 """The placeholder that replaces a secret."""
 
 _DEPTH_MAX = 6
-"""How deeply nested containers are searched for secrets; deeper ones are hidden entirely."""
+"""The maximum nesting depth of the search for secrets.
+
+Containers at this depth are hidden entirely.
+"""
 
 _SECRET_NAME_PATTERN = (
     r"password|passwd|passphrase|authorization|secret|token|sasl|ssl[._-]?key|api[._-]?key"  # noqa: S105 - names, not a secret

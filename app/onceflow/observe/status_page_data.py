@@ -65,7 +65,7 @@ def count_agent_failure(
 
 
 TREND_S = 600.0
-"""The period that the status page's throughput and lag chart covers.
+"""The time span of the throughput and lag chart on the status page.
 
 It is long enough to show when a problem began.
 """
@@ -312,7 +312,10 @@ class TableRestoreProgressRow:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterCountRow:
-    """The status page's row for one topic's dead-lettered records since the worker started."""
+    """A status page row that counts the dead-lettered records of one topic.
+
+    The count begins when the worker starts.
+    """
 
     topic: str
     records: int
@@ -446,19 +449,23 @@ class WorkerStatusDocument:
     """A worker's ``/status.json``, from which the status page is rendered.
 
     Attributes:
-        role: this version's role in a blue/green upgrade. It is "active" if there is no upgrade,
-            and None until the role is known.
+        role: this version's role in a blue/green upgrade. It is "active" if there is no
+            upgrade, and None until the role is known.
         other_version: the id of the other version of the upgrade; "" if there is no upgrade.
-        facts_age_s: the age of the published rows; None until rows are first published. An age
-            above 5 s means that the event loop is stuck.
-        commit_for_s: how long the current commit has waited for Kafka or a sink; 0 between commits.
+        facts_age_s: the time since the worker's event loop last refreshed the status data;
+            None before the first refresh. More than 5 s means that the event loop is stuck.
+        commit_for_s: how long the current commit has waited for Kafka or a sink; 0 between
+            commits.
         commit_interval_s: the current commit interval, which grows if commits are slow.
         offset_lag, time_lag_s: the total lag in records, and the highest lag in seconds.
-        unmeasured_partitions: the number of partitions whose lag is unknown and not included.
+        unmeasured_partitions: the number of partitions whose lag is unknown. The lag figures
+            leave these partitions out.
         trend: the throughput and lag samples of the last ten minutes, oldest first.
-        epochs: the last 20 commit epochs. ``closed_s`` is how long each commit paused processing.
-        group: the coordinator cluster, with the numbers of queued and of lost reports.
-        crew: the application's workers, and the partitions that have no worker; None until known.
+        epochs: the last 20 commit epochs. ``closed_s`` is how long each commit paused
+            processing.
+        group: the coordinator cluster, and how many reports to it are queued or lost.
+        crew: the application's workers, and the partitions that have no worker; None until
+            known.
     """
 
     kind: Literal["worker"]

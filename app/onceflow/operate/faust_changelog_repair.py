@@ -99,10 +99,10 @@ def _compute_repair_records(
 
     Faust has two problems with a changelog that was written in transactions:
 
-    - It applies aborted records. So the result has the committed value of each row that an
-      aborted transaction wrote.
-    - It waits forever if the log ends with a transaction marker. If the result would
-      otherwise be empty, it then has one record that changes no state.
+    - Faust applies aborted records. The fix is to append the committed value of each row that
+      an aborted transaction wrote.
+    - Faust waits forever if the log ends with a transaction marker. Appending any record
+      fixes that. If no other record is needed, the fix is one record that changes no state.
     """
     touched: set[bytes] = set()
     last: RawChangelogRecord | None = None

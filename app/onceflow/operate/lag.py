@@ -46,8 +46,8 @@ from onceflow.operate.target_app import CommandTarget
 _STABLE_OFFSETS_TIMEOUT_S = 3.0
 """How long ``onceflow lag`` waits for an open transaction to end.
 
-The transaction blocks reading the committed offsets, normally for milliseconds. After the timeout,
-the offsets are shown as pending.
+The committed offsets cannot be read while an open transaction is changing them, which
+normally takes milliseconds. After the timeout, the offsets are shown as pending.
 """
 
 
@@ -68,10 +68,10 @@ class CommittedOffsetState(StrEnum):
     It was written by another program, by a newer onceflow release, or by an interrupted reset.
     """
     UNKNOWN = "unknown"
-    """The application's position is unknown, because Kafka has deleted its committed offset.
+    """Kafka has deleted the committed offset, and onceflow's backup may be out of date.
 
-    onceflow's backup of the offset may be out of date, because the last worker was killed while it
-    was processing records.
+    The last worker was killed while it was processing records. It may have committed later
+    offsets without backing them up, so the application's position is unknown.
     """
 
 
@@ -393,7 +393,7 @@ def try_parse_commit_marker(metadata: str) -> tuple[CommitMarker | None, bool]:
 def resolve_start_offset(
     committed: int | None, ends: PartitionLogBounds, policy: OffsetResetPolicy
 ) -> int:
-    """Return the committed offset, or the offset that the reset policy selects if none exists."""
+    """Return the committed offset. If there is none, return the reset policy's start offset."""
     if committed is not None:
         return committed
     return ends.log_start if policy is OffsetResetPolicy.EARLIEST else ends.last_stable

@@ -38,9 +38,10 @@ if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
 
 _OPEN_TRANSACTION_TIMEOUT_S = 45.0
-"""How long to wait for open Kafka transactions to end.
+"""How long to wait for open Kafka transactions to end when reading committed offsets.
 
-Once the dead worker is fenced, the remaining transactions end within milliseconds.
+A running worker's transaction ends within milliseconds. A crashed worker's transaction
+stays open until the worker is fenced or the transaction times out (30 s by default).
 """
 
 
@@ -80,17 +81,19 @@ class TxnCommitEvidence:
     """The evidence that decides whether to commit or roll back a prepared sink transaction.
 
     The evidence comes from Kafka and from the two-phase-commit sinks. It shows whether the matching
-    Kafka transaction was committed. "The worker" below is the worker instance that began the
-    transaction.
+    Kafka transaction was committed. "The worker" below is the worker instance that began both
+    transactions.
 
     Attributes:
         markers: The offset metadata (commit markers) that the worker committed, by partition.
-        prepared_in: The sinks in which the transaction is prepared.
-        rows: The worker's bookkeeping row (marker row) in each sink. The row names a committed
-            transaction.
-        earlier: The worker's older transactions that are still prepared.
-        fencing: Whether the worker was fenced at the right time: after listing the prepared
-            transactions, and before reading ``markers`` and ``rows``.
+        prepared_in: The sinks in which the sink transaction is prepared.
+        rows: The worker's bookkeeping row (marker row) in each sink. The row records the worker's
+            last commit in that sink.
+        earlier: The worker's older sink transactions that are still prepared.
+        fencing: ``FENCE`` if the evidence can prove an abort. For that, the command must list
+            the prepared transactions, then fence the worker, and then read ``markers`` and
+            ``rows``. The value is ``READ_ONLY`` if the worker was not fenced, or if Kafka has
+            deleted commit markers.
     """
 
     branch: BranchId

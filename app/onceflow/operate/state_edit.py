@@ -3,12 +3,13 @@
 The command writes the entry to the changelog in a transaction, and the next worker
 restores it from there. If the command is killed, Kafka aborts the transaction.
 
-A worker that starts during the command must not miss the edit:
+A worker that starts during the command must not miss the edit. So the command also adds the
+current offsets, unchanged, to its transaction. There are then two cases:
 
-- The transaction also commits the current offsets again, unchanged. A worker that starts
-  after that cannot read its offsets until the transaction ends, and so sees the entry.
-- If a worker has started earlier, the command aborts the transaction. It detects such a
-  worker by its group membership, or by changed offset metadata.
+- A worker starts after the offsets were added. The worker cannot read its offsets until the
+  transaction ends, so its restore includes the edit.
+- A worker starts before the offsets were added. The command notices the new group member or
+  the changed offset metadata, and aborts the transaction.
 
 The transaction also writes a metadata record about the edit. A later blue/green upgrade
 uses that record to detect that the new version's table would lack the edit.

@@ -62,10 +62,10 @@ def prepare_runtime(app: Any) -> EngineRuntime:
 
 
 def build_app_target(app: Any, broker: str | None) -> CommandTarget:
-    """Return the Kafka connection and the runtime for a command that names an application.
+    """Return the Kafka connection settings and the runtime that a CLI command uses for ``app``.
 
-    ``broker``, if given, overrides the application's broker. The application's clients are
-    reconfigured to use the same connection settings.
+    ``broker``, if given, overrides the application's broker. The runtime's Kafka clients are
+    reconfigured to use the returned connection settings.
     """
     runtime = prepare_runtime(app)
     config = _silence_client_logs(runtime.clients.config)

@@ -167,13 +167,14 @@ async def find_standby_copy_blockers(
 ) -> list[str]:
     """Return error messages if a blue/green upgrade forbids rewriting the app's tables.
 
-    A standby (inactive) version may keep copies of the active version's tables. If a command
-    such as a reset rewrote the originals, the copies would no longer match. So when the app
-    is the active version, the result has one message for each standby that keeps copies.
+    A standby (inactive) version may keep copies of the active version's tables. A command
+    such as a reset must not make the copies and the originals differ. It is blocked in two
+    cases:
 
-    Pass ``has_same_layout=False`` if the command changes partition counts. Both versions need
-    equal counts, so such a command is also blocked when the app is itself one of these
-    standbys.
+    - The app is the active version. The result has one message for each standby that keeps
+      copies.
+    - The app is a standby that keeps copies, and the command changes partition counts
+      (``has_same_layout=False``). Both versions need equal counts.
     """
     own, family = str(runtime.app.conf.id), await read_version_family(runtime)
     concerned = [

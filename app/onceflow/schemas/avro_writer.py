@@ -38,9 +38,10 @@ from onceflow.schemas.registered_schema import UNION_TYPE, SchemaDefinition, Ser
 from onceflow.schemas.schema_generation import ModelDescription
 
 ValueCheck: TypeAlias = Callable[[Any], object]
-"""A function that raises for a value that fastavro would silently alter when writing.
+"""A function that checks a value before fastavro writes it.
 
-It raises ValueError, TypeError, OverflowError or struct.error.
+If fastavro would silently alter the value, the function raises ValueError, TypeError,
+OverflowError or struct.error.
 """
 
 
@@ -119,10 +120,12 @@ _PRIMITIVE_CHECKS: Final[Mapping[str, ValueCheck]] = {
 def check_default_value_sizes(named: Mapping[str, Any]) -> None:
     """Check that the field defaults of an Avro schema are small enough for fastavro to write.
 
-    A default that contains itself would crash the process in fastavro's C code.
+    In a recursive schema, a default can contain itself, and so be infinitely large. Writing
+    such a default would crash the process in fastavro's C code.
 
     Raises:
-        ValueError: The defaults of one record contain more than `AVRO_DEFAULTS_MAX` values.
+        ValueError: Filling one Avro record with its defaults would create more than
+            `AVRO_DEFAULTS_MAX` values, including nested values.
     """
     defaults = _DefaultValueCounter(named)
     for name in named:
@@ -133,17 +136,19 @@ class _DefaultValueCounter:
     def __init__(self, named: Mapping[str, Any]) -> None:
         self._named = named
         self._counts: dict[tuple[str, int], float] = {}
-        """Caches the number of values in each field default, including nested values.
+        """Caches the size of each field's default: its number of values, nested ones included.
 
-        The key is (Avro record name, ``id()`` of the default). The entry is infinity while the
-        default is being counted, so a default that contains itself exceeds the size limit.
+        The cache key is (Avro record name, ``id()`` of the default). While a default is being
+        counted, its cached size is infinity. A default that contains itself thus gets an
+        infinite size, and fails the `AVRO_DEFAULTS_MAX` check.
         """
 
     def count(self, schema: Any, value: Any) -> float:
-        """Return how many values the default ``value`` of the Avro type ``schema`` contains.
+        """Count the values in an Avro default, including nested values.
 
-        Nested values count too: the array ``[1, 2]`` counts as three values. For a union, the
-        default is counted once for each type in the union, and the counts are added.
+        ``value`` is the default, and ``schema`` is its Avro type. For example, the array ``[1, 2]``
+        counts as three values: the array and its two items. For a union, the default is counted
+        once for each type in the union, and the counts are added.
         """
         if isinstance(schema, list):
             return sum(self.count(branch, value) for branch in cast("list[Any]", schema))
@@ -178,16 +183,20 @@ class _DefaultValueCounter:
 
 
 class _DataLossCheckFactory:
-    """Creates the functions that reject values that fastavro would silently alter."""
+    """Creates checks that prevent silent data loss when fastavro writes a value.
+
+    Each check is a function that rejects a value if fastavro would alter it.
+    """
 
     def __init__(self, named: Mapping[str, Any]) -> None:
         self._named = named
         self._records: dict[str, ValueCheck] = {}
 
     def create_check(self, schema: Any) -> ValueCheck | None:
-        """Return a function that rejects values of this type that fastavro would alter.
+        """Return a function that checks values of the Avro type ``schema``.
 
-        Return None if the Avro type needs no such check.
+        The function rejects a value if fastavro would silently alter it. Return None if the
+        type needs no such check.
         """
         if isinstance(schema, list):
             return None
@@ -276,9 +285,10 @@ def find_records_sharing_a_union(schema: Any, named: Mapping[str, Any]) -> dict[
 
 
 def _resolve_named_type(schema: Any, named: Mapping[str, Any]) -> tuple[Any, str]:
-    """Return the definition of a type and its kind, such as ``record`` or ``array``.
+    """Return the pair (definition, kind) for the Avro type ``schema``.
 
-    A type that is given by name is looked up in ``named``. The type must not be a union.
+    The kind is a string such as ``"record"`` or ``"array"``. If ``schema`` is the name of a
+    type, the definition is looked up in ``named``. Do not pass a union.
     """
     found: Any = named.get(schema, schema) if isinstance(schema, str) else schema
     kind: Any = found if isinstance(found, str) else found["type"]

@@ -3,12 +3,12 @@
 Two features of a schema can make validation very slow:
 
 - References. With ``$ref``, every line of a schema can double the work. So the number of
-  validation steps is limited, in proportion to the length of the value. To count steps,
-  this module counts the ``get`` calls on schema objects that contain a reference. The
-  jsonschema library calls ``get`` whenever it applies a schema object.
+  validation steps is limited, in proportion to the length of the value. The jsonschema
+  library calls a schema object's ``get`` method whenever it applies the object. If the
+  object contains a reference, this module counts each such call as a step.
 - Regular expressions. A badly written pattern can take years on 60 characters, and would
-  block the whole process. So patterns are matched with a timeout, instead of with
-  jsonschema's default, Python's ``re``, which has none.
+  block the whole process. By default, jsonschema uses Python's ``re``, which has no
+  timeout. So this module matches patterns with the ``regex`` package, and sets a timeout.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ _extend = cast("Callable[[type, Mapping[str, object]], type[Validator]]", valida
 
 _REFERENCES = {"$ref", "$dynamicRef", "$recursiveRef"}
 _SHORT_BYTES = 100
-"""Extra bytes that are counted when the validation step limit of a JSON value is set.
+"""Bytes added to a JSON value's length when computing its limit on validation steps.
 
-The limit is proportional to the value's length. Without the extra bytes, it would be too low for
-short values.
+The limit is proportional to the length. Without the added bytes, the limit would be too
+low for short values.
 """
 
 
@@ -117,11 +117,11 @@ class _ValidationStepBudget:
 
 
 class _StepCountingSchemaDict(dict[str, Any]):
-    """A JSON Schema object with a ``$ref``, which counts how often validation applies it.
+    """A JSON Schema object that contains a ``$ref`` and counts validation steps.
 
-    References can make validation take exponential time. The jsonschema library calls ``get``
-    whenever it applies a schema object, so each call counts as one step. ``get`` raises
-    ValueError once the value that is being validated has used up its steps.
+    References can make validation take exponential time, so each validated value has a budget
+    of steps. The jsonschema library calls ``get`` whenever it applies a schema object. Each
+    call costs one step, and raises ValueError if the budget is used up.
     """
 
     __slots__ = ("steps",)

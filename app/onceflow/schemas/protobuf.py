@@ -65,10 +65,11 @@ the files as KNOWN_DEPENDENCIES in ProtobufSchema.java.
 _HIDDEN_MAP: Final = re.compile(r"\bmap\s*<")
 _MAP_OF_CONNECT: Final = re.compile(r"ConnectDefault\d+Entry")
 _SHORT_BYTES: Final = 20_000
-"""Extra bytes that are counted when the field limit of a Protobuf message is set.
+"""A constant that is added to a Protobuf message's length when computing its field limit.
 
-The number of decoded fields is limited in proportion to the message's length. Without the extra
-bytes, the limit would be too low for short messages.
+To bound memory use, only a limited number of fields may be decoded from one message; see
+`FieldBudget`. The limit is proportional to the message's length in bytes. Without this
+constant, the limit would be too low for short messages.
 """
 
 _DEPTH_MAX: Final = 100
@@ -100,7 +101,11 @@ def has_fields_missing_from_schema(found: Any, wanted: Any) -> bool:
 
 
 def find_fields_missing_from_schema(message: Any, wanted: Any) -> list[str]:
-    """Return the fields set in ``message`` that the message type ``wanted`` cannot represent."""
+    """Return the names of the fields in ``message`` that do not fit the type ``wanted``.
+
+    A field does not fit if ``wanted`` lacks it, or declares it with an incompatible type. Unset
+    fields are ignored.
+    """
     lost: list[str] = []
     for field, value in message.ListFields():
         known = wanted.fields_by_number.get(field.number)
@@ -328,10 +333,11 @@ def is_builtin_import(name: str) -> bool:
 
 
 def _choose_message_type_for_bytes(kinds: list[Any], wanted: str | None, content: bytes) -> Any:
-    """Decide which of the Protobuf message types in ``kinds`` the bytes ``content`` have.
+    """Choose the Protobuf message type of ``content`` from the candidates in ``kinds``.
 
-    A record identifies its message type by index. Producers number nested messages
-    differently next to a map field, so one index can stand for two types.
+    A record identifies its message type by index. Protobuf generates a nested type for each
+    map field. Python and Go producers count those types in the index, but Java producers do
+    not. One index can therefore stand for two types.
 
     Choose the type whose full name is ``wanted``, if there is one. Otherwise choose the type
     that parses ``content`` without unknown fields.
@@ -430,7 +436,7 @@ def _load_file_descriptor(text: str, name: str) -> Any:
 
 
 def _mark_kafka_connect_maps(message: Any) -> None:
-    """Mark the nested message types that Kafka Connect generated for maps as map entries.
+    """Set the ``map_entry`` option on the nested types that hold Kafka Connect's maps.
 
     Protobuf represents a map as repeated key-value messages whose type has the ``map_entry``
     option. Connect omits that option, so its maps would otherwise be read as lists.

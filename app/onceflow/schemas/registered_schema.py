@@ -1,14 +1,20 @@
 """Represents Schema Registry schemas, and parses the schema id in serialized values.
 
-A serialized value begins with a prefix that identifies its schema. The prefix is a 0 byte and a
-4-byte schema id, or a 1 byte and a 16-byte GUID. Newer producers may put the prefix into a record
-header instead. `prepend_header_schema_ids` moves it to the front of the value, where all readers
-accept it. The value can then be decoded without its headers, even in the dead-letter queue or in a
-join.
+A serialized value begins with a prefix that identifies its schema. The prefix has one of
+two forms:
 
-A schema may have data contract rules, for example that fields tagged PII must be encrypted.
-onceflow cannot apply such rules, so it rejects the affected values, as Confluent's clients would.
-Otherwise it would write a field in plaintext that all other clients encrypt.
+- The magic byte 0, followed by a 4-byte schema id.
+- The magic byte 1, followed by a 16-byte GUID.
+
+Newer producers may put the prefix into a record header instead.
+`prepend_header_schema_ids` moves such a prefix to the front of the value, which is a
+format that all readers accept. The value can then be decoded without its headers, even in
+the dead-letter queue or in a join.
+
+A schema may have data contract rules. For example, a rule may require that fields tagged
+PII are encrypted. onceflow cannot apply such rules, and ignoring this one would write the
+fields in plaintext. So onceflow rejects the affected values, as Confluent's clients do
+when they cannot apply a rule.
 """
 
 from __future__ import annotations
@@ -107,9 +113,10 @@ class SerializerInputTypes(NamedTuple):
     Fields:
         native_types: The types that the serializer accepts without conversion.
         converted: Pairs of (type, conversion function).
-        records: The Avro record types that appear in a union with other record types. Both
-            ``Order`` and ``shop.Order`` map to the full name ``shop.Order``. Ambiguous short
-            names are left out. None for formats other than Avro.
+        records: Maps names of Avro record types to full names. For example, both ``Order`` and
+            ``shop.Order`` map to ``shop.Order``. Only types from unions with several record
+            types are included, and ambiguous short names are left out. None for formats other
+            than Avro.
     """
 
     native_types: frozenset[type] = SCALARS

@@ -1,7 +1,10 @@
 """A Schema Registry client that wraps Confluent's client library.
 
-Other modules import only the Protobuf definitions of that library. All methods block, so call them
-outside the event loop. A failed request is not retried here; the caller must retry it.
+Only this module uses Confluent's registry client. Other modules import nothing from the
+library except its Protobuf definitions.
+
+All methods block, so call them outside the event loop. A failed request is not retried
+here; the caller must retry it.
 """
 
 from __future__ import annotations

@@ -130,7 +130,8 @@ class SchemaWriterSpec(NamedTuple):
 class SchemaCache:
     """Caches the schemas that this process has fetched, and creates their readers and writers.
 
-    The cache key is the schema id prefix with which each serialized value begins.
+    Each serialized value begins with a *prefix* that holds the id of its schema. The prefix is
+    the cache key.
 
     Args:
         connect: Creates the Schema Registry client when the client is first needed.
@@ -139,12 +140,11 @@ class SchemaCache:
             ``schema_registration``).
 
     Fields:
-        readers: Maps each schema id prefix to a function that decodes bytes into plain Python
-            values.
-        protobufs: Maps schema id prefixes to Protobuf schemas. They are needed to decode into
-            generated classes.
-        with_bytes: The schema id prefixes of the JSON Schemas that have bytes fields. They are
-            needed to decode into classes.
+        readers: Maps each prefix to a function that decodes bytes into plain Python values.
+        protobufs: Maps prefixes to Protobuf schemas. The schemas are needed to decode values
+            into generated classes.
+        with_bytes: The prefixes of the JSON Schemas that have bytes fields. Such fields must
+            be converted back to bytes when a value is decoded into a class.
     """
 
     def __init__(

@@ -103,10 +103,11 @@ class SimulatedEnvironment(Environment):
         process.on_exit.append(partial(self._close_locked_file, process, descriptor, inode))
 
     def _close_locked_file(self, process: SimulatedProcess, descriptor: int, inode: int) -> None:
-        """Unlock and close a file that a simulated process had locked when it ended.
+        """Unlock and close a locked file after the simulated process that held it has ended.
 
-        The operating system would do this for a real process. If the process has already closed
-        the file, ``descriptor`` may now belong to another file or process, and is left alone.
+        The operating system would do this for a real process. Do nothing if the process
+        already closed the file, because ``descriptor`` may now belong to another file or
+        process.
         """
         if self._lock_holders.get(descriptor) is process:
             with suppress(OSError):

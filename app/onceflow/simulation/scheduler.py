@@ -77,7 +77,7 @@ class Timer:
 class SimulatedEvent:
     """A `threading.Event` that waits in virtual time.
 
-    `set` never blocks, so the scheduler's timer callbacks may call it as well as threads.
+    `set` never blocks, so it may be called from a thread or from a timer callback of the scheduler.
     """
 
     __slots__ = ("_is_set", "_scheduler", "_waiters")

@@ -28,9 +28,9 @@ _POLL_S: Final = 0.05
 
 _WAKEUP_DELAYS_S: Final = (0.00005, 0.0005, 0.003)
 _CLOCK_READS_S: Final = (0.000001, 0.000001, 0.00002, 0.0003)
-"""The possible amounts of virtual time that pass whenever code reads the clock.
+"""The possible costs of reading the clock, in seconds of virtual time.
 
-Each simulation picks one at random. A larger value models a busier machine.
+Each simulation picks one cost at random. A higher cost models a busier machine.
 """
 
 

@@ -340,8 +340,8 @@ class SimulatedTwoPhaseSink(Participant):
 class SimulatedOutboxSink(OutboxSink):
     """A sink that writes the rows from its Kafka outbox topic to a `SimulatedDatabase`.
 
-    Along with the rows, the database stores up to which offset each outbox partition has been
-    applied. The sink takes no locks. Instead, each write and each commit checks these
+    Along with the rows, the database stores the sink's progress: one offset per outbox
+    partition. The sink takes no locks. Instead, each write and each commit checks these
     offsets, and raises `ProgressMoved` if another worker has changed them.
     """
 

@@ -1,18 +1,21 @@
 """The interface of outbox sinks, which write rows exactly once after the Kafka commit.
 
-Outbox sinks are for target systems that do not support two-phase commit. They work in two steps:
+Outbox sinks are for target systems that do not support two-phase commit. They work in
+two steps:
 
-1. Each value that an agent yields is encoded as messages. The messages are written to the topic
-   ``<app>-<name>-outbox``, as part of the current Kafka transaction.
-2. A worker later applies the messages to the target system, in offset order. Each batch of messages
-   is applied in one transaction of the target.
+1. Each value that an agent yields is encoded as messages. The messages are written to
+   the topic ``<app>-<name>-outbox``, as part of the current Kafka transaction.
+2. A worker later applies the messages to the target system, in offset order. Each batch
+   of messages is applied in one transaction of the target.
 
-The target's transaction also updates the *progress row*, which stores the partition's next offset.
-The update is a compare-and-set. So a message takes effect only once, even if several workers apply
-it or a worker applies it late.
+For each partition of the outbox topic, the target stores the next offset to apply in a
+*progress row*. The transaction in step 2 also updates this row, with a compare-and-set.
+So a message takes effect only once, even if several workers apply it or a worker applies
+it late.
 
-The engine decides when each method is called. ``onceflow.testing.outbox_contract`` tests an
-implementation against each rule.
+A sink implements `OutboxSink`, and the engine decides when to call its methods.
+``onceflow.testing.outbox_contract`` tests whether a sink follows the rules of this
+interface.
 
 This module must never import a database driver, and does no I/O.
 """
@@ -151,15 +154,20 @@ class RefusedMessage(NamedTuple):
 class OutboxSink(ABC):
     """The base class of sinks that use a transactional outbox.
 
-    Yielded values are encoded as messages and committed to the topic `<app id>-<name>-outbox`. A
-    worker then applies them to the target system. Each local transaction of the target also
-    advances a progress row with a compare-and-set, so every message is applied once. A subclass
-    implements the abstract methods, and `OutboxContract` tests the implementation.
+    When an agent yields a value, the sink encodes the value as messages. The messages are
+    committed to the topic `<app id>-<name>-outbox`. A worker then applies them to the target
+    system.
 
-    All methods are blocking, and all except `encode` are called from one thread. Each must return
-    within 8 seconds (`PREPARE_S_MAX` in `onceflow.limits`). After that time, or if the target is
-    unavailable, it must raise `ParticipantUnavailable`; the worker then starts again with
-    `progress`. A call after a lost connection must reconnect.
+    The target system stores the next outbox offset in a progress row. Each transaction that
+    applies messages also advances this row with a compare-and-set, so every message is
+    applied once.
+
+    A subclass implements the abstract methods, and `OutboxContract` tests the implementation.
+    All methods are blocking, and all except `encode` are called from one thread. Each method
+    must return within 8 seconds (`PREPARE_S_MAX` in `onceflow.limits`). If a method runs out
+    of time, or if the target is unavailable, the method must raise `ParticipantUnavailable`.
+    The worker then calls `progress` to find out where to resume. If the connection is lost,
+    the next call must reconnect.
 
     Attributes:
         name: 1 to 16 characters from `[a-z0-9_]`, unique in the application.
@@ -225,21 +233,24 @@ class OutboxSink(ABC):
     def write(self, runs: Sequence[OutboxRun]) -> None:
         """Begin a transaction in the target system, and write batches of outbox messages in it.
 
-        The target keeps one *progress row* per outbox partition, which stores the partition's next
-        offset. The same transaction must update these rows. If an earlier `write` was not
-        committed, roll it back first. Rows take effect in order, so the last row of a key wins.
-        After an error, no effect of the call may remain.
+        The target keeps one *progress row* per outbox partition, which stores the partition's
+        next offset. An implementation must follow these rules:
+
+        - If an earlier `write` was not committed, roll it back first.
+        - Apply the messages in order, so that the last write to a key wins.
+        - Update the progress rows in the same transaction as the data.
+        - After an error, leave no effect of the call behind.
 
         Args:
             runs: The batches of messages to apply, as `OutboxRun` objects.
 
         Raises:
-            RowsRefused: The target rejects the data, or a message is malformed. If `runs` has only
-                one batch, set the error's `culprit` to the index of the rejected message in that
-                batch.
+            RowsRefused: The target rejects the data, or a message is malformed. If `runs` has
+                only one batch, set the error's `culprit` to the index of the rejected message in
+                that batch.
             LaterVersion: A message was written by a newer version. The worker exits.
-            ProgressMoved: A progress row does not have the expected offset, because another worker
-                applies that partition.
+            ProgressMoved: A progress row does not have the expected offset, because another
+                worker applies that partition.
             ParticipantUnavailable: Any other failure.
         """
 

@@ -1,22 +1,25 @@
 """The interface of two-phase-commit sinks, which commit rows atomically with Kafka.
 
-Such a sink is called a *participant*. For each Kafka transaction, the sink runs one transaction in
-its external system, called a *branch*. The branch writes the rows, updates the marker row, and is
-then prepared. A prepared branch is durable but invisible. Any worker that knows the outcome of the
-Kafka transaction can commit the branch or roll it back.
+Such a sink is called a *participant*. For each Kafka transaction, the sink runs one
+transaction in its external system, called a *branch*. A branch writes its rows and is then
+prepared. A prepared branch is durable but invisible. Any worker that knows the outcome of
+the Kafka transaction can commit the branch or roll it back.
 
-The *marker row* records the last commit of one worker instance (one start of a worker process). So
-the row proves that a branch was committed. The row is updated with a compare-and-set. When another
-worker takes over the instance's partitions, it sets the row's ``raised`` field to fence the
-instance.
+Each worker instance (one start of a worker process) has a *marker row* in the sink, which
+records the instance's last commit. Every branch updates this row with a compare-and-set
+before it is prepared. The update becomes visible only if the branch commits, so the row
+proves that the branch was committed.
 
-The marker rows of dead instances are kept, and take about 200 bytes each. They are not deleted
-automatically, because only an operator can know that an instance has exited. For example, Kafka's
-committed offsets do not mention a running worker that has no partitions. That worker still needs
-its marker row.
+The marker row is also used for fencing. A worker that takes over an instance's partitions
+fences that instance by marking its row as ``raised``.
 
-The engine decides when each method is called. ``onceflow.testing.participant_contract`` tests an
-implementation against each rule.
+The marker rows of dead instances are kept, and take about 200 bytes each. They are not
+deleted automatically, because only an operator can know that an instance has exited. For
+example, a running worker without partitions does not appear in Kafka's committed offsets,
+but still needs its marker row.
+
+The engine decides when each method is called. ``onceflow.testing.participant_contract``
+tests whether an implementation follows the rules of this interface.
 
 This module must never import a database driver, and does no I/O.
 """

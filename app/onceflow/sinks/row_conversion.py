@@ -353,9 +353,10 @@ def bisect_rejected_rows(
 
 
 def _get_encoded_column_names(row: EncodedRows) -> object:
-    """Return the names of the columns that one yielded value writes.
+    """Return the column names of a value that an agent has yielded to a sink.
 
-    If the value was encoded as a list of rows, return a list with the column names of each.
+    If the value was encoded as a list of rows, return a list with one item per row. Each
+    item holds the column names of that row.
     """
     if isinstance(row.payload, list):
         return [shape.columns for shape, _ in cast("list[Any]", row.payload)]

@@ -182,14 +182,15 @@ class SqlSession(ABC, Generic[E]):
         rows: Sequence[EncodedRows],
         write: Callable[[Sequence[EncodedRows]], E | None],
     ) -> dict[int | None, E]:
-        """Find out which of the values that agents yielded are rejected by the database.
+        """Find out which yielded values the database rejects.
 
         The search writes smaller and smaller batches in a transaction that is rolled back.
         It has a time limit, so it may miss some rejected values.
 
         Args:
             begin: The SQL that begins the transaction for the trial writes.
-            rows: One item per yielded value. Each item holds that value's encoded rows.
+            rows: One item for each value that an agent yielded. The item holds that value's
+                encoded rows.
             write: A function that writes some of these items. It returns None on success, or
                 the database's error if they are rejected.
 
@@ -217,9 +218,11 @@ class SqlSession(ABC, Generic[E]):
     def build_rows_rejected_error(self, table: str, found: Mapping[int | None, E]) -> RowsRefused:
         """Build a `RowsRefused` error for the rows that the database rejected.
 
-        ``found`` maps the index of each rejected value that an agent yielded to the database's
-        error. The index is None if it is unknown which value was rejected. The result describes
-        the first rejection, and lists the others in its ``further`` attribute.
+        ``found`` holds the database's errors. Each key is the index of a rejected value among the
+        values that the agents yielded, or None if the rejected value is unknown.
+
+        The result describes the first rejection, and lists the others in its ``further``
+        attribute.
         """
         first, *further = [
             RowsRefused(

@@ -65,7 +65,7 @@ def pack_subscriber(subscriber: ForeignKeySubscriber) -> bytes:
 
 
 def unpack_subscriber(row_key: bytes) -> ForeignKeySubscriber:
-    """Decode a store key that `pack_subscriber` has encoded into a `ForeignKeySubscriber`."""
+    """Decode a subscriber from its store key. This is the inverse of `pack_subscriber`."""
     _, right_key, number, key = orjson.loads(row_key)
     return ForeignKeySubscriber(_key_from_json(right_key), number, _key_from_json(key))
 
@@ -86,10 +86,11 @@ A subscriber is a left-table entry that refers to a right-table key.
 """
 
 PENDING_RANGE: KeyRange = b'["left",', b'["left-'
-"""The range of store keys under which a foreign-key join tracks unsent notifications.
+"""The range of store keys that tracks a foreign-key join's pending notifications.
 
-A changed right-table key stays here until all left-table entries that refer to it are notified.
-This range sorts after `SUBSCRIBER_RANGE`.
+When a right-table key changes, the join must notify every left-table entry that refers to
+the key. Until that is done, the key has an entry in this range. The range sorts after
+`SUBSCRIBER_RANGE`.
 """
 
 

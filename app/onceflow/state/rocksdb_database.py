@@ -99,9 +99,10 @@ def build_store_locked_error(path: Path, details: str) -> ConfigError:
 
 
 _MEMTABLE_SHARE = 4
-"""Limits memtable memory: 4 means at most a quarter of the state stores' memory budget.
+"""The memory budget of the state stores is divided by this number to limit memtables.
 
-The rest goes to the block cache, where memory speeds up reads more.
+The rest of the budget goes to the block cache. Reads gain more from a large block cache
+than from large memtables.
 """
 
 _STALL_STEP_S = 0.001
@@ -124,8 +125,8 @@ A small memtable stays in the CPU cache: a random insert takes 0.8 us, against 1
 _FILTER_SHARE = 0.01
 """The size of a memtable's Bloom filter, as a fraction of the memtable's size.
 
-Most lookups do not find their key in the memtable. Without a filter, these misses take a tenth of
-the time of an agent that mostly sees new keys.
+Most lookups do not find their key in the memtable. Without a filter, an agent that mostly
+sees new keys spends a tenth of its time on these misses.
 """
 
 _FILTERS_SHARE = 4
@@ -146,18 +147,25 @@ _L1_BYTES = 16 * 1024 * 1024
 _FILE_BYTES = 8 * 1024 * 1024
 """The target size of an SST file in RocksDB's level 1.
 
-This size is tuned together with ``_L0_MERGE_FILES`` and ``_L1_BYTES``. With RocksDB's default level
-1 of 256 MB, every compaction would rewrite the whole table. For 12 tables of 16 MB, the tuning cuts
-CPU time per row from 1.8 to 1.1 us. Write stalls drop to a third.
+This size is tuned together with ``_L0_MERGE_FILES`` and ``_L1_BYTES``. By default, level
+1 holds 256 MB, so every compaction would rewrite all data of a smaller onceflow table.
+
+With 12 tables of 16 MB each, the tuning cuts the CPU time per row from 1.8 to 1.1 us.
+Write stalls drop to a third.
 """
 
 _L1_BYTES_MAX = 64 * 1024 * 1024
 _L1_TOTAL_BYTES = 512 * 1024 * 1024
-"""The combined size of RocksDB's level 1, which is divided among all tables.
+"""The total size of RocksDB's level 1 for all tables together.
 
-One table gets at most ``_L1_BYTES_MAX``. With a large level 1, a busy table needs one level fewer.
-In a table of 0.8 GB, compactions then rewrite 250 bytes per changed 80-byte row, instead of 550.
-The total is limited, because a rarely written table rewrites its whole level 1 for a few rows.
+The tables get equal shares, each between ``_L1_BYTES`` and ``_L1_BYTES_MAX``.
+
+A large level 1 helps a busy table, because the table's data then fits in fewer levels.
+For example, in a table of 0.8 GB, changing an 80-byte row costs 250 bytes of compaction
+writes instead of 550.
+
+A large level 1 is costly for a rarely written table, because a compaction rewrites the
+whole level for just a few rows. That is why the total is limited.
 """
 
 _RESERVED_FILES = 10
@@ -244,7 +252,7 @@ class StoreMemoryBudget:
             self._stores[flush] = flush_if_old
 
     def unregister(self, flush: Callable[[], None]) -> None:
-        """Remove a store that is being closed from the memory budget. Idempotent.
+        """Remove a store from the memory budget when the store closes. Idempotent.
 
         ``flush`` identifies the store. It is the callback that was passed to ``register``.
         """

@@ -89,10 +89,11 @@ def split_member_key(store_key: bytes, *, windowed: bool) -> tuple[bytes, bytes,
 
 
 def quote_raw_bytes(text: bytes) -> bytes:
-    """Make an encoded set key or member valid JSON, as a set table's changelog requires.
+    """Return an encoded set key or set member as valid JSON.
 
-    Valid JSON is returned unchanged. Other bytes become their ``repr`` as a JSON string. For
-    example, the bytes ``ann`` become ``"b'ann'"``.
+    The changelog of a set table requires JSON. If ``text`` is valid JSON already, it is
+    returned unchanged. Otherwise the result is its ``repr`` as a JSON string. For example,
+    the bytes ``ann`` become ``"b'ann'"``.
     """
     try:
         parse_strict_json(text)

@@ -1,10 +1,12 @@
 """Locks the directory of a state store, and decides whether its files can be trusted.
 
-Each directory has a marker file, which is written before RocksDB's files. onceflow never empties a
-directory without this file. The marker file is locked (``flock``) while the store is open, so no
-worker empties a directory that another worker uses. RocksDB's own lock file is not enough, because
-emptying the directory deletes it. The kernel releases the lock when the process dies. The marker
-file also holds the format version, and records whether the files were found damaged.
+Each directory has a marker file, which is written before RocksDB's files. If a directory has
+no marker file, onceflow never empties it. The marker file also holds the format version, and
+records whether the store was found damaged.
+
+The marker file is locked (``flock``) while the store is open, so no worker empties a directory
+that another worker uses. The kernel releases the lock when the process dies. RocksDB's own
+lock file is not enough, because emptying the directory would delete that file.
 
 The store's metadata is written in the same batch as the tables' rows. So each table always matches
 its stored changelog offset. The metadata decides whether existing state may be reused:
@@ -12,9 +14,10 @@ its stored changelog offset. The metadata decides whether existing state may be 
 - The application and the Kafka cluster must be the same as before.
 - The topic id of each changelog must be the same as before. A recreated topic starts again at
   offset 0, so the stored offset would refer to other records.
-- Each table must have been caught up with its changelog within half of ``delete.retention.ms``.
-  Kafka removes tombstones ``delete.retention.ms`` after compacting them. An older table could miss
-  a tombstone, and keep a deleted key forever.
+- Each table must have been caught up with its changelog recently: less than half of
+  ``delete.retention.ms`` ago. After a compaction, Kafka keeps tombstones only for
+  ``delete.retention.ms``. A table that is further behind could miss a tombstone, and keep a
+  deleted key forever.
 
 The time at which a table was last caught up is determined as follows:
 
@@ -109,9 +112,9 @@ class StoreMetadata:
     as_of_ms: dict[str, int] = field(default_factory=dict[str, int])
     """Maps table names to the time when each table was last caught up with its changelog.
 
-    A table has an entry from the opening of the store until the first transaction is written. All
-    other tables were last caught up at ``applied_ms``, when the last transaction was written to the
-    store.
+    Opening the store adds its tables to this dict. The next transaction that is written to
+    the store removes them again. A table that is not in the dict was last caught up at
+    ``applied_ms``, the time of the last written transaction.
     """
 
     def get_last_caught_up_ms(self, table: str) -> int | None:
@@ -134,8 +137,9 @@ def find_rebuild_reasons(
 
     The key ``"*"`` means that the whole store must be rebuilt.
 
-    One reason is age. If a table last caught up with its changelog ``trusted_for_ms`` ago or
-    earlier, Kafka may have removed tombstones that the table has not seen.
+    A table's data is trusted for ``trusted_for_ms`` after the table last caught up with its
+    changelog. After that, the table must be rebuilt, because Kafka may have removed tombstones
+    that the table has not seen.
     """
     if stored.app and stored.app != identity.app:
         return {

@@ -175,8 +175,10 @@ def _raise_if_scan_ended_early(family: Rdict, last: bytes | None, stop: bytes | 
     """Raise the RocksDB error that cut a scan short, if there was one.
 
     A scan that hits an error, such as a damaged block, ends as if there were no more keys.
-    This function repeats the step after ``last``, the last key that the scan reached, and
-    checks the status of the iterator. ``stop`` is the upper bound of the scan.
+    To reveal the error, this function seeks to ``last``, moves to the next key, and checks
+    the iterator's status.
+
+    ``last`` is the last key that the scan reached. ``stop`` is the scan's upper bound.
     """
     cursor = family.iter(_build_read_options_with_upper_bound(stop))
     if last is None:

@@ -7,12 +7,12 @@ The store is never ahead of the changelog. Two invariants ensure this:
 - INV-STATE-2: A table's rows and its changelog offset are written in one atomic batch. So whenever
   the store is opened, each table matches its changelog up to the stored offset.
 
-RocksDB's write-ahead log is off. Its only benefit would be to preserve a killed worker's latest
-writes, and those can be restored from the changelog. With the log, every byte would be written to
-disk once more. Writing a row would also take 0.06 us longer than the current 0.69 us (measured in
+RocksDB's write-ahead log (WAL) is off. Its only benefit would be to preserve a killed worker's
+latest writes, and those can be restored from the changelog. The WAL would cost an extra disk write
+of every byte. It would also raise the time to write a row from 0.69 us to 0.75 us (measured in
 batches of 10,000 rows of 60 bytes).
 
-Running without the log is safe, because all column families are flushed atomically
+Running without the WAL is safe, because all column families are flushed atomically
 (``atomic_flush`` and ``StoreMemoryBudget.force_flush_on_write``). After a kill, all column families
 on disk therefore end at the same batch. Rows are flushed within STORE_FLUSH_MS, which limits how
 much must be restored.
@@ -131,9 +131,10 @@ class TaskStore(StoreReader):
                 called for it.
             budget: The memory limit that all stores of the process share.
             now_ms: The current wall-clock time.
-            trusted_for_ms: A table is emptied if it was last caught up with its changelog at least
-                this long ago. Such a table could miss tombstones that Kafka has since removed.
-                Pass half of the changelogs' ``delete.retention.ms``.
+            trusted_for_ms: How long a table is trusted after it last caught up with its
+                changelog. After that time the table is emptied, because Kafka may have removed
+                tombstones that the table has not seen. Pass half of the changelogs'
+                ``delete.retention.ms``.
 
         Raises:
             ConfigError: Another process has the store open, or the directory contains unrelated

@@ -4,11 +4,11 @@ The store keys have the layout of windowed tables: window bounds, then the table
 `window_key_codec`). There are three kinds of rows:
 
 - A *main row* holds the timers or sessions of one table key (see
-  `decisions.event_time.timer_index`). Its window bounds are a constant that sorts after all real
-  times.
-- An *index entry* says when to check a main row for a due timer or session. Each main row has one.
-  The entry's window bounds are the time of that check. So the index entries come first in the
-  store, sorted by time.
+  `decisions.event_time.timer_index`). In place of window bounds, its store key has a constant
+  that sorts after all real times.
+- An *index entry* says when to check a main row for a due timer or session. Each main row has
+  one. In place of window bounds, the entry's store key has the time of that check. So the
+  index entries are sorted by time, and come before all main rows.
 - A *page* holds the older sessions of a key with many sessions. Each page has its own index entry.
 
 The value of a main row is a line of JSON, followed by the encoded values of its timers or sessions.
@@ -16,8 +16,9 @@ A type hint for the key may precede the line. The line is ``[index time, [first,
 ...]``, with one inner list per timer or session. Times are in milliseconds since 1970.
 
 - ``index time`` is the time of the row's index entry.
-- ``first`` and ``last`` are the times of a session's first and last record. For a timer, they are
-  the time for which it was set, and the watermark at which it fires.
+- For a session, ``first`` and ``last`` are the times of its first and last record.
+- For a timer, ``first`` is the requested time, and ``last`` is the watermark at which the
+  timer fires.
 - ``bytes`` is the length of the encoded value. It is 0 if there is no value, and -1 if the encoded
   value is empty.
 
@@ -72,10 +73,10 @@ def session_page_key(row_key: bytes, last_ms: int) -> bytes:
 
 
 def to_main_row_key(store_key: bytes) -> bytes:
-    """Convert the store key of an extra row of session windows to that of the main row.
+    """Return the store key of the main row that a page of session windows belongs to.
 
-    A table key with many sessions has one main row and extra rows (pages). A store key that does
-    not belong to a page is returned unchanged.
+    If a table key has many sessions, they are stored in one main row and in extra rows, called
+    pages. If ``store_key`` is not the key of a page, it is returned unchanged.
     """
     page = _PAGE.fullmatch(store_key, BOUNDS_BYTES)
     return store_key if page is None else store_key[:BOUNDS_BYTES] + page[1]

@@ -38,9 +38,10 @@ _DIGIT_GROUPS: Final = [bytes(group) for group in product(_DIGITS, repeat=6)]
 _ENDINGS: Final = [group + WRITE_TIME_SUFFIX for group in _DIGIT_GROUPS]
 
 _ZERO_MS: Final = -(1 << 46)
-"""The Unix time in ms that is encoded as 0 when a table with a TTL stores a write time.
+"""The origin from which a table with a TTL counts its write times, as a Unix time in ms.
 
-It lies long before the earliest valid timestamp, so that encoded times are never negative.
+The origin lies long before the earliest valid timestamp, so that stored write times are
+never negative.
 """
 
 _NUMBER_MAX: Final = (1 << 48) - 1

@@ -1,18 +1,21 @@
 """The TTL index, which sorts a table's keys by write time so that expired rows can be found.
 
-Rewriting a row does not update the row's index entry, so an entry's time may be too early. But
-every row has at least one entry whose time is no later than the row's last write (INV-TTL-1). Once
-an entry is older than the TTL, its row is checked. If the row was rewritten in the meantime, the
-entry moves to a later time. If the row is gone, the entry is dropped.
+An index entry holds a time and the key of a row. The entry is not updated when the row is
+rewritten, so the entry may be older than the row. But every row has at least one entry whose
+time is no later than the row's last write (INV-TTL-1).
 
-The index is not in the changelog, because it can be computed from the rows. It is a column family
-of the task's store, and is written in the same batches as the rows. The index also stores the
-changelog offset up to which it is complete. If that offset differs from the table's offset, the
-index is rebuilt from the rows.
+Once an entry is older than the TTL, its row is checked. If the row was rewritten in the
+meantime, the entry moves to a later time. If the row is gone, the entry is dropped.
 
-A table without an ``on_expire`` callback does not need to expire rows in exact order. Such a table
-packs the index keys of one transaction into *blocks*, which saves one RocksDB write per row. A
-block is a single index entry whose value lists many keys. The entry has the time of its oldest key.
+The index is not in the changelog, because it can be computed from the rows. It is a column
+family of the task's store, and is written in the same batches as the rows. The index also
+stores the changelog offset up to which it is complete. If that offset differs from the
+table's offset, the index is rebuilt from the rows.
+
+A table without an ``on_expire`` callback does not need to expire rows in exact order. Such a
+table packs the new index entries of one transaction into *blocks*, which saves one RocksDB
+write per row. A block is a single RocksDB value that lists many entries. It is sorted under
+the time of its oldest entry.
 """
 
 from __future__ import annotations
@@ -72,9 +75,9 @@ def encode_changelog_offset(offset: int | None, layout: TtlIndexLayout) -> bytes
 
 
 def stage_index_keys(batch: WriteBatch, index: ColumnFamily, keys: Iterable[bytes]) -> None:
-    """Add the writes that put ``keys`` into a TTL index to a RocksDB write batch.
+    """Add ``keys`` to a TTL index, as part of the RocksDB write batch ``batch``.
 
-    Each key gets its own index entry, instead of being packed into a block.
+    Each key gets its own index entry, instead of sharing an entry (a *block*) with other keys.
     """
     put = batch.put
     for key in keys:
@@ -105,7 +108,7 @@ def unpack_index_entry(key: bytes, value: bytes) -> list[bytes]:
 
 
 def stage_index_removal(batch: WriteBatch, index: ColumnFamily) -> None:
-    """Add an operation to a RocksDB write batch that deletes a whole TTL index.
+    """Add the deletion of a whole TTL index to a RocksDB write batch.
 
     The changelog offset that is stored in the index is deleted too.
     """

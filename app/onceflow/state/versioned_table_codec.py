@@ -1,13 +1,16 @@
 """Defines how versioned tables, which keep each key's past values, are stored in RocksDB.
 
-The versions of a key form a tree. The root, called the *head*, holds the latest version. The
-leaves hold older versions, and inner nodes point to other nodes. The head and each node are
-one row. `decisions.event_time.versioned_values` determines the shape of the tree.
+The versions of a key form a tree. The root, called the *head*, holds the latest version.
+The leaves hold older versions, and inner nodes point to other nodes. Each node, including
+the head, is one row. `decisions.event_time.versioned_values` determines the shape of the
+tree.
 
-Store keys reuse the layout of windowed tables (see `window_key_codec`), with other meanings:
+Store keys have the same layout as in windowed tables (see `window_key_codec`), but the
+two window fields have other meanings:
 
-- The window start holds the node's *end time*, by which all its versions were replaced. So
-  old rows come first in the store. The head sorts after all real times.
+- The window start holds the node's *end time*. No version in the node is valid after
+  that time. Rows sort by this field, so the oldest nodes come first in the store. Heads
+  use `END_OF_TIME_S`, so they come last.
 - The window end holds a small number that encodes the node's level in the tree.
 
 A row is a line of JSON, followed by the encoded values::
@@ -16,10 +19,10 @@ A row is a line of JSON, followed by the encoded values::
     leaf    [[end, since, bytes], ...]
     node    [end, ...]
 
-A version is valid from ``since`` until ``end``, in milliseconds since 1970. ``bytes`` is the
-length of its value, or null if the key was deleted. ``[end, ...]`` lists the end times of
-child nodes, and the head has one such list per tree level. A type hint for the key may
-precede the head's JSON.
+A version is valid from ``since`` until ``end``, in milliseconds since 1970. ``bytes`` is
+the length of its value, or null if the key was deleted. ``[end, ...]`` lists the end
+times of child nodes, and the head has one such list per tree level. A type hint for the
+key may precede the head's JSON.
 """
 
 from __future__ import annotations

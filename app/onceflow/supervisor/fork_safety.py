@@ -54,9 +54,10 @@ class ForkSafetyReport:
     """Records whether an imported application can safely be forked into workers.
 
     Fields:
-        package: the name of the application's package. The package may be installed like a library.
+        package: the name of the application's package. Its modules count as application
+            code, even if they are installed in ``site-packages``.
         why: the reason why forking is unsafe, or "" if no reason was found.
-        variables: the names of the environment variables that the application's modules have read.
+        variables: the names of the environment variables that application code has read.
     """
 
     package: str

@@ -253,11 +253,13 @@ def _import_app(app_path: str) -> ForkSafetyReport:
 
 
 def _describe_env_conflict(variables: set[str]) -> str:
-    """Return a message that says why ``variables`` prevent forking, or "" if it is empty.
+    """Return a message that says why the environment ``variables`` prevent forking.
 
     ``variables`` are the per-worker environment variables that the application read at
     import time. The import runs only once, in the fork server. So a forked worker would
     keep the server's values instead of reading its own.
+
+    Return "" if there are no such variables.
     """
     names = ", ".join(sorted(variables))
     return (

@@ -33,8 +33,10 @@ from onceflow.limits import (
 RUN_RESTART_WINDOW_S = 3600.0
 """The time window for counting a worker's restarts in a bounded run (``--until-end``).
 
-The number of restarts per window is limited. This window applies only after exit code 1. The usual
-`RESTART_WINDOW_S` would be too short, because a stalled worker exits only after five minutes.
+The supervisor stops if a worker restarts too often within the window. A stalled worker
+exits with code 1, but only after five minutes. With the usual, shorter `RESTART_WINDOW_S`,
+that worker would never reach the limit, and would be restarted forever. So exit code 1
+uses this longer window.
 """
 
 EXIT_FAILURE = 1

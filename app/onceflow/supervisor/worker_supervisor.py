@@ -71,9 +71,10 @@ class WorkerPoolConfig:
     program: tuple[str, ...] = WORKER_PROGRAM
     """The command that starts a worker. ``build_worker_command`` appends the arguments."""
     coordinator: str | None = None
-    """The address of the embedded coordinator.
+    """The address of the embedded coordinator, or None if there is none.
 
-    It is set if no coordinator is configured. A worker uses it only if the application needs a
+    The supervisor starts an embedded coordinator if the settings do not specify a
+    coordinator cluster. A worker uses the address only if the application needs a
     coordinator.
     """
 

@@ -1,11 +1,13 @@
 """Tools for testing an application without a Kafka broker.
 
 `TopologyDriver` runs an application against an in-memory log. The modules
-`onceflow.testing.participant_contract` and `onceflow.testing.outbox_contract` contain test suites
-for custom sinks. `onceflow.simulate` tests an application under simulated crashes.
+`onceflow.testing.participant_contract` and `onceflow.testing.outbox_contract` contain
+test suites for custom sinks. `onceflow.simulate` tests an application under simulated
+crashes.
 
 Internal:
-    Names are imported on first use, so that the model of the broker does not load Faust.
+    The exported names are imported on first use. So importing a submodule does not also
+    import the driver, which loads Faust.
 """
 
 from __future__ import annotations

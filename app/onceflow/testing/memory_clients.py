@@ -555,7 +555,7 @@ class MemoryProducer:
 
 
 class MemoryReaderFactory:
-    """Opens readers of the log."""
+    """Opens readers for the in-memory topics of a `MemoryLog`."""
 
     def __init__(self, log: MemoryLog) -> None:
         self._log = log

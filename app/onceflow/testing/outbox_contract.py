@@ -70,7 +70,7 @@ class TargetSystem(ABC):
 
     @abstractmethod
     def break_connections(self) -> None:
-        """Terminate the connections of all sinks from the server side, if there are any."""
+        """Terminate any connections that the sinks have open, from the server side."""
 
     def row(self, number: int) -> object:
         """Build a valid test row, as an agent would yield it. The default is `{"id": number}`.

@@ -1,9 +1,14 @@
 """``GroupClient`` submits commands and queries to a cluster.
 
-The client has one connection at a time, to the leader if it is known. Requests from one iteration
-of the event loop are sent together. A background task connects, follows leader hints, and tries the
-next address when a node is down, rejects a request or does not respond. All pending requests are
-then resent. A command takes effect once, however often it is sent (see ``pending_commands``).
+The client connects to one node at a time, and prefers the leader. Requests from one iteration
+of the event loop are sent together.
+
+A background task maintains the connection. If a node names another node as the leader, the
+task connects to that leader. If a node is down, rejects a request or does not respond, the
+task tries the next address.
+
+After each reconnect, the client resends all pending requests. A command takes effect once,
+however often it is sent (see ``pending_commands``).
 """
 
 from __future__ import annotations

@@ -137,9 +137,9 @@ class BallotElection:
     def has_leaderless_higher_ballot(self) -> bool:
         """Return whether this replica is blocked by a higher ballot that has no leader.
 
-        A peer that has elected a higher ballot than this replica's own rejects everything that
-        this replica sends. The result is True if there are such peers, and none of them reports
-        a working leader.
+        A peer may have elected a ballot that is higher than this replica's ballot. Such a
+        peer rejects all messages from this replica. The result is True if there are such
+        peers, and none of them reports a working leader.
         """
         higher = [reply for reply in self.get_recent_replies().values() if reply.elected > self.own]
         return bool(higher) and not any(reply.is_content for reply in higher)
@@ -157,9 +157,8 @@ class BallotElection:
     def can_take_over_leadership(self, voters: JointVoters) -> bool:
         """Return whether this replica may try to become the leader.
 
-        It may do so if a quorum is responding and the cluster seems to have no working leader.
-        The second condition fails if this replica, or any peer that replied recently, knows of a
-        working leader.
+        The answer is False if this replica knows of a working leader, or if a peer has recently
+        reported one. Otherwise the answer is True if a quorum is responding.
         """
         if self.is_content or any(reply.is_content for reply in self.get_recent_replies().values()):
             return False

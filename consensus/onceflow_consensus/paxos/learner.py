@@ -34,13 +34,14 @@ def apply_conf_change(state: PaxosState, entry: Entry) -> MembershipConfiguratio
     """Apply the membership change of a decided entry.
 
     Returns:
-        The new configuration, or None if a received snapshot already covers the entry. The state
-        machine is then about to be replaced, so the caller must apply neither this entry nor the
-        rest of its batch.
+        The new configuration, or None if a received snapshot already covers the entry. That
+        snapshot is about to replace the state machine. So after None, the caller must not
+        apply this entry or the rest of its batch.
 
     Raises:
-        ConfChangeRefused: the change is invalid; nothing changed. If proposals are validated, this
-            cannot happen to an entry that was proposed through this engine.
+        ConfChangeRefused: the change is invalid; nothing changed. With the option
+            ``validate_conf_changes``, the engine already rejects invalid changes when they
+            are proposed.
     """
     if state.configuration_index >= entry.index:
         return None

@@ -4,9 +4,9 @@ A read obtains a log index, and waits until the entry at that index is applied. 
 make the read linearizable:
 
 - The proposer has decided an entry of its own ballot, so it knows all earlier decisions.
-- After the read arrived, a quorum confirmed that it had promised no higher ballot. No other
-  proposer can therefore have decided anything.
-- The read's index is at least the index that was decided when the read arrived.
+- After the read arrived, each acceptor in a quorum confirmed that it had promised no higher
+  ballot. So no other proposer can have decided anything.
+- The read's index covers every entry that was decided before the read arrived.
 """
 
 from __future__ import annotations

@@ -122,10 +122,14 @@ AFTER_PERSIST_KINDS = frozenset({PaxosKind.PROMISE, PaxosKind.ACCEPTED})
 class PaxosMessage(msgspec.Struct, frozen=True, gc=False):
     """A message between two replicas, or between a replica and its storage threads.
 
+    A ballot consists of a number and an owner, which is the id of a replica.
+
     Fields:
-        term: a ballot number, normally of the proposer's ballot. In a heartbeat, it is the number
-            of the sender's own ballot. In REFUSE, ``term`` and ``vote`` give the ballot that the
-            acceptor has promised.
+        term: a ballot number. It normally belongs to the proposer's ballot, with two
+            exceptions:
+            - Heartbeats: it belongs to the sender's own ballot.
+            - REFUSE: it belongs to the ballot that the acceptor has promised. ``vote`` is the
+              owner of that ballot.
         log_term, index: a log position, whose meaning depends on ``kind``:
             - PREPARE, FETCH: the end of the proposer's log.
             - PROMISE: the end of the acceptor's log.
@@ -133,9 +137,9 @@ class PaxosMessage(msgspec.Struct, frozen=True, gc=False):
             - ACCEPTED: the accepted or rejected entry.
             - REFUSE: no position. ``index`` is the rejected ballot number.
             - Heartbeats: no position. ``index`` is the tick of the request. In a reply,
-              ``log_term`` and ``vote`` give the elected ballot.
-        rejected: in ACCEPTED, whether the entries were rejected. In a heartbeat reply, true if the
-            sender knows of no working leader.
+              ``log_term`` is the number of the elected ballot, and ``vote`` is its owner.
+        rejected: in ACCEPTED, whether the entries were rejected. In a heartbeat reply, true
+            if the sender knows of no working leader.
         reject_hint: in a rejection, the highest index at which the two logs may match.
         responses: the messages to deliver once a storage request is complete.
     """

@@ -1,20 +1,22 @@
 """The state of one Paxos replica, and the methods that change its phase and promise.
 
-The modules ``proposer``, ``acceptor`` and ``learner`` decide when to call these methods. All
-outgoing messages go through ``post``, which decides whether a message must wait until the state is
-durable.
+The modules ``proposer``, ``acceptor`` and ``learner`` decide when to call these methods.
+All outgoing messages go through ``post``, which decides whether a message must wait until
+the state is durable.
 
-The phase describes only the replica's activity as a proposer. A replica accepts and learns entries
-in every phase. ``TRANSITIONS`` lists every legal phase change. Any other change is a bug and stops
-the replica. The diagram in the package's README is generated from that table.
+The phase describes only the replica's activity as a proposer. A replica accepts and
+learns entries in every phase. ``TRANSITIONS`` lists every legal phase change. Any other
+change is a bug and stops the replica. The diagram in the package's README is generated
+from ``TRANSITIONS``.
 
-The durable state is the log, the decided index and the promised ballot. The ballot's number and
-owner are stored as the term and vote of Raft's ``HardState``.
+The durable state is the log, the decided index and the promised ballot. The ballot's
+number and owner are stored as the term and vote of Raft's ``HardState``.
 
-Sequence Paxos also needs the *accepted ballot*: the ballot in which the replica last accepted
-entries. This ballot is not stored separately, because the term of the last log entry gives its
-number. A proposer begins each ballot by appending a new entry. Until a replica has received that
-entry, the replica counts as being in the older ballot.
+Sequence Paxos also needs the *accepted ballot*: the ballot in which the replica last
+accepted entries. It is derived from the log. A proposer begins each ballot by appending
+an entry whose term is the ballot's number. So the term of a replica's last entry is the
+number of its accepted ballot. Until a replica receives that first entry of a new ballot,
+its accepted ballot remains the older one.
 
 This module must not import anything that does I/O, nor the modules that call it.
 """
@@ -147,9 +149,9 @@ class PaxosState:
     """The complete state of one Paxos replica.
 
     Attributes:
-        promised: the highest ballot that this replica has promised. Invariant: it never decreases,
-            and each number is promised to only one proposer. It is durable before any promise or
-            acceptance for it is sent.
+        promised: the highest ballot that this replica has promised. Invariant: the ballot
+            never decreases, and each ballot number is promised to only one proposer. The
+            replica persists the ballot before sending a promise or acceptance for that ballot.
         phase: the replica's activity as a proposer.
         leader_id: the leader of the promised ballot, if that leader was active recently.
         elections: the state of the leader election.

@@ -166,11 +166,12 @@ def handle_vote_response(state: RaftState, message: Message) -> None:
 def _adopt_commit_index_from_rejection(state: RaftState, committed: EntryId) -> bool:
     """Advance a candidate's commit index to that of a peer that refused to vote for it.
 
-    ``committed`` is the peer's last committed entry. It is ignored unless the candidate's log
-    contains it, and it is beyond the candidate's commit index.
+    ``committed`` is the peer's last committed entry. The commit index advances to that
+    entry only if the entry is in the candidate's log. The index never moves backwards.
 
     Return True if the commit index advanced and a committed membership change is not yet
-    applied. The candidate must then stop campaigning, because the change may alter the quorum.
+    applied. The candidate must then stop campaigning, because the change may alter the
+    quorum.
     """
     if committed.index <= state.log.commit_index or not state.log.matches(committed):
         return False

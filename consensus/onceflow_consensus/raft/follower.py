@@ -131,8 +131,9 @@ def _restore_snapshot(state: RaftState, received: RaftSnapshot) -> bool:
 def forget_leader(state: RaftState, _message: Message) -> None:
     """Forget the current leader, so that this replica can vote for a new one immediately.
 
-    A follower that knows a leader otherwise waits for the election timeout. With lease reads,
-    this function does nothing.
+    With ``check_quorum``, a follower that knows a leader ignores vote requests until the
+    election timeout. Lease reads rely on that delay, so this function does nothing if they
+    are enabled.
     """
     # With lease reads, the leader relies on not being replaced during its lease.
     if state.options.read_mode is not ReadMode.LEASE:

@@ -1,25 +1,26 @@
 """A replica's Raft log: the durable entries, followed by the entries not yet on disk.
 
-``RaftLog`` presents both parts as one sequence, and holds the commit index. The commit index never
-decreases and never exceeds the last index. The module ``replication`` decides when a leader may
-advance it.
+``RaftLog`` presents both parts as one sequence, and holds the commit index. The commit
+index never decreases and never exceeds the last index. The module ``replication`` decides
+when a leader may advance the commit index.
 
-``StableLog`` is the engine's read-only interface to the durable part. To write, the engine hands
-entries, hard state and snapshots to its caller. Reads must not block for long, so recent entries
-should be kept in memory. There is an in-memory implementation for tests and simulation, and an
-implementation with segment files.
+``StableLog`` is the engine's read-only interface to the durable part. To write, the engine
+hands entries, hard state and snapshots to its caller. Reads must not block for long, so
+recent entries should be kept in memory. There is an in-memory implementation for tests and
+simulation, and an implementation with segment files.
 
-``UnstableLog`` buffers entries, and a snapshot from the leader, until the log writer reports them
-as durable. A report for entries that were replaced during the write is recognised by its term, and
-ignored.
+``UnstableLog`` buffers new entries, and any snapshot from the leader, until the log writer
+reports that they are durable. A new leader may replace entries while they are being
+written. The writer's report then carries the term of the old entries, and is ignored.
 
-``AppliedIndexTracker`` tracks which committed entries were handed to the state machine, and which
-were applied. It limits the bytes in between, so that a slow state machine is not flooded.
+``AppliedIndexTracker`` tracks which committed entries were handed to the state machine,
+and which were applied. It limits the total size of the entries that were handed over but
+not yet applied, so that a slow state machine is not flooded.
 
-The functions implement the log checks of AppendEntries and RequestVote (Raft paper, 5.3 and 5.4.1).
-An append is accepted only if its previous entry matches. Only conflicting entries are replaced, so
-that a delayed append does not delete newer entries. Positions are compared by term and then by
-index.
+The functions implement the log checks of AppendEntries and RequestVote (Raft paper, 5.3
+and 5.4.1). An append is accepted only if the log contains the entry just before the new
+entries. Only conflicting entries are replaced, so that a delayed append does not delete
+newer entries. Log positions are compared by term and then by index.
 
 This module must not import anything that does I/O.
 """
@@ -365,7 +366,8 @@ class RaftLog:
     def append(self, entries: tuple[Entry, ...]) -> LogIndex:
         """Store entries at their indices, and return the log's new last index.
 
-        Existing entries are deleted from the index of the first new entry on.
+        If the first new entry has index 7, for example, all existing entries with index 7 or
+        higher are deleted first.
         """
         if not entries:
             return self.last_index

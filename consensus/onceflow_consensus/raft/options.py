@@ -51,15 +51,16 @@ class RaftOptions:
         read_mode: see ``ReadMode``. LEASE needs ``check_quorum``.
         pre_vote: whether a candidate checks that it could win before it disrupts the cluster with a
             new term.
-        check_quorum: whether a leader without an active quorum steps down, and votes are withheld
-            while a leader is active. Without it a partitioned leader keeps believing that it leads.
+        check_quorum: whether a leader steps down when it no longer hears from a quorum. If False,
+            a partitioned leader keeps acting as the leader. The option also makes replicas ignore
+            vote requests while they have an active leader.
         forward_proposals: whether a follower forwards proposals to its leader.
-        validate_conf_changes: whether a leader replaces invalid changes with empty entries. Without
-            it, a change that no replica can apply may enter the log.
+        validate_conf_changes: whether a leader replaces an invalid membership change with an empty
+            entry. If False, the log may get a change that no replica can apply.
         step_down_on_removal: whether a leader steps down when it is removed or becomes a learner.
-        refusals_tell_commit: whether a vote rejection carries the commit index. Without it, a
-            cluster can be stuck forever after its leader is removed. This happens if the leader
-            leaves before the remaining voter learns that the removal is committed.
+        refusals_tell_commit: whether a vote rejection carries the commit index. A removed leader
+            may leave before the remaining voter learns that the removal is committed. If this
+            option is False, the cluster can then be stuck forever.
         max_message_bytes: the size limit of the entries in one append. A single entry may exceed
             it.
         max_inflight_messages, max_inflight_bytes: the limits on unacknowledged appends per

@@ -149,7 +149,7 @@ class FollowerProgress:
     def abandon_snapshot(self) -> None:
         """Give up a failed snapshot transfer, and switch back to the PROBE state.
 
-        In that state, the leader finds out how much of the follower's log matches its own log. It
+        In that state, the leader searches for the last entry on which both logs agree. The search
         starts after ``match_index``, the last index that the follower acknowledged.
         """
         self.pending_snapshot_index = 0

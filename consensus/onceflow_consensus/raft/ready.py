@@ -4,8 +4,9 @@ An engine does no I/O itself. Its caller, the *driver*, fetches a ``Ready`` from
 performs the I/O. The ``Ready`` lists what to write, send and apply. It also says which
 messages may be sent only after the writes are durable.
 
-``ConsensusEngine`` implements this for both protocols. Here, Raft and Paxos differ only
-in their kinds of message, and in what they report as the term and the leader.
+The base class, ``ConsensusEngine``, builds the ``Ready`` batches for both protocols. To
+this class, Raft and Paxos differ only in their kinds of message, and in what they report
+as the term and the leader.
 """
 
 from __future__ import annotations
@@ -362,11 +363,14 @@ class ConsensusEngine(ABC, Generic[S, M]):
         received: RaftSnapshot | None,
         committed: tuple[Entry, ...],
     ) -> tuple[M, ...]:
-        """Return the ``promises`` addressed to peers, and keep this replica's own for later.
+        """Return the ``promises`` that are addressed to peers, and defer the rest.
 
         ``promises`` are votes and acknowledgements that must wait for a disk write. A replica
-        also addresses some to itself, such as its vote for itself. ``advance`` delivers those
-        once the writes are durable, together with the reports that storing and applying are done.
+        addresses some of them to itself, such as its own vote in an election. ``advance``
+        delivers the deferred promises once the writes are durable.
+
+        ``advance`` also delivers up to two reports, which this method builds. One confirms the
+        disk write, and the other confirms that the ``committed`` entries are applied.
         """
         own_id = self.state.peer_id
         reports = (

@@ -130,10 +130,10 @@ def handle_unreachable_follower(state: RaftState, message: Message) -> None:
 
 
 def start_leadership_transfer(state: RaftState, message: Message) -> None:
-    """Start handing the leadership to another replica, replacing any transfer in progress.
+    """Start handing the leadership to the replica whose id is in ``message.sender``.
 
-    ``message.sender`` holds the id of the desired leader. If that is the current leader, the
-    transfer in progress is only cancelled.
+    A transfer to any other replica is cancelled. If ``message.sender`` is already the leader,
+    no new transfer starts.
     """
     transferee = message.sender
     progress = state.tracker.progress.get(transferee)

@@ -148,7 +148,10 @@ class ResponseBuffer:
             self._counters.refused_other_total += 1
 
     def flush(self) -> None:
-        """Send each client's responses in one write; disconnect clients that do not read them."""
+        """Send each client its buffered responses in one write.
+
+        A client is disconnected if too many unread responses have piled up for it.
+        """
         unsent, self.unsent = self.unsent, []
         for link in unsent:
             if link.has_buffered_frames:

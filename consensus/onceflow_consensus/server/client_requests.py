@@ -1,15 +1,18 @@
 """Handles client requests: batches commands into log entries, and serves queries.
 
-**Commands** that arrive in one event loop iteration become one log entry. Only a few entries are in
-flight at a time, and further commands wait for the next entry. Batches therefore grow with the
-load, while a single command is not delayed. An applied entry is matched to its proposal by index
-and term.
+**Commands** that arrive in one event loop iteration become one log entry. Only a few
+entries are in flight at a time, and further commands wait for the next entry. Batches
+therefore grow with the load, while a single command is not delayed. An applied entry is
+matched to its proposal by index and term.
 
-**Queries** are batched into *rounds*. In a round, the node asks the engine for one read index on
-behalf of all waiting queries. Queries that arrive later wait for the next round. Once the read
-index is applied, the state includes every operation that completed before the round started. A
-query with a ``max_age`` needs no new round if such a completed round started recently enough. No
-clocks of different nodes are compared.
+**Queries** are batched into *rounds*. In a round, the node asks the engine for one read
+index on behalf of all waiting queries. Queries that arrive later wait for the next round.
+The round is complete when the node has applied the log up to the read index. The state
+then includes every operation that finished before the round started.
+
+A query may accept stale data, up to an age of ``max_age_ms``. The age of the state is
+measured from the start of the last complete round. If the state is recent enough, the
+query needs no new round. The node uses only its own clock for this check.
 """
 
 from __future__ import annotations
@@ -225,8 +228,8 @@ class QueryScheduler:
     that index is applied. The local state then includes everything that was committed before the
     node asked.
 
-    ``_fresh_s`` is the event loop time at which the node asked, for the latest read index that
-    has been applied. It shows how stale the local state can be.
+    Once a read index has been applied, ``_fresh_s`` is set to the event loop time at which
+    the node asked for that index. The local state is at least as recent as ``_fresh_s``.
     """
 
     def __init__(

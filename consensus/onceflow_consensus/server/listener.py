@@ -1,14 +1,17 @@
 """Accepts and authenticates connections from peers and clients.
 
-The first frame of a connection is its handshake. A connection with a missing or invalid handshake
-is closed.
+The first frame of a connection is its handshake. A connection with a missing or invalid
+handshake is closed.
 
-A client specifies the cluster and presents a token, a certificate or both, as the node's options
-require. The number of clients and their outstanding requests are limited.
+A client's handshake must name this cluster. The client presents a token, a certificate or
+both, as the node's options require. The node limits the number of clients, and the number
+of outstanding requests.
 
-A peer must specify the cluster, the engine and this node's id. With TLS its certificate must be
-signed by the peers' CA. To send a snapshot, a peer first sends a message that announces it, and
-then the snapshot's file. The message is passed to the engine only when the file is durable, so the
+A peer's handshake must name this cluster, its consensus engine (Raft or Paxos) and this
+node's id. With TLS, the peer's certificate must be signed by the CA for peers.
+
+To send a snapshot, a peer first sends a message that announces the snapshot, and then the
+snapshot's file. The message is passed to the engine only when the file is durable, so the
 engine never refers to a missing file.
 """
 

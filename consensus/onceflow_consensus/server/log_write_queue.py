@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 _AVERAGE_WINDOW = 8
-"""Roughly how many recent log writes the moving average of write durations covers."""
+"""The approximate number of samples in the moving average of log write durations."""
 
 _AVERAGE_AFTER_SLOW_S = 0.9 * SLOW_WRITE_MS / 1000
 """The reset value of the average write duration, used after the disk was found to be slow.

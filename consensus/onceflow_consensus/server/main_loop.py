@@ -1,16 +1,20 @@
 """A node's main loop: feeds events to the consensus engine and does the resulting I/O.
 
-Every event (a request, a message, a completed write, a tick) updates the engine or a queue. The
-resulting work is done immediately, or ``wake`` schedules it so that several events are processed
-together. Commands are proposed as one entry. There is one write per peer, one per client and one to
-the disk. No task or future is created per request.
+Every event (a request, a message, a completed write, a tick) updates the engine or a
+queue. The resulting work is done immediately, or ``wake`` schedules it so that several
+events are processed together.
 
-Votes and acknowledgements wait in the write queue until the write that they depend on is durable. A
-change of only the commit index is not written, because the node can learn it again. Committed
-entries are applied in this loop, and are reported to the engine immediately.
+Each iteration of the loop batches its work. The waiting commands are proposed as one log
+entry. The output is combined into one write per peer, one per client and one to the disk.
+No task or future is created per request.
 
-If a disk write exceeds a timeout, the node stops sending messages. A node with a stalled disk can
-therefore neither lead nor delay an election.
+A vote or an acknowledgement waits in the write queue until its disk write is durable. If
+only the commit index has changed, nothing is written, because the node can learn that
+index again. This loop also applies committed entries, and immediately reports them to the
+engine as applied.
+
+If a disk write exceeds a timeout, the node stops sending messages. So a node with a
+stalled disk cannot be the leader, and cannot delay an election.
 """
 
 from __future__ import annotations
@@ -167,10 +171,10 @@ class NodeDriver:
 
     @property
     def _election_timeout_spread(self) -> int:
-        """The longest random delay to add to the election timeout, as a multiple of it.
+        """The limit on the random part of the election timeout, in base timeouts.
 
-        For example, 2 adds a delay of up to twice the base timeout. The value is 1 while a leader
-        is known, and grows with each failed election.
+        For example, 2 adds a random delay of up to twice the base timeout. The value is 1 while a
+        leader is known, and grows with each failed election.
         """
         if self._member.raft_leader:
             return 1
@@ -273,7 +277,7 @@ class NodeDriver:
         writes.submit(request, append.responses, then)
 
     def _install_snapshot(self, received: RaftSnapshot) -> None:
-        """Load the state of a received snapshot once it is durable."""
+        """Load the state from a received snapshot. The snapshot must already be on disk."""
         member = self._member
         member.data.load_snapshot(received)
         member.counters.snapshots_received_total += 1

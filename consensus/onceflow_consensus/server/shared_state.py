@@ -130,7 +130,10 @@ class SharedNodeState:
         self.links.set_addresses(addresses)
 
     def set_leader_hint(self, raft_leader: PeerId) -> None:
-        """Set the leader's address that this node sends to clients when it rejects a request."""
+        """Remember the leader's address, so that this node can redirect clients to it.
+
+        The node includes the address in its response when it rejects a request.
+        """
         known = self.known_addresses.get(raft_leader)
         self.outbox.leader_address = "" if known is None else str(known.client)
 

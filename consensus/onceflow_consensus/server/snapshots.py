@@ -1,13 +1,15 @@
 """Takes snapshots, compacts the log, and sends snapshots to peers.
 
-A snapshot is due when the log has grown by a configured size, or by the size of the last snapshot
-if that is larger. A thread writes it from an immutable view of the state, and it is recorded in the
-log once its file is durable. The log is then compacted, except for a tail that serves peers with a
-small lag. A peer that is further behind receives the newest file in chunks, over a separate
-connection.
+A snapshot is due when the log has grown enough: by a configured size or by the size of
+the last snapshot, whichever is larger. A thread writes the snapshot file from an
+immutable view of the state. Once the file is durable, the snapshot is recorded in the
+log, and the log is compacted.
 
-The engine waits for a report on every snapshot that it sends, so every outcome of a transfer is
-reported.
+Compaction keeps the most recent entries, for peers that lag only a little. A peer that is
+further behind receives the newest snapshot file in chunks, over a separate connection.
+
+After the consensus engine asks for a snapshot to be sent, it waits to learn the outcome.
+So this module reports every transfer to the engine, whether it succeeded or failed.
 """
 
 from __future__ import annotations
@@ -29,11 +31,11 @@ from onceflow_consensus.transport.connection import FramedConnection
 from onceflow_consensus.transport.peer_connections import open_framed_connection
 
 _SAMPLES_PER_TAIL = 16
-"""The number of size samples that are taken per tail of the log.
+"""How many samples cover the *tail*: the recent log entries that compaction keeps.
 
-The tail is the recent entries that compaction keeps, and its limit is given in bytes. Each sample
-pairs a log index with the bytes applied so far. Compaction uses the samples to find the index at
-which the tail begins.
+The tail's size is given in bytes, but compaction needs the log index at which the tail
+begins. The samples translate between the two. Each sample pairs a log index with the
+number of bytes applied up to that index.
 """
 
 _RECEIVER_TIMEOUT_S = 60.0

@@ -1,19 +1,25 @@
 """The durable log of a replica: reads are served from memory, and writes go to disk.
 
-A write has two steps. First, ``persist`` writes the request to disk. It may run on the writer
-thread, so it touches no memory that the engine reads. Second, the method ``taken`` adds the request
-to the in-memory log. It runs on the engine's thread, before the engine is notified. All entries
-stay in memory until they are compacted.
+The consensus engine changes the log through write requests. Each request is handled in
+two steps:
 
-Installing a snapshot writes the hard state, then the snapshot file, and then one batch that drops
-the old log. After a crash in between, either the old log or the snapshot is complete.
+1. ``persist()`` writes the request to disk. This step may run on the writer thread, so it
+   touches no memory that the engine reads.
+2. ``taken()`` applies the request to the in-memory log. This step runs on the engine's
+   thread, before the engine learns that the write is complete.
 
-``LogFiles`` writes batches to segment files, with one sync per batch. After a failure it rejects
-all writes, because the content of the disk is unknown. Each new segment repeats the hard state and
-the log's start position, so that older segments can be deleted.
+All entries stay in memory until they are compacted.
 
-``LogWriter`` is the writer thread. It uses group commit: requests accumulate during a sync, and the
-next sync covers them all.
+Installing a snapshot writes the hard state, then the snapshot file, and then one batch
+that drops the old log. After a crash in between, either the old log or the snapshot is
+complete.
+
+``LogFiles`` writes batches to segment files, with one sync per batch. After a failure it
+rejects all writes, because the content of the disk is unknown. Each new segment repeats
+the hard state and the log's start position, so that older segments can be deleted.
+
+``LogWriter`` is the writer thread. It uses group commit: requests accumulate during a
+sync, and the next sync covers them all.
 """
 
 from __future__ import annotations

@@ -1,17 +1,20 @@
 """The on-disk format of log records and record batches.
 
-A batch is the unit of one sync::
+A batch is written to disk with a single sync::
 
     magic (4) | CRC32C (4) | payload length (4) | zero (4) | sequence (8) | payload
 
-A record within it::
+The payload is a series of records, each in this format::
 
     CRC32C (4) | length (4) | kind (1) | body (length)
 
-All numbers are little-endian. The batch's checksum begins with the log's salt, so that bytes of
-another log, or of a user's data, are never mistaken for a batch of this log. Sequence numbers are
-consecutive across segments, so a missing batch is detected. The format has a version, kept in each
-segment's header.
+Sizes are in bytes, and all numbers are little-endian.
+
+Each log has its own *salt*, a value that is mixed into the checksum of every batch. So
+bytes from another log, or from a user's data, are never mistaken for a batch of this log.
+
+Sequence numbers are consecutive across the log's segment files, so a missing batch is
+detected. Each segment's header holds the salt and the version of the format.
 
 No other module of this package imports google-crc32c.
 """

@@ -34,7 +34,7 @@ def find_reads_after_last_write(
 ) -> dict[str, dict[str, ClientOperation]]:
     """Return the final reads of a history, as ``{key: {replica: last read}}``.
 
-    Only reads that began after the history's last write count.
+    A read is included only if it began after the last write in the history.
     """
     written = max(
         (

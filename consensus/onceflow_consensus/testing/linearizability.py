@@ -2,29 +2,31 @@
 
 Usage: ``python -m onceflow_consensus.testing.linearizability FILE``.
 
-A history is linearizable if a single copy of the data could have produced it, with each operation
-taking effect between its start and its end (Herlihy and Wing, 1990). Each key is checked
-separately.
+A history is linearizable if a single copy of the data could have produced it, with each
+operation taking effect between its start and its end (Herlihy and Wing, 1990). For each
+key separately, the checker searches for such an order of the operations.
 
-If no valid order exists, the checker reports a minimal counterexample. It takes the shortest
-failing prefix of the history, and removes unnecessary operations. Each step removes either a read,
-or all writes and reads of one value. Such a removal cannot create a new violation.
+If no valid order exists, the checker reports a minimal counterexample. It takes the
+shortest failing prefix of the history, and removes unnecessary operations. Each step
+removes either a read, or all writes and reads of one value. Such a removal cannot create
+a new violation.
 
-The search is Wing and Gong's, with Lowe's memoization ("Testing for linearizability", 2017). To
-*linearize* an operation means to append it to the order. These shortcuts never miss a valid order:
+The search is Wing and Gong's, with Lowe's memoization ("Testing for linearizability",
+2017). To *linearize* an operation means to append it to the order. A *search state*
+(`_PartialLinearization`) holds the operations linearized so far, as bit sets, and the
+resulting value. To stay small, the bit set of completed operations starts at the first
+operation that is not yet linearized.
+
+The search takes these shortcuts, which never miss a valid order:
 
 - A read of the current value is linearized immediately, because it changes nothing.
-- A value is not overwritten while an operation must still observe it, unless it is written again
-  later.
+- A remaining operation may need the current value. If no remaining write can restore that
+  value, the key is not overwritten yet.
 - Writes that no operation observes are placed directly before another write.
-- An operation of unknown outcome is linearized only if a possible next operation needs its value.
-  Among identical operations, only the first is tried.
-- A search state is skipped if a visited state is the same but used fewer operations of unknown
-  outcome.
-
-A search state (`_PartialLinearization`) holds the linearized operations and the resulting value.
-Its bit set starts at the first completed operation that is not yet linearized, so the set stays
-small.
+- An operation of unknown outcome is linearized only if its value is needed by an
+  operation that could come next. Among identical operations, only the first is tried.
+- Two search states may differ only in which operations of unknown outcome they have used.
+  The later state is skipped if its operations include all those of the earlier state.
 """
 
 from __future__ import annotations
@@ -50,8 +52,8 @@ from onceflow_consensus.testing.operation_history import (
 MAX_CONFIGURATIONS = 2_000_000
 """The maximum number of search states that the linearizability check visits per key.
 
-That many states take about 1 GB. The check is NP-complete, so no limit is always enough. The hard
-cases have many concurrent writes but few distinct values.
+That many states take about 1 GB. The problem is NP-complete, so some histories will
+exceed any limit. The hard cases have many concurrent writes but few distinct values.
 """
 
 _UNSEEN = "(a value that nobody sees)"
@@ -166,9 +168,11 @@ class _LinearizationSearch:
     def _visit_and_check_redundant(self, at: _PartialLinearization) -> bool:
         """Return True if the search state ``at`` can be skipped. Otherwise mark it as visited.
 
-        ``at`` can be skipped if the search has already visited the same state. It can also be
-        skipped if a visited state differs only in having used a subset of its optional
-        operations. Every continuation of ``at`` is also possible from that state.
+        ``at`` can be skipped if the search has already visited the same state.
+
+        Operations of unknown outcome are optional, and using more of them only leaves fewer
+        choices. So ``at`` can also be skipped if it equals a visited state plus some extra
+        optional operations.
         """
         met = self._visited.setdefault((at.base, at.taken, at.value), [])
         # An otherwise equal state that used only a subset of these optional operations covers this
@@ -247,8 +251,9 @@ class _LinearizationSearch:
     def _find_operations_needing_current_value(self, at: _PartialLinearization) -> set[int]:
         """Return the remaining operations that must run before the key is overwritten.
 
-        These operations saw the key's current value, and no remaining write can set that value
-        again. If such a write exists, the result is empty.
+        Some remaining operations may have seen the key's current value. If a remaining write can
+        set that value again, they can run later, and the result is empty. Otherwise they must run
+        before the value changes.
 
         At most two operations are returned. The caller only needs to know whether there are
         none, one or several.
@@ -263,9 +268,10 @@ class _LinearizationSearch:
     def _find_unlinearized_operations(
         self, at: _PartialLinearization, indices: Sequence[int], count: int
     ) -> list[int]:
-        """Return up to ``count`` of the operations ``indices`` that ``at`` has not ordered.
+        """Return up to ``count`` operations that are still missing from the sequence ``at``.
 
-        ``indices`` must be ascending. The result starts with the highest index.
+        ``indices`` lists the operations to consider, and must be ascending. The result is
+        descending, and starts with the highest missing index.
         """
         left: list[int] = []
         for index in reversed(indices):

@@ -1,12 +1,17 @@
 """Runs etcd-raft's data-driven test cases for quorum calculations.
 
-Usage: ``python -m onceflow_consensus.testing.quorum FILE...``. The output must match exactly,
-including its text charts.
+Usage: ``python -m onceflow_consensus.testing.quorum FILE...``. Each case's output must
+exactly match the expected output in the file, including the text charts.
 
-``committed cfg=(ids) [cfgj=(ids)|zero] idx=(...)`` computes the commit index. ``vote cfg=(ids)
-[cfgj=(ids)|zero] votes=(y|n|_ ...)`` computes the result of a vote. ``cfg`` lists the voters, and
-``cfgj`` lists the old voters of a joint configuration. ``idx`` and ``votes`` have one value per
-distinct voter, in order of first appearance. ``_`` marks a missing value.
+A case consists of one of these two commands:
+
+- ``committed cfg=(ids) [cfgj=(ids)|zero] idx=(...)`` computes the commit index.
+- ``vote cfg=(ids) [cfgj=(ids)|zero] votes=(y|n|_ ...)`` computes the result of a vote.
+
+``cfg`` lists the voters. In a joint configuration, ``cfgj`` lists the old voters.
+
+``idx`` and ``votes`` have one value per distinct voter, in the order in which the voters
+first appear. ``_`` marks a missing value.
 """
 
 from __future__ import annotations

@@ -115,8 +115,10 @@ class _OrderConstraintCollector:
     def add_write(self, item: ClientOperation) -> None:
         """Record a write, and add the ordering constraints that follow from it.
 
-        The written value must be newer than every value of the key that the writer's session has
-        seen. Call this when the write begins in the history, not when it ends.
+        The writer's session may already have seen values of this key. The written value must be
+        newer than all of those values.
+
+        Call this method when the write begins in the history, not when it ends.
         """
         session = self._sessions.setdefault(item.process, _WritesSeenBySession())
         name = (item.key, item.value)

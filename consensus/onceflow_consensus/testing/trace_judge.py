@@ -253,8 +253,8 @@ class ExpectedReplicaState:
     def apply_configuration(self, event: TracedEvent) -> None:
         """Replay an ``ApplyConfChange`` trace line, which records a membership change.
 
-        This line still reports the old voters. The new voters are only remembered here. The next
-        trace line must report them, and they take effect then.
+        The state in this line still has the old voters, so this method saves the new voters
+        for later. They take effect with the next trace line, which must report them.
         """
         taken = self.last_received
         self._apply_received_message()

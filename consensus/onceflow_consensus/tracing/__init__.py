@@ -1,7 +1,7 @@
 """State traces: a replica's events as JSON lines that an external checker can replay.
 
-Names and fields follow etcd-raft's ``state_trace.go``. Each line has a tag, a timestamp ``ts`` from
-the caller's clock, and an ``event`` with these fields:
+Names and fields follow etcd-raft's ``state_trace.go``. Each line has a tag, a timestamp
+``ts`` from the caller's clock, and an ``event`` with these fields:
 
 - ``name``: the type of event.
 - ``nid``: the replica's id. Ids are strings, as in etcd-raft.
@@ -10,23 +10,29 @@ the caller's clock, and an ``event`` with these fields:
 - ``conf``: the voters, and the old voters during a membership change.
 - ``msg`` and ``prop``: the event's message and further details.
 
-Extra fields let a checker reconstruct whole logs. The event has ``logTerm`` (the last entry's
-term), ``learners``, ``learnersNext`` and ``autoLeave``. ``msg`` has ``entryTerms`` and ``context``,
-and for a snapshot also ``snapshotTerm`` and ``snapshotMembers``. In ``InitState``, ``prop.terms``
-lists where each term begins in the log, starting with the position before the first entry.
+This package adds the following fields, so that a checker can reconstruct whole logs:
 
-There are three tags:
+- In every event: ``logTerm`` (the term of the last log entry), ``learners``,
+  ``learnersNext`` and ``autoLeave``.
+- In ``msg``: ``entryTerms`` and ``context``. A snapshot message also has ``snapshotTerm``
+  and ``snapshotMembers``.
+- In the ``InitState`` event: ``prop.terms``, which lists where each term begins in the
+  log. The list starts at the position before the first entry.
 
-- ``trace``: the events that etcd-raft also traces. Its TLA+ trace specification can read these
-  lines.
-- ``trace-more``: the other Raft events. These are a follower's ``Commit``, ``BecomePreCandidate``,
-  and further messages, which are named after their kinds.
-- ``trace-paxos``: all Paxos events. ``role`` is the phase, and ``term`` and ``vote`` are the
-  promised ballot. The transitions are ``Promise``, ``TakeBallot``, ``OpenBallot`` and ``GiveUp``.
+The tag of a line has one of three values:
 
-A message is traced when the engine queues it, so after a crash it may never be received. A rejected
-message is traced only if it has already changed the term.
+- ``trace``: the events that etcd-raft also traces. The TLA+ trace specification of
+  etcd-raft can read these lines.
+- ``trace-more``: the other Raft events, such as ``BecomePreCandidate`` or ``Commit`` on a
+  follower. An event for any further kind of message is named after that kind.
+- ``trace-paxos``: all Paxos events. ``role`` is the phase, and ``term`` and ``vote`` are
+  the promised ballot. The transitions are ``Promise``, ``TakeBallot``, ``OpenBallot`` and
+  ``GiveUp``.
 
-Tracing costs nothing when it is off, because traced replicas are subclasses.
-``traced_replica_factory`` creates them.
+An outgoing message is traced when the engine queues it. If the replica then crashes, the
+message may never be sent. An incoming message that the engine rejects is traced only if
+it changed the term before the rejection.
+
+The tracing code is in subclasses of the replica classes, so a replica without tracing
+pays nothing for it. ``traced_replica_factory`` creates traced replicas.
 """

@@ -1,6 +1,7 @@
-"""Builds trace lines for both engines. The package docstring describes the format.
+"""Builds trace lines for Raft and Paxos. The package docstring describes the format.
 
-This module must not import anything that does I/O: the caller supplies the output function.
+This module must not import anything that does I/O: the caller supplies the output
+function.
 """
 
 from __future__ import annotations

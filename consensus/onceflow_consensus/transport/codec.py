@@ -1,13 +1,16 @@
 """The wire format of peer and client messages (msgpack arrays).
 
-A frame between peers carries a bundle: all messages for that peer from one iteration of the
-sender's event loop. Both engines' messages have the same fields, so a codec only needs to know
-their kinds. The codec checks the types of a message, and the engine checks its meaning.
+A frame between peers carries a bundle: all messages for that peer from one iteration of
+the sender's event loop. Raft and Paxos messages have the same fields, so a codec only
+needs to know the message kinds of its engine. The codec checks the types in a message,
+and the engine checks the meaning.
 
-Every connection begins with ``HandshakeRequest``, to which the response is ``HandshakeAccepted`` or
-``RefusalResponse``. A client then sends requests, each with an id of its choice that the response
-repeats. Responses may arrive in any order. The order of the fields is the format, and changing it
-requires a new ``PROTOCOL_VERSION``. This module must not import anything that does I/O.
+Every connection begins with a ``HandshakeRequest``. The response is ``HandshakeAccepted``
+or ``RefusalResponse``. A client then sends requests, and chooses an id for each request.
+Responses may arrive in any order, so each response carries the id of its request.
+
+Fields are encoded by position, so changing their order requires a new
+``PROTOCOL_VERSION``. This module must not import anything that does I/O.
 """
 
 from __future__ import annotations

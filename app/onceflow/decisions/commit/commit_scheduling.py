@@ -1,23 +1,26 @@
 """Decides when the next commit is due.
 
-An epoch is the work between two commits. No record is processed during a commit, so frequent
-commits cost a busy worker throughput. The rules are:
+An epoch is the work between two commits. No record is processed during a commit, so
+frequent commits reduce the throughput of a busy worker. A worker is *busy* if its agents
+are never idle. Queued records alone do not make it busy, because under load a few records
+are always queued.
 
-- A worker that keeps up with its input commits once per commit interval, for the lowest latency. It
-  has time to spare, so its commits cost no throughput.
-- A busy worker makes its epochs longer if commits are slow, for example with several two-phase
-  sinks, a busy broker or three replicas. A worker is busy if its agents are never idle. Queued
-  records alone do not make it busy, because under load a few records are always queued.
-- A busy worker stops extending an epoch once it has modified `ROWS_MAX` table entries. A longer
-  epoch saves writes only if entries change twice, which is rare in a large table. It would only
-  lengthen the pause for the commit. The epoch does continue if commits would otherwise take more
-  than a third of the worker's time.
-- The work of an aborted epoch must be repeated. So epochs start short after each abort, and grow
-  with the time since that abort.
-- A worker with no work left commits early. A single record can then pass through several agents
-  without waiting for the interval. Up to ten early commits can follow each other, but on average
-  there is at most one per interval. Simply shortening the interval would cost more, because each
-  commit takes 6 ms of CPU time.
+These rules decide the length of an epoch:
+
+- A worker that keeps up with its input commits once per commit interval, for the lowest
+  latency. It has time to spare, so its commits cost no throughput.
+- A busy worker makes its epochs longer if commits are slow. Typical causes of slow
+  commits are several two-phase sinks, a loaded broker, or a replication factor of 3.
+- A busy worker stops extending an epoch once it has modified `ROWS_MAX` table entries. In
+  a large table, an entry rarely changes twice in one epoch. So a longer epoch would save
+  few writes, and would lengthen the pause for the commit. The worker exceeds `ROWS_MAX`
+  if commits would otherwise take more than a third of its time.
+- The work of an aborted epoch must be repeated. So epochs start short after each abort,
+  and grow with the time since that abort.
+- A worker with no work left commits early. A single record can then pass through several
+  agents without waiting for the interval. Up to ten early commits can follow each other,
+  but on average there is at most one per interval. Simply shortening the interval would
+  cost more, because each commit takes 6 ms of CPU time.
 
 This module must never import a clock. All times are passed in.
 """
@@ -36,12 +39,16 @@ It ensures progress even after a very slow commit.
 """
 
 CLOSED_SHARE_MAX: Final = 0.1
-"""The fraction of time paused for commits above which a busy worker postpones its commits."""
+"""The target for the fraction of time that a busy worker spends paused for commits.
+
+If commits take a larger fraction, the worker may postpone them.
+"""
 
 LOST_SHARE_MAX: Final = 0.1
-"""The limit on a prolonged transaction, as a fraction of the time since the last abort.
+"""How long a busy worker may postpone a commit, as a fraction of the time since its last abort.
 
-Transactions stay short soon after an abort, so that another abort discards little work.
+For example, 5 s after an abort, the worker may extend a transaction to 0.5 s. Keeping
+transactions short means that another abort discards little work.
 """
 
 ROWS_MAX: Final = 15_000
@@ -51,10 +58,11 @@ The commit must write every modified entry, and this many take about 0.1 s.
 """
 
 _OPEN_PER_CLOSED_MIN: Final = 2
-"""A busy worker processes records for at least this many times as long as a commit takes.
+"""The minimum ratio of processing time to commit time in a busy worker.
 
-This rule holds even if the worker has already modified `ROWS_MAX` table entries. The maximum commit
-interval and `LOST_SHARE_MAX` take precedence.
+For example, if a commit takes 0.1 s, the worker processes records for at least 0.2 s
+between commits. Reaching `ROWS_MAX` modified table entries does not shorten this time,
+but the maximum commit interval and `LOST_SHARE_MAX` can.
 """
 
 _HISTORY_SIZE: Final = 7
@@ -99,7 +107,10 @@ class CommitPacer:
         self._closed_s: Final[deque[float]] = deque([0.0], _HISTORY_SIZE)
         self._waited_s: Final[deque[float]] = deque([0.0], _HISTORY_SIZE)
         self._filled_s = inf
-        """The seconds it takes to modify `ROWS_MAX` table entries, at the last epoch's rate."""
+        """The estimated time, in seconds, to modify `ROWS_MAX` table entries.
+
+        The estimate is based on the rate of the last committed transaction.
+        """
         self._aborted_s = -inf
 
     def record_abort(self, at_s: float) -> None:

@@ -1,23 +1,25 @@
 """Groups assigned partitions into tasks, and checks that topics are co-partitioned.
 
-Only topics with the same partition count can be joined or share tables. A *task* is the set of
-partitions that have the same number in such topics. For example, the task ``(8, 3)`` is partition 3
-of every topic with 8 partitions.
+Only topics with the same partition count can be joined or share tables. A *task* is the
+set of partitions that have the same number in such topics. For example, the task
+``(8, 3)`` is partition 3 of every topic with 8 partitions.
 
-Kafka's range assignor gives a whole task to one worker, but only if all workers subscribe to the
-same topics. Kafka does not report differing subscriptions, so this module checks that no task is
-split between workers.
+Kafka's range assignor gives a whole task to one worker, provided that all workers
+subscribe to the same topics. Kafka does not report differing subscriptions, so this
+module checks that no task is split between workers.
 
-The range assignor moves more tasks than necessary. With 64 tasks and eight workers, 19 to 35 tasks
-move when one worker leaves, although 8 would be enough. The alternatives are worse:
+The range assignor moves more tasks than necessary. With 64 tasks and eight workers, 19 to
+35 tasks move when one worker leaves, although 8 would be enough. But both alternatives
+are worse:
 
-- Kafka's other assignors know nothing about tasks. They would split between 8 and 62 of the tasks
-  across two workers. The ``uniform`` assignor would work for an application with a single input
-  topic.
-- The group could subscribe to an empty topic with one partition per task. Each worker would then
-  assign itself the matching input partitions. But the group would show no consumer for any input
-  topic. A running application also could not adopt this scheme in a rolling restart, because the
-  broker rejects members with another assignment strategy.
+- Use another of Kafka's assignors. They know nothing about tasks: of the 64 tasks, 8 to
+  62 would be split across two workers. The ``uniform`` assignor would work for an
+  application with a single input topic.
+- Subscribe to an empty topic with one partition per task, and let each worker assign
+  itself the matching input partitions. Kafka would then list the input topics as having
+  no consumers in the group. Also, a running application could not switch to this scheme
+  in a rolling restart, because the broker rejects members with another assignment
+  strategy.
 """
 
 from __future__ import annotations
@@ -105,17 +107,21 @@ def infer_topic_partitions(
     sources: Mapping[str, Mapping[str, int | None]],
     default: int,
 ) -> dict[str, int]:
-    """Choose partition counts for new topics, so that they match the tables that they feed.
+    """Choose partition counts for new input topics, so that each table has a matching topic.
 
-    A table needs at least one input topic with the same partition count as the table. If a table
-    has no such topic, its input topics of unspecified size get the table's count. A topic that
-    already matches another table is left alone. Only the changed topics are returned.
+    A topic *matches* a table if both have the same partition count. Each table needs at least
+    one matching input topic. A topic of unspecified size normally gets the count ``default``.
+    If that leaves a table without a match, the table's input topics of unspecified size get
+    the table's count instead. But a topic keeps ``default`` if it is the matching input of
+    another table.
+
+    Only the topics that do not keep ``default`` are returned.
 
     Args:
         table_partition_counts: the partition count of each table.
-        sources: maps each table to the input topics of its agents, with their partition counts. A
-            count is None if neither Kafka nor the app specifies it.
-        default: the count that a topic of unspecified size gets otherwise.
+        sources: maps each table to the input topics of its agents, with their partition
+            counts. A count is None if neither Kafka nor the app specifies it.
+        default: the normal count for a topic of unspecified size.
     """
     used = {
         table: {topic: count or default for topic, count in sources.get(table, {}).items()}

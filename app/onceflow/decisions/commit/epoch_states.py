@@ -30,9 +30,10 @@ class EpochState(Enum):
     This output consists of the changelog records and the results that are emitted once per commit.
     """
     AWAITING_BRANCH = auto()
-    """The worker waits for the two-phase sinks to commit or roll back its previous transaction.
+    """The worker waits for the two-phase sinks to commit or roll back the previous transaction.
 
-    The current transaction also writes to the sinks, and can be prepared only afterwards.
+    The current transaction also writes to the sinks, and cannot be prepared until the previous
+    transaction has ended.
     """
     PREPARING = auto()
     """The two-phase-commit sinks are preparing the current transaction."""

@@ -1,4 +1,4 @@
-"""Defines commit markers and the offset backup, which are committed with the input offsets.
+"""Defines commit markers and the offset backup. Both are written when offsets are committed.
 
 **A commit marker** is the metadata of a committed Kafka offset. It identifies the worker instance
 and the transaction (epoch) that committed the offset. Every transaction writes a marker for each
@@ -20,9 +20,11 @@ writes one, because that would add milliseconds to each commit. So the backup ma
 committed offset. A backup record that is marked as *final* does not lag: it equals the committed
 offset (INV-KEPT-1).
 
-A final record is written when a partition is taken over, handed over or idle. The next transaction
-that advances the partition must replace it with a non-final record. So once all workers have
-stopped, the backup lags only if a worker was killed while it was processing records.
+A final record is written when a partition is taken over, handed over or idle. The next
+transaction that advances the partition must replace the final record with a non-final one.
+
+A worker that shuts down cleanly hands over its partitions, and so leaves final records. The
+backup of a stopped application therefore lags only if a worker was killed while processing.
 """
 
 from __future__ import annotations
@@ -46,9 +48,12 @@ An older onceflow refuses to start if it finds a newer format.
 PROBATION_ATTEMPTS: Final = 2
 """After this many crashes at the same offset, the worker processes that record alone.
 
-One crash is ordinary, but two without progress suggest a poison pill. Each further attempt is
-counted before it starts. A count above this number is therefore exact, and refers to that one
-record.
+One crash is ordinary, but two without progress suggest a poison pill.
+
+Up to this number, an offset's attempt count holds crashes that any record in the
+transaction may have caused. Each further attempt processes only the record at that
+offset, and is counted before it starts. So the part of the count above this number is
+exact, and concerns only that record.
 """
 
 
@@ -82,10 +87,10 @@ class PartitionReleaseState(StrEnum):
     RELEASED = "r"
     """The owner gave up the partition cleanly, so the next owner need not fence that worker."""
     UNFINISHED = "u"
-    """The owner released the partition before the sinks had committed its last transaction.
+    """The owner released the partition before its last transaction was committed in the sinks.
 
-    The offset metadata is then the only evidence that the sinks must still commit. A worker that
-    lacks these sinks must not overwrite it.
+    Only the offset metadata then shows that this commit is still outstanding. So a worker that
+    lacks these sinks must not overwrite the metadata.
     """
 
 
@@ -125,17 +130,18 @@ class CommitMarker:
     attempts: int = 0
     """The number of unsuccessful attempts at this offset, used to detect poison pills.
 
-    At first, the number counts crashes in a row. Once it reaches ``PROBATION_ATTEMPTS``, the record
-    is processed alone. Each such attempt is counted before it starts.
+    Each crash at this offset adds one, until the count reaches ``PROBATION_ATTEMPTS``. From
+    then on, the record is processed alone, and each attempt is counted before it starts.
 
     Invariant: the count returns to 0 when the offset advances.
     """
     participants: tuple[str, ...] = ()
-    """The names of the sinks in the worker's last committed two-phase transaction.
+    """The names of the sinks that took part in the worker's last two-phase commit.
 
-    The field ``with_participants`` holds that transaction's number. Recovery uses the names to
-    distinguish a sink that lost data from a sink that was added later. They also show which sinks
-    were removed.
+    The field ``with_participants`` holds the number of that transaction. Recovery may find
+    that a sink lacks the transaction. If the sink is listed here, it has lost data. If not,
+    the sink was simply added later. Recovery also uses the list to detect sinks that were
+    removed from the application.
     """
     clock: MarkerWatermark | None = None
     """The partition's watermark; None if it is not known or not needed."""
@@ -258,9 +264,12 @@ def compute_attempt_count_on_takeover(
     A worker calls this function when it takes over the partition. The count reveals poison
     pills: records that crash every worker that processes them.
 
-    If the previous owner crashed, its stored count is increased by one, but not beyond
-    ``PROBATION_ATTEMPTS``. Later attempts are counted before they start, so the stored count
-    already includes them.
+    The count is stored in the offset metadata, and grows in two ways:
+
+    - The first ``PROBATION_ATTEMPTS`` attempts are counted after they fail. This function adds
+      one if the previous owner crashed.
+    - Each further attempt is counted before it starts. The stored count then already includes
+      the crash, so this function adds nothing.
 
     Args:
         previous: the offset metadata that the previous owner committed.
@@ -295,10 +304,10 @@ def compute_attempt_count_on_commit(present: int, *, moved: bool, is_isolating: 
 
 
 def count_single_record_attempts(attempts: int) -> int:
-    """Return how many of the ``attempts`` at a suspected poison pill processed it alone.
+    """Return how many times a suspected poison pill was processed alone.
 
-    In the first ``PROBATION_ATTEMPTS`` attempts, the record is processed along with other
-    records. Only the later attempts process it alone.
+    ``attempts`` is the total number of attempts. The first ``PROBATION_ATTEMPTS`` attempts
+    process the record along with other records. Each further attempt processes it alone.
     """
     return max(0, attempts - PROBATION_ATTEMPTS)
 
@@ -311,7 +320,8 @@ class OffsetBackupState:
     is_last: bool
     """Whether the backed-up offset is known to equal the committed offset (a "final" backup).
 
-    If so, the next transaction that advances the offset must also write a new backup record.
+    A final backup would be wrong as soon as the committed offset advances. So the transaction
+    that advances the offset must also write a new backup record.
     """
 
 
@@ -323,15 +333,16 @@ def compute_next_backup_state(
 ) -> OffsetBackupState:
     """Return the state to write to the offset backup topic, or ``last`` for no write.
 
-    A backup is *final* (``is_last``) if it is known to equal the committed offset. Most
-    commits write no backup. There are two exceptions:
+    A backup is *final* (the field ``is_last``) if it is known to equal the committed offset.
+    Most commits write no backup. There are two exceptions:
 
-    - The last backup is final, and the offset has advanced since.
-    - The last backup is not final, and the periodic backup is due. If the offset has not
-      changed, the partition is idle, and the new backup is final.
+    - The previous backup is final, but the offset has advanced since. A non-final backup must
+      replace it.
+    - The previous backup is not final, and the periodic backup is due. If the offset has not
+      changed, the partition is idle, so the new backup is final.
 
     Args:
-        last: the backup state that was last written for the partition.
+        last: the state of the partition's previous backup.
         offset: the offset that is being committed. It never decreases.
         is_backup_due: whether the periodic backup is due.
     """
@@ -393,9 +404,9 @@ def restore_offsets_from_backup(
 def explain_lost_offsets(committed: Mapping[Partition, CommittedOffset]) -> str | None:
     """Return an error message if any partition's committed offset is lost, otherwise None.
 
-    Kafka deletes a group's offsets some days after its last worker has stopped. They can normally
-    be restored from the offset backup. But if that worker was killed while it processed records,
-    the backup is not exact, and the offsets are lost.
+    Kafka deletes a group's offsets some days after the group's last worker has stopped. The
+    offset backup can normally restore them. But the backup is not exact if the last worker
+    was killed while it was processing records. The offsets are then lost.
     """
     # An inexact backup restores the metadata, but not the offset.
     lost = [p for p, at in sorted(committed.items()) if at.offset is None and at.marker is not None]

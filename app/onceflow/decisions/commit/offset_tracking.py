@@ -50,17 +50,18 @@ class OwnedPartitionPosition:
     survived_attempts: int = 0
     """The number of attempts at this offset that were aborted without crashing this process.
 
-    They are subtracted from the attempt count in the offset metadata. Otherwise the partition's
-    next owner would mistake them for crashes. It would then withhold the record even from agents
-    that never failed on it.
+    The offset metadata holds an attempt count, which the partition's next owner reads as a
+    count of crashes. Survived attempts are therefore subtracted before the count is
+    committed. Otherwise the next owner would treat the record as a poison pill, and
+    withhold it even from agents that never failed on it.
     """
     backup: OffsetBackupState = NO_BACKUP
     """The last offset backup record that this worker wrote for the partition."""
     watermark: MarkerWatermark | None = field(default=None, compare=False)
     """The partition's watermark.
 
-    A change of only the watermark does not trigger a commit, because the watermark also advances
-    while the partition is idle.
+    The watermark advances even while the partition is idle. An idle partition should not
+    cause commits, so this field is ignored when positions are compared.
     """
 
 
@@ -69,9 +70,9 @@ class TransactionPurpose(Enum):
 
     RECORDS = auto()
     CLAIM = auto()
-    """The worker's first transaction on newly assigned partitions, which marks it as their owner.
+    """The first transaction on newly assigned partitions.
 
-    The transaction commits only the start offsets.
+    It commits only the start offsets, and thereby records this worker as the owner.
     """
     RELEASE = auto()
     """A transaction without records, in which the worker cleanly gives up partitions."""
@@ -153,13 +154,16 @@ def advance_positions(
 ) -> dict[Partition, OwnedPartitionPosition]:
     """Return the offset and metadata to commit for each partition, after processing records.
 
+    A possible poison pill may crash the worker. An attempt to process such a record is
+    therefore counted in advance, in the offset metadata.
+
     Args:
         committed: the offsets and metadata of the previous commit.
         drained: the event with the offsets that processing has reached.
-        isolating: the partitions whose next record is a possible poison pill. That record will be
-            processed alone after this commit.
-        was_aborted: whether a transaction was aborted since the last commit. The worker survived
-            that attempt, so the attempt must not count as a crash.
+        isolating: the partitions whose next record is a possible poison pill. That record
+            will be processed alone after this commit.
+        was_aborted: whether a transaction was aborted since the last commit. If so, an attempt
+            that was counted in advance has ended without a crash, and must not count as one.
     """
     invariant(
         committed.keys() == drained.offsets.keys(),
@@ -297,10 +301,12 @@ class TransactionVerdict(StrEnum):
 class TransactionOutcomeEvidence:
     """What the committed offsets reveal about a Kafka commit whose outcome was unknown.
 
+    The offsets should match either that commit or the worker's previous commit. If they match
+    neither, the verdict is ``FENCED`` or ``FOREIGN_CHANGE``.
+
     Fields:
-        verdict: whether the commit succeeded, or else why the offsets are unexpected.
-        partition: a partition with an unexpected offset. It is set only for the verdicts
-            ``FENCED`` and ``FOREIGN_CHANGE``.
+        verdict: what happened to the commit.
+        partition: a partition whose offset matches neither commit, or None.
         found: the committed offset that was found for ``partition``.
     """
 
@@ -385,12 +391,12 @@ def _classify_changed_offsets(
 ) -> TransactionOutcomeEvidence:
     """Determine why the committed offsets differ from the offsets that this worker expected.
 
-    The metadata of a committed offset names the worker instance that wrote it. The verdict
-    is:
+    A worker instance writes its id into the metadata of every offset that it commits. The ids
+    in the changed offsets decide the verdict:
 
-    - FENCED, if every changed offset names another worker instance.
-    - FOREIGN_CHANGE, if any changed offset names this instance or no instance. The offsets
-      were then changed from outside, or Kafka has lost a commit.
+    - FENCED, if every changed offset has the id of another instance.
+    - FOREIGN_CHANGE, if any changed offset has this instance's id, or no id. In that case,
+      the offsets were changed from outside, or Kafka has lost a commit.
     """
     for partition, found in changed.items():
         if found.marker is None or found.marker.incarnation == own:

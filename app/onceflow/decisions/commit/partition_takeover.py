@@ -215,13 +215,13 @@ class TakeoverOptions(Struct, frozen=True):
     Fields:
         materialized: the source topics of materialized tables. If such a topic has no
             committed offset, it is read from the beginning, regardless of ``reset_policy``.
-        dead: the worker instances on this machine that were killed. They are always fenced,
+        dead: the killed worker instances that ran on this machine. They are always fenced,
             because they may have left a transaction open without ever committing an offset.
         former: the instance ids that this process used earlier. They are fenced like other
             previous owners, but do not count as crashes in poison-pill detection.
         skipped: the topics that this application version leaves to the other version during a
-            blue/green upgrade. It is not an error if Kafka has deleted records of these topics
-            that this version never read.
+            blue/green upgrade. In these topics, a committed offset below the log start offset
+            is not an error. The log start offset is used instead.
         from_end: the topics that are read from the end if they have no committed offset,
             regardless of ``reset_policy``.
     """

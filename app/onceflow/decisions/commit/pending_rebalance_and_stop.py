@@ -37,26 +37,28 @@ class PendingAssignmentChanges:
         A partition is removed after the worker's first commit on it, or when it is lost or revoked.
         """
         self.membership: int | None = None
-        """A number that identifies the consumer group metadata of a new partition assignment.
+        """The sequence number of a pending partition assignment, or None.
 
-        The engine saves the group metadata at each assignment, under a sequence number. This field
-        returns to None when the commit state machine starts to use that metadata.
+        At each assignment, the engine saves the consumer group metadata under a new sequence
+        number. The assignment is pending until the commit state machine starts to use that
+        metadata.
         """
         self.leaving: frozenset[Partition] | None = None
         """The partitions that the group is revoking, or None if no revocation is pending."""
         self.lost: set[Partition] = set()
-        """The partitions that this worker has lost, but whose local state is not dropped yet.
+        """The partitions that this worker has lost, and whose local state it still has to drop.
 
-        A partition can be lost even during the worker's first commit on it. Invariant: no
-        transaction is committed while this set is not empty.
+        The set may include a partition that the worker was still taking over. Invariant: a
+        transaction is committed only while this set is empty.
         """
         self.stopping = False
         """Whether the worker was asked to stop (``StopRequested``). The flag is never reset."""
         self.release_chance = CleanHandoverPossibility.POSSIBLE
-        """Shows if the worker can still make a last commit that marks its partitions as released.
+        """Whether the worker can still hand over its partitions cleanly.
 
-        The value is POSSIBLE at first, and becomes ABANDONED if that commit fails or time runs out.
-        It is reset when the revocation ends.
+        In a clean handover, the worker makes a last commit that marks the partitions as released.
+        The value changes from POSSIBLE to ABANDONED if that commit fails or time runs out. It is
+        reset when the revocation ends.
         """
 
     def on_assigned(
@@ -112,8 +114,8 @@ class PendingAssignmentChanges:
     def schedule_repeated_takeover(self, claimed: AbstractSet[Partition]) -> None:
         """Schedule a fenced worker to drop its partitions and then take them over again.
 
-        ``claimed`` holds the partitions that the worker owns. Those that it has already lost
-        are not taken over again.
+        ``claimed`` holds the partitions that the worker has taken over. All of them are
+        dropped. A partition that is already marked as lost is not taken over again.
         """
         self.joining |= claimed - self.lost
         self.lost |= claimed

@@ -6,35 +6,38 @@ They must get the same outcome as the Kafka transaction.
 
 The module uses these terms:
 
-- A *branch* is a prepared transaction in a sink, and a *participant* is a sink.
+- A *participant* is a sink, and a *branch* is a prepared transaction in a sink.
 - An *incarnation* is one instance of a worker, and an *epoch* is one of its Kafka
-  transactions.
+  transactions. Each branch belongs to one epoch of one incarnation.
 - A *commit marker* is the metadata of a committed Kafka offset. It names the incarnation
-  that committed the offset, and its last committed epoch that wrote to the sinks.
+  that committed the offset. It also names that incarnation's last committed epoch with
+  sink writes.
 - A *marker row* is a row in a sink that stores an incarnation's last committed epoch.
 
-There are two entry points. Each yields one request (effect) at a time, and receives one
-event as the response. If sinks or brokers do not respond, the engine raises an alert and
-retries indefinitely.
+There are two entry points, and both are generators. Each yields one request (effect) at
+a time, and receives one event as the response. If sinks or brokers do not respond, the
+engine raises an alert and retries indefinitely.
 
 **Takeover.** ``resolve_previous_sink_txns`` runs whenever a worker takes over partitions.
 
-If a commit marker names a branch's epoch, Kafka has committed that epoch. If no marker
-names it, the epoch may have been aborted, but it may also still be committing. To tell
-these cases apart, the steps must run in this order:
+If a commit marker names a branch's epoch, Kafka has committed that epoch. Otherwise the
+epoch may have been aborted, or it may still be committing. To tell these two cases
+apart, the steps must run in this order:
 
-1. List the branches.
-2. Fence the incarnation in Kafka. This commits or aborts its transactions in flight.
+1. List the branches of the partitions' previous owners.
+2. In Kafka, fence each owner that has a branch with an unknown outcome. Fencing commits
+   or aborts the owner's open Kafka transaction.
 3. Read the commit markers of all the app's partitions.
 4. Commit or roll back only the branches that step 1 listed.
 
 What the takeover may do depends on how the previous owner lost the partition:
 
-- An owner that released the partition cleanly may still be running. The takeover commits
-  the branches that a commit marker names, and leaves the other branches to that owner.
-- Any other owner may still have a PREPARE in flight. The takeover also fences that owner
-  in every sink, through its marker row, so that the PREPARE fails. It then lists the
-  branches again.
+- An owner that released the partition cleanly may still be running. If a commit marker
+  names a branch's epoch, the takeover commits the branch. It leaves the other branches
+  to that owner.
+- Any other owner may still have a PREPARE in flight. To make that PREPARE fail, the
+  takeover also fences the owner in every sink, through the owner's marker row. The
+  takeover then lists the branches again.
 
 Finally, the takeover compares the marker rows with Kafka. If a row is behind Kafka, the
 sink has lost commits, for example in a restore from backup. If a row is ahead, Kafka has
@@ -43,15 +46,17 @@ lost commits.
 **Periodic scan.** ``resolve_orphaned_sink_txns`` finds three kinds of branch that no
 takeover checks:
 
-- This worker's branches of aborted epochs, whose PREPARE reached the sink late.
-- This worker's branch of its last committed epoch, which can reappear when a sink is
-  restored from a backup.
-- Branches of an incarnation that owns no partition, according to the commit markers.
-  Either it released all its partitions and died, or its last PREPARE reached the sink
-  after its partitions were taken over.
+- A branch of an epoch that this worker aborted. It remains if the PREPARE reached the
+  sink late.
+- A branch of this worker's last committed epoch. It can reappear when a sink is restored
+  from a backup.
+- A branch of an incarnation that owns no partition, according to the commit markers.
+  Either the incarnation released all its partitions and died, or its last PREPARE
+  reached the sink after its partitions were taken over.
 
 An incarnation without partitions may still be running, and may take over a partition at
-any time. To avoid losing its rows, the scan must work in this order:
+any time. The scan must not roll back rows that such an incarnation goes on to commit.
+So it works in this order:
 
 1. Fence the incarnation in Kafka.
 2. List its branches.
@@ -139,9 +144,11 @@ class ListPreparedSinkTxns(Struct, frozen=True):
 class ReadAllCommitMarkers(Struct, frozen=True):
     """Asks the engine to read the committed offsets and metadata of *all* input partitions.
 
-    The read waits for open transactions. The engine must complete all earlier requests first, so
-    that the result is newer than any earlier fencing or listing of sink transactions. The response
-    is ``AllCommitMarkersRead``.
+    The read waits for open transactions to end. The response is ``AllCommitMarkersRead``.
+
+    Recovery first fences a worker and lists the prepared transactions in the sinks. The
+    offsets must be read after both steps, so the engine must complete all earlier requests
+    before this one.
     """
 
 
@@ -158,10 +165,11 @@ class CommitOrRollBackSinkTxns(Struct, frozen=True):
 class FenceIncarnationsInSinks(Struct, frozen=True):
     """Asks the engine to block these worker instances from preparing transactions in any sink.
 
-    The engine marks each instance's marker row in the sinks as fenced. It does not retry, because a
-    prepared transaction may hold a lock on that row.
+    The engine marks each instance's marker row in the sinks as fenced. The response is
+    ``IncarnationsFencedInSinks`` or ``SinkFenceRejected``.
 
-    The response is ``IncarnationsFencedInSinks`` or ``SinkFenceRejected``.
+    The engine does not retry after a failure. A prepared transaction may hold a lock on the
+    marker row, and every retry would fail until recovery has resolved that transaction.
     """
 
     incarnations: frozenset[Incarnation]
@@ -241,7 +249,7 @@ BranchEffect = (
     | FenceIncarnationsInSinks
     | ReadLastSinkCommits
 )
-"""The requests that the recovery of prepared sink transactions sends to the engine.
+"""A request to the engine during the recovery of prepared sink transactions.
 
 `resolve_previous_sink_txns` and `resolve_orphaned_sink_txns` yield these requests.
 """
@@ -257,10 +265,12 @@ class IncarnationsFenced(Struct, frozen=True):
 class PreparedSinkTxnsListed(Struct, frozen=True):
     """The prepared sink transactions that ``ListPreparedSinkTxns`` found.
 
-    The periodic scan for orphaned transactions also finds this worker's own transactions.
-    It rolls back those in ``dropped``, and commits the one numbered ``committed``. Nothing
-    else uses these two fields. The engine copies both at the same moment from the worker's
-    `SinkTxnTracker` (``CommitStateMachine.branch``), after it has queried the sinks.
+    The list may include this worker's own transactions. The fields ``dropped`` and
+    ``committed`` say which of those to roll back, and which to commit. Only the periodic scan
+    for orphaned transactions uses these two fields.
+
+    The engine first queries the sinks. It then copies both fields at the same moment from the
+    worker's `SinkTxnTracker` (``CommitStateMachine.branch``).
 
     Args:
         branches: all prepared transactions of the requested worker instances.
@@ -331,11 +341,12 @@ BranchEvent = (
 def collect_committed_epochs(
     markers: Mapping[Partition, CommittedOffset],
 ) -> dict[Incarnation, frozenset[CommitEpoch]]:
-    """Return the transactions that ``markers`` prove committed, for each worker instance.
+    """Return each worker instance's committed transactions, according to ``markers``.
 
-    The metadata of a committed offset names the worker instance that made the commit. It
-    also has the number (epoch) of that instance's last committed transaction that wrote to
-    two-phase sinks, or 0 if there is none. This function collects those numbers.
+    The metadata of a committed offset names the worker instance that made the commit. It also
+    holds a transaction number (epoch), which this function collects. The number identifies
+    the instance's last commit that wrote to two-phase sinks. It is 0 if there was no such
+    commit.
     """
     named: dict[Incarnation, frozenset[CommitEpoch]] = {}
     for committed in markers.values():

@@ -113,11 +113,11 @@ class SinkTxnTracker:
 
     @property
     def dropped(self) -> frozenset[CommitEpoch]:
-        """The epochs of the sink transactions that this worker knows it has aborted.
+        """The epochs of the sink transactions that this worker has definitely aborted.
 
         Only these transactions are safe to roll back. Any other prepared transaction may
-        already have committed: a sink that is restored from a backup can show a committed
-        transaction as prepared again.
+        already have committed. For example, after a sink is restored from a backup, a committed
+        transaction can appear as prepared again.
         """
         return frozenset(self._dropped)
 

@@ -1,20 +1,20 @@
 """The state machine that decides when a worker begins, commits and aborts transactions.
 
-It also decides when partitions are taken over and released, and when two-phase sinks prepare. It
-receives events, and returns actions (effects) for the engine to perform. This module must never
-import a clock, threads or I/O.
+It also decides when partitions are taken over and released, and when two-phase sinks
+prepare. It receives events, and returns actions (effects) for the engine to perform. This
+module must never import a clock, threads or I/O.
 
-**Epochs.** An epoch is the work of one Kafka transaction. It commits only after all delivered
-records are finished. Otherwise it is aborted, and reprocessed from the committed offsets. So no
-commit skips an unfinished record.
+**Epochs.** An epoch is the work of one Kafka transaction. It commits only after all
+delivered records are finished. Otherwise it is aborted, and reprocessed from the
+committed offsets. So no commit skips an unfinished record.
 
-No record is processed while an epoch commits. Kafka would accept the next epoch's sends during that
-time. But tables, aggregates, timers and sinks would then hold changes of two epochs, and an abort
-would have to undo the later epoch too.
+No record is processed while an epoch commits. Kafka would accept the next epoch's sends
+during that time. But tables, aggregates, timers and sinks would then hold changes of two
+epochs, and an abort would have to undo the later epoch too.
 
-**Rebalances.** The assignment never changes during an epoch (INV-EPOCH-4). A rebalance or stop
-request is stored in ``PendingAssignmentChanges``, and pauses record delivery. After the epoch,
-``_apply_pending_requests`` works in this fixed order:
+**Rebalances.** The assignment never changes during an epoch (INV-EPOCH-4). A request to
+rebalance or stop is stored in ``PendingAssignmentChanges``, and pauses record delivery.
+After the epoch, ``_apply_pending_requests`` works in this fixed order:
 
 1. Forget the lost partitions.
 2. Release the departing partitions.
@@ -22,22 +22,25 @@ request is stored in ``PendingAssignmentChanges``, and pauses record delivery. A
 4. Take over the new partitions.
 5. Resume record delivery.
 
-**Two-phase sinks.** The sinks prepare after the epoch's output is produced, and before Kafka
-commits. They commit while later epochs run. After an abort, ``_apply_pending_requests`` rolls them
-back, because no Kafka transaction is in doubt at that point.
+**Two-phase sinks.** The sinks prepare after the epoch's output is produced, and before
+Kafka commits. Once Kafka has committed, the sinks commit while later epochs run. After an
+abort, the sinks may roll back only when the Kafka transaction has certainly ended. The
+rollback therefore waits until ``_apply_pending_requests`` runs.
 
-**Unknown outcomes.** If a commit's outcome is unknown or the producer is unusable, the state
-becomes RESOLVING. The worker creates a new producer, which fences the old producer. It then reads
-the offset metadata (commit markers) to learn what was committed.
+**Unknown outcomes.** If a commit's outcome is unknown or the producer is unusable, the
+state becomes RESOLVING. The worker creates a new producer, which fences the old producer.
+The worker then reads the offset metadata (commit markers) to learn what was committed.
 
-**Fencing.** A worker can learn from the commit markers or from a sink that it was fenced. It then
-treats all its partitions as lost and assigned again. If the sinks reject its instance id (see
-`sink_txn_state`), the worker drops all partitions without releasing them, and takes them over under
-a new id. From outside, that looks like a crash between two epochs and a restart, so takeovers need
-no special case.
+**Fencing.** A worker can learn from the commit markers or from a sink that it was fenced.
+It then acts as if it had lost all its partitions and had been assigned them again.
 
-Every valid pair of state and event is in ``CommitStateMachine.TRANSITIONS`` or in ``IGNORED``. Any
-other pair is a bug, and violates an invariant.
+The sinks may also reject the worker's instance id (see `sink_txn_state`). The worker then
+drops all partitions without releasing them, and takes them over under a new id. From
+outside, it looks as if the worker had crashed between two epochs and restarted. So
+takeovers need no special case for a new id.
+
+Every valid pair of state and event is in ``CommitStateMachine.TRANSITIONS`` or in
+``IGNORED``. Any other pair is a bug, and violates an invariant.
 """
 
 from __future__ import annotations
@@ -99,7 +102,8 @@ class CommitStateMachine:
         self._own = own
         """This worker's instance id (incarnation).
 
-        The id can be replaced. Transaction and attempt numbers then keep counting.
+        The worker gets a new id if the sinks reject the current one. A new id does not reset
+        the transaction numbers or the attempt numbers.
         """
         self._participants: Final = participants
         self.state = EpochState.UNASSIGNED
@@ -156,7 +160,11 @@ class CommitStateMachine:
         self.is_rewind_due = False
         """Whether the consumer must seek back after an abort, before records are delivered."""
         self._backoff: Final = RetryBackoff()
-        """Computes how long to wait before record delivery resumes or the next takeover starts."""
+        """Computes how long the worker waits after a failure.
+
+        After the wait, the worker delivers records again, or tries again to take over its
+        assigned partitions.
+        """
         self._stop_message: str | None = None
         """The error message with which the worker exits after the current abort, or None.
 

@@ -60,10 +60,11 @@ class ResumeRecordDelivery(Struct, frozen=True):
 
     A ``PauseAndDrainRecords`` effect during the delay cancels the request.
 
-    Each batch of records carries the id of a transaction attempt, and a batch with an
-    outdated id is dropped. So on resuming, the engine makes ``attempt_id`` the current id,
-    and gives it to the batches that agents have yet to finish. That is safe, because the
-    records that were in flight under earlier ids are finished or discarded by then.
+    On resuming, ``attempt_id`` becomes the id of the current transaction attempt. Each batch
+    of records carries such an id, and a batch with an outdated id is dropped. Batches that
+    agents have only partly read must not be dropped, so the engine gives them the new id.
+    That is safe, because the records that were in flight under earlier ids are finished or
+    discarded by then.
     """
 
     attempt_id: AttemptId
@@ -176,15 +177,17 @@ class WriteEpochToStores(EpochScopedEffect, frozen=True):
 
 
 class AbortedSendAction(StrEnum):
-    """What to do after an abort with the sends from timers, web views and the like.
+    """After an abort, what to do with the sends that no input record caused.
 
-    No input record caused these sends, so reprocessing the input does not repeat them.
+    These sends come from timers, web views and the like. Reprocessing the input does not
+    repeat them.
     """
 
     REPEAT = "repeat"
     """Repeat the sends in the next transaction, because they were not committed.
 
-    This concerns only sends that were not caused by an input record, such as those from timers.
+    The sends come from timers, web views and the like, so reprocessing the input would not
+    repeat them.
     """
     UNKNOWN = "unknown"
     """Fail the futures of the sends, because it is unknown whether they were committed.
@@ -239,8 +242,9 @@ class ReplaceProducer(Struct, frozen=True):
 class ReadCommitMarkers(Struct, frozen=True):
     """Asks the engine to read the committed offsets and their metadata (commit markers).
 
-    The read waits for open transactions. The engine reports ``CommitMarkersRead``, or
-    ``CommitMarkerReadBlocked`` if an open transaction blocks the read.
+    The engine reports the result as ``CommitMarkersRead``. If an open transaction may still
+    change the offsets, the read waits for that transaction to end. If the wait times out, the
+    engine reports ``CommitMarkerReadBlocked`` instead.
     """
 
     partitions: frozenset[Partition]

@@ -104,9 +104,8 @@ class EpochScopedEvent(Struct, frozen=True):
 class PartitionsAssigned(Struct, frozen=True):
     """The consumer group has assigned additional partitions, possibly none, to this worker.
 
-    Committing offsets in a transaction needs the consumer group metadata of the assignment.
-    The engine keeps that metadata, and ``membership`` is the sequence number that identifies
-    it.
+    To commit offsets in a transaction, the producer needs the consumer group metadata of this
+    assignment. The engine keeps that metadata under a sequence number, ``membership``.
     """
 
     partitions: frozenset[Partition]
@@ -212,8 +211,9 @@ class CommitDue(Struct, frozen=True):
 class SingleRecordAttemptDue(Struct, frozen=True):
     """The worker is about to process a suspected poison pill in a transaction of its own.
 
-    The suspect is the first uncommitted record in ``partition``. It may crash the process. So
-    the worker first commits an increased attempt count, and the attempt counts even after a crash.
+    The suspect is the first uncommitted record in ``partition``. It may crash the process,
+    and a count in memory would then be lost. So the worker first increments the number of
+    attempts, and commits that number.
     """
 
     partition: Partition

@@ -1,9 +1,9 @@
-"""Tracks the check of what Kafka has committed, after a producer had to be replaced.
+"""Tracks how a worker finds its last committed transaction after replacing its producer.
 
-A worker replaces its producer if the producer is unusable, or if the outcome of a commit is
-unknown. The new producer fences the old producer. The worker then reads its committed offsets.
-Their metadata (the commit markers) shows which transaction committed last. No transaction begins
-before that read (INV-EPOCH-7).
+A worker replaces its producer if the producer is unusable, or if the outcome of a commit
+is unknown. The new producer fences the old producer. The worker then reads its committed
+offsets. The metadata of these offsets (the commit markers) shows which transaction
+committed last. No transaction begins before that read (INV-EPOCH-7).
 
 `CommitOutcomeCheck` stores why the read is needed, and which partitions are read.
 """
@@ -48,10 +48,11 @@ class CommitOutcomeCheck:
         """The partitions whose committed offsets are being read, or None if no read is running."""
 
     def start_commit_marker_read(self, partitions: AbstractSet[Partition]) -> frozenset[Partition]:
-        """Note that these partitions' commit markers are about to be read, and return them.
+        """Remember which partitions' commit markers are about to be read; return the partitions.
 
-        Call this method only after the producer was replaced, so that the old producer is fenced.
-        `finish_commit_marker_read` checks that exactly these partitions were read (INV-EPOCH-7).
+        Call this method only after the producer was replaced, so that the old producer is
+        fenced. `finish_commit_marker_read` checks that exactly these partitions were read
+        (INV-EPOCH-7).
         """
         self._requested = frozenset(partitions)
         return self._requested

@@ -35,7 +35,7 @@ class WorkerExitCondition(StrEnum):
     READ = "read"
     """The worker exits when all input is read.
 
-    It leaves open windows for another worker to close.
+    Windows that are still open stay open, and another worker can close them later.
     """
     CLOSED = "closed"
     """Exit when all input is read and all windows are closed."""
@@ -100,10 +100,10 @@ class WindowClosingSchedule(NamedTuple):
     step_ms: int
 
     def get_time_before_next_close_ms(self, due_ms: int) -> int:
-        """Return the last millisecond before the first closing time that follows ``due_ms``.
+        """Return how far the watermark can advance from ``due_ms`` without closing a window.
 
-        For example, if windows close at 0, 1000 and 2000, the result for 1000 or 1500 is 1999.
-        The watermark can advance that far without closing a window that is open at ``due_ms``.
+        The result is one millisecond before the next closing time. For example, if windows close
+        at 0, 1000 and 2000, the result is 1999 for a ``due_ms`` of 1000 or 1500.
         """
         return due_ms + self.step_ms - (due_ms - self.origin_ms) % self.step_ms - 1
 
@@ -117,7 +117,7 @@ It is used for sessions, timers and joins, which can end at any time.
 
 @dataclass(slots=True)
 class WindowClosingTargetWatermark:
-    """How far the watermark may advance in one step of closing windows at the end of the input.
+    """The target of one watermark step, when windows are closed at the end of the input.
 
     A worker that was started with ``--until-end`` closes the remaining windows by advancing its
     watermark. A window may send its result through a topic to a downstream window, which must
@@ -126,11 +126,10 @@ class WindowClosingTargetWatermark:
 
     Attributes:
         until_ms: the watermark at which this step ends.
-        awaited: maps each topic that can carry such results to the closing times of the
-            windows that read the topic.
-        limits_ms: upper limits for the watermarks of downstream tables, keyed by each
-            table's input topics. A table has a limit while an upstream table can still
-            emit later results.
+        awaited: the topics that can carry results to downstream windows. Each topic maps to
+            the closing times of those windows.
+        limits_ms: maps a downstream table's input topics to an upper limit for the table's
+            watermark. The limit is just before the earliest result that may still arrive.
     """
 
     until_ms: int
@@ -138,9 +137,10 @@ class WindowClosingTargetWatermark:
     limits_ms: Mapping[FeedingTopics, int] = field(default_factory=dict["FeedingTopics", "int"])
 
     def get_watermark_limit_ms(self, feeds: FeedingTopics) -> int:
-        """Return how far this step may advance the watermark of a table that reads ``feeds``.
+        """Return how far a table's watermark may advance in this step of closing windows.
 
-        The result is ``until_ms``, unless ``limits_ms`` has a lower limit for these input topics.
+        ``feeds`` holds the table's input topics. The result is ``until_ms``, unless ``limits_ms``
+        has a lower limit for these topics.
         """
         return min(self.until_ms, self.limits_ms.get(feeds, self.until_ms))
 
@@ -148,8 +148,9 @@ class WindowClosingTargetWatermark:
         """Lower the target watermark, so that a callback's result does not arrive late.
 
         A window or timer callback that was due at ``due_ms`` has sent a result to the topics in
-        ``sent_to``. Other windows may read these topics. They must stay open until the result has
-        arrived, so the target is lowered to just before they would close.
+        ``sent_to``. The downstream windows that read these topics must stay open until the result
+        arrives. So the target, ``until_ms``, is lowered to just before the first of those windows
+        would close.
         """
         for topic in self.awaited.keys() & sent_to:
             watermarks_ms = [

@@ -1,13 +1,14 @@
 """Computes which tumbling or hopping windows contain a timestamp, and when they expire.
 
-The window ranges are exactly the same as in Faust, because they are part of changelog keys that
-Faust also reads and writes. A window of ``size`` seconds is the pair of floats ``(start, start +
-size - 0.1)``. The *step* is the time between the starts of two consecutive windows. Windows end at
-multiples of the step since 1970. Source:
+The window ranges are exactly the same as in Faust, because they are part of changelog keys
+that Faust also reads and writes. A window of ``size`` seconds is the pair of floats
+``(start, start + size - 0.1)``. The *step* is the time between the starts of two consecutive
+windows. Windows are aligned so that ``start + size`` is a multiple of the step. Source:
 https://github.com/faust-streaming/faust/blob/v0.15.3/faust/_cython/windows.pyx
 
-Sizes and steps must be whole seconds, because Faust would otherwise lose windows or raise an error.
-As a result, fractions of a second never affect which windows contain a timestamp.
+Sizes and steps must be whole seconds, because Faust would otherwise lose windows or raise an
+error. Every window therefore starts on a whole second, and the fractional part of a timestamp
+can be ignored.
 
 This module uses exact integer arithmetic, which avoids two errors in Faust. Faust rounds timestamps
 before 1970 up into the next window. It also counts steps in 32 bits, which overflows in 2038 for

@@ -1,15 +1,17 @@
 """Session windows: groups of a key's records that are at most ``gap`` apart.
 
 Two records that are exactly ``gap`` apart are in the same session. A record extends an open session
-if it is within ``gap`` of that session. A record that extends two sessions merges them.
+if it is within ``gap`` of that session. A record that extends two sessions merges them. Any other
+record starts a new session.
 
-A session closes when the task's watermark is more than ``gap`` plus ``grace`` past its last record.
-Its result is then emitted once, and never changes. A record is late if it extends no open session,
-and a new session for it would already be closed. So records that are delayed by at most ``grace``
-give the same sessions in any order.
+A session closes when the task's watermark is more than ``gap + grace`` past the session's last
+record. The session's result is then emitted once, and never changes. A record is late if it would
+start a new session that is already closed. If no record is delayed by more than ``grace``, the
+order of arrival does not affect the sessions.
 
-A key's sessions are stored in one row, a format that earlier versions can read. If they exceed the
-size of a Kafka record, the key gets additional rows, called *pages*.
+All sessions of a key are normally stored in one row. Earlier onceflow versions can read this
+format. If the row would be too large for a Kafka record, the key gets additional rows, called
+*pages*.
 """
 
 from __future__ import annotations
@@ -96,16 +98,20 @@ class SessionWindows:
 _LAST = itemgetter(1)
 
 ENTRIES_MAX: Final = 8_000
-"""The maximum number of a key's sessions that are stored in one state store row.
+"""The maximum number of session windows in one state store row.
 
-The timestamps of each session take up to 40 bytes.
+All sessions in a row belong to the same key. Each session needs up to 40 bytes for its
+timestamps.
 """
 
 BYTES_MAX: Final = 320_000
-"""The size limit for all session window values in one state store row, in bytes.
+"""The maximum total size of the session window values in one state store row, in bytes.
 
-A row must fit in a 1 MB Kafka record. The limit is lower, because the size check ignores timestamps
-and skips small values. A single session above the limit soon gets its own row.
+A row that exceeds the limit is split in two, unless it holds only one session.
+
+A row must fit in a 1 MB Kafka record. The limit leaves room for the sessions' timestamps,
+which are not counted. It also leaves room for small values, which are added without a
+size check.
 """
 
 _SMALL_BYTES: Final = BYTES_MAX // ENTRIES_MAX
@@ -183,7 +189,8 @@ class PagedSessionRows:
                 this time are dropped.
 
         Returns:
-            The new value of ``ends_ms``, and the new sessions of each changed page, by page id.
+            A pair. The first item replaces ``self.ends_ms``, the ids of the key's older pages.
+            The second item maps the id of each changed page to that page's new sessions.
         """
         ends_ms = list(self.ends_ms)
         rows = {end_ms: list(self._read_page(end_ms)) for end_ms, _ in removed}

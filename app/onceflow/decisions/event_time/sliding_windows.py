@@ -1,16 +1,19 @@
 """Stores and reads the values of sliding windows.
 
-The window of a record at time ``t`` covers ``t - size`` to ``t``, inclusive. One value is stored
-per key and timestamp.
+The window of a record at time ``t`` covers ``t - size`` to ``t``, inclusive. One value is
+stored per key and timestamp.
 
-A key's values are grouped into *blocks*. A block is a time interval of the window's length, and is
-stored in one row. So the window of a low-traffic key is read from two rows. A block with many
-values is split into sub-blocks. The parent block then holds only a summary of each sub-block: its
-first time, its last time and its merged value. A record for a busy key changes one small block and
-its parents. It merges only a few dozen values, regardless of how many values the window has.
+A key's values are grouped by time into *blocks*, and each block is stored in one row. A
+block is as long as a window, so a window overlaps two blocks. For a low-traffic key, reading
+a window therefore takes two rows.
 
-A record is late if its time is more than ``grace`` before its task's watermark. A block is deleted
-when only late records could still need it.
+A block with many values is split into sub-blocks. The parent block then holds only a summary
+of each sub-block: its first time, its last time and its merged value. So a record for a busy
+key changes one small block and that block's parents. Only a few dozen values are merged,
+regardless of how many values the window has.
+
+A record is late if its time is more than ``grace`` before its task's watermark. A block is
+deleted when only late records could still need it.
 
 Times are integer milliseconds since 1970, and may be negative.
 """
@@ -38,9 +41,10 @@ limit needs more rows.
 """
 
 SUB_BLOCKS_MAX: Final = 32
-"""The maximum number of parts into which a full row of sliding-window values is split.
+"""The maximum number of sub-blocks into which a time block is split.
 
-Each part (sub-block) covers a shorter time interval.
+A time block is a state store row with the sliding-window values of one time interval. A
+block with too many values is split into sub-blocks, which cover shorter intervals.
 """
 
 
@@ -66,10 +70,11 @@ class SlidingWindows:
     def due_ms(self, start_s: float) -> int:
         """Return the watermark at which the time block that begins at ``start_s`` can be deleted.
 
-        A block is a stored row with a key's values for one interval of the window's length. Once
-        the watermark reaches the result, only late records could still need the block.
+        A block is a stored row that holds one key's values for an interval of ``size_ms``. It
+        can be deleted once only late records could still need it.
 
-        A full block is split into shorter sub-blocks. They all get the same result as that block.
+        A full block is split into shorter sub-blocks. A sub-block can be deleted at the same
+        watermark as its parent block.
         """
         start_ms = round(start_s * 1000)
         return start_ms - start_ms % self.size_ms + 2 * self.size_ms + self.grace_ms
@@ -113,15 +118,18 @@ def find_sub_block(block: TimeBlock, at_ms: int) -> TimeBlock:
 
 
 class TimeBlockContent(NamedTuple):
-    """A key's stored sliding-window values for one time interval (block), in time order.
+    """The content of one block of a sliding-window table, in time order.
 
-    Each entry is normally a single value. If the block was split into shorter sub-blocks, each
-    entry summarizes one sub-block. Treat objects of this class as immutable.
+    A block holds the values of one key for one time interval. Normally, each entry of the
+    block is a single value. A block with many values is split into shorter sub-blocks, and
+    each entry then summarizes one sub-block.
+
+    Treat objects of this class as immutable.
 
     Fields:
         firsts: the first timestamp of each entry.
-        lasts: the last timestamp of each entry. If the block is not split, this is the same list
-            object as ``firsts``.
+        lasts: the last timestamp of each entry. If the block is not split, this is the same
+            list object as ``firsts``.
         values: the value of each entry.
     """
 

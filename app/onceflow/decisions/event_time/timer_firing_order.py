@@ -37,11 +37,11 @@ _END_MS = 1 << 63
 class DueWindowOrTimerQueue(Generic[Key]):
     """A queue of one table's windows or timers that are due at a watermark, earliest first.
 
-    Windows and timers that turn out to be due after the watermark are left out of the queue.
+    The candidates come from the timer index. A candidate's actual due time can be later than its
+    time in the index. If the due time is after the watermark, the queue skips the candidate.
 
     Fields:
-        complete_until_ms: the time up to which nothing was left out. It is 1 ms before the
-            earliest due time that was left out.
+        complete_until_ms: 1 ms before the earliest due time of any skipped candidate.
         earliest_ms: a lower bound on the next due time.
     """
 
@@ -102,9 +102,10 @@ class DueWindowOrTimerQueue(Generic[Key]):
     def _load_earliest_due_entry(self) -> bool:
         """Make sure that the top of the heap is the window or timer that is due first.
 
-        The timer index is sorted by time, and is read lazily. An entry is never due before
-        its time in the index, but may be due later. Reading therefore continues until no
-        unread entry can come before the top of the heap.
+        Entries are read lazily from the timer index, which is sorted by time, and are pushed onto
+        a heap that is sorted by due time. An entry may be due later than its time in the index,
+        but never earlier. So reading can stop once the top of the heap comes no later than the
+        next unread entry of the index.
 
         Return whether any entry is due.
         """
@@ -183,11 +184,11 @@ class FiringQueue(Generic[Key]):
         return self._tables[position.rank].pop()
 
     def complete_until_ms(self) -> int:
-        """Return the time up to which no window or timer is missing from this queue.
+        """Return the time up to which this queue is known to have every window and timer.
 
-        The queue leaves out a window or timer that turns out to be due after its task's
-        watermark. The result is just before the earliest such due time, or ``_END_MS`` if
-        nothing was left out.
+        A window or timer is left out of the queue if it turns out to be due after the task's
+        watermark. The result is 1 ms before the earliest due time that was left out, or
+        ``_END_MS`` if nothing was left out.
         """
         return min([each.complete_until_ms for each in self._tables], default=_END_MS)
 
@@ -195,8 +196,9 @@ class FiringQueue(Generic[Key]):
         """Return the watermark of each table for the callback that is now firing.
 
         A window or timer callback may write to other tables, and these watermarks decide whether
-        such a write is late. They are based on the callback's due time, not on the task's
-        watermark. So windows that have yet to fire still accept writes.
+        such a write is late. The task's watermark would be wrong for this purpose: it may have
+        passed windows that have yet to fire, and these windows must still accept writes. So the
+        result is based on the callback's due time instead.
 
         The list has one item per table, in the queue's order of tables.
         """

@@ -72,8 +72,8 @@ def timer_due_ms(wanted_ms: int, watermark_ms: int | None, closing_ms: int | Non
         wanted_ms: the timer's time plus its grace period.
         watermark_ms: the current watermark, which decides whether a write is late; None if
             unknown.
-        closing_ms: the watermark up to which the worker is firing windows and timers, if one
-            of their callbacks is setting this timer. None otherwise.
+        closing_ms: None, unless a window or timer callback is setting this timer. In that
+            case, the watermark up to which the worker is running such callbacks.
     """
     if watermark_ms is None or wanted_ms > watermark_ms:
         return wanted_ms

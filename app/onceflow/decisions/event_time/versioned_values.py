@@ -1,15 +1,17 @@
 """Stores the versions of a key's value, and looks up the version at a given time.
 
-A version is valid from its own timestamp until the timestamp of the next version. Each key has a
-tree of versions. The root of the tree, called the *head*, holds the latest version, which has no
-end. The older versions are sorted by their end times, and stored in *leaves*.
+A version is valid from its own timestamp until the timestamp of the next version, which is its
+*end time*. Each key has a tree of versions. The root of the tree, called the *head*, holds the
+latest version, which has no end time. The older versions are sorted by their end times, and stored
+in *leaves*.
 
-A leaf holds the versions that end by a given time. The whole leaf is deleted when that time leaves
-the retention period. So old versions expire by time alone, even for keys that never change again.
+Each leaf has an end time too, and none of its versions ends later. The whole leaf is deleted once
+its end time is older than the retention period. So old versions expire by time alone, even for keys
+that never change again.
 
 The head lists the end times of the key's leaves. If there are many leaves, inner nodes list them
-instead. So a change writes only the head and one short leaf. A historical lookup reads a few rows,
-however many versions the key has. Versions may arrive in any order.
+instead. With this layout, a change writes only the head and one short leaf. A historical lookup
+reads only a few rows, even if the key has many versions. Versions may arrive in any order.
 
 Times are whole milliseconds since 1970.
 """
@@ -31,18 +33,20 @@ A higher limit slows writes, and a lower limit needs more rows.
 """
 
 BYTES_MAX: Final = 64_000
-"""The size limit for all values in one leaf of the tree that stores a key's past values.
+"""The maximum total size of the values in one leaf of a version tree.
 
-A leaf is written as one Kafka record, so it must stay below Kafka's record size limit. A single
-value above ``BYTES_MAX`` soon gets its own leaf.
+A version tree stores the past values of one key. Each leaf is written as one Kafka
+record, so it must stay below Kafka's record size limit. A leaf that exceeds ``BYTES_MAX``
+is split, unless it holds only one value.
 """
 
 LEAF: Final = 0
 TOMBSTONE_LEVEL: Final = -1
-"""A special level number that marks a deleted key in the tree of the key's past values.
+"""The level number of the tree node that marks a key as deleted.
 
-Deleting a key writes an empty node with this level. When that node expires, the root of the tree is
-removed.
+The versions of each key are stored in a tree, whose leaves have level 0. Deleting the key
+writes an empty node with this special level. When that node expires, the root of the tree
+is removed, unless the key has newer versions.
 """
 
 
@@ -68,9 +72,10 @@ class HistoryRetention:
         return round(end_s * 1000) + self.grace_ms
 
     def bounds(self, watermark_ms: int | None) -> LatenessCutoffs:
-        """Return the cutoff time for past values: those replaced before it have expired.
+        """Return the cutoff time of the history at the given watermark.
 
-        Nothing has expired if ``watermark_ms`` is None.
+        An old value has expired if a newer value replaced it before the cutoff. If
+        ``watermark_ms`` is None, nothing has expired.
         """
         if watermark_ms is None:
             return NOTHING_LATE
@@ -80,10 +85,13 @@ class HistoryRetention:
     def choose_new_leaf_end_ms(self, end_ms: int, watermark_ms: int | None) -> int:
         """Choose the end time of a new leaf in the tree that stores a key's past values.
 
-        A leaf holds values that were replaced by its end time, and they all expire together.
-        The new leaf's first value was replaced at ``end_ms``. The result is that time rounded
-        up, so that values replaced slightly later can share the leaf. Rounding delays the
-        first value's expiry by at most an eighth of its remaining retention time.
+        Every value in a leaf was replaced no later than the leaf's end time. All values of a
+        leaf expire together.
+
+        ``end_ms`` is the time at which the new leaf's first value was replaced. The result is
+        ``end_ms`` rounded up, so that the leaf can also hold values that are replaced slightly
+        later. Rounding delays the first value's expiry by at most an eighth of its remaining
+        retention time.
         """
         stays_ms = self.grace_ms + max(
             0, end_ms - (end_ms if watermark_ms is None else watermark_ms)
@@ -302,7 +310,7 @@ class VersionTreeWriter:
             self._store_version(head, at_ms, present)
 
     def _store_version(self, head: VersionTreeHead, end_ms: int, version: ValueVersion) -> None:
-        """Store a past version of the key's value that was valid until ``end_ms``.
+        """Store a past version of the key's value. The version was valid until ``end_ms``.
 
         A stored version with the same end time is overwritten.
         """
@@ -327,12 +335,15 @@ class VersionTreeWriter:
     ) -> None:
         """Store a past version of the key's value in the subtree that covers its end time.
 
-        The caller is a parent node. ``ends_ms`` is the parent's list of the end times of its
-        children, and ``level`` is the children's level. ``end_ms`` is when ``version`` ends, and
-        selects the child.
+        A key's past versions form a tree that is sorted by end time. Each call descends from a
+        parent node to one child. If that child becomes too large, it is split, and the new
+        child's end time is inserted into ``ends_ms``.
 
-        If that child becomes too large, it is split. The end time of the new child is then
-        inserted into ``ends_ms``.
+        Args:
+            level: the level of the parent's children.
+            ends_ms: the end times of the parent's children.
+            end_ms: the time at which ``version`` ends.
+            version: the version to store.
         """
         child_index = bisect_left(ends_ms, end_ms)
         address = VersionNodeAddress(ends_ms[child_index], level)

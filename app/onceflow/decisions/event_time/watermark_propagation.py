@@ -1,24 +1,27 @@
 """Computes watermarks for partitions that the application itself produces to.
 
-After a ``group_by``, a downstream partition mixes records from all upstream partitions, its
-*sources*. Its timestamps therefore do not show how far event time has advanced, but the watermarks
-of the sources do. These watermarks are stored in the offset metadata, and are committed together
-with the forwarded records. The reader of a downstream partition repeats these steps:
+After a ``group_by``, a downstream partition mixes records from all upstream partitions. So the
+timestamps in the downstream partition do not show how far event time has advanced. Its watermark
+comes from the upstream partitions instead, which are called its *sources*.
 
-1. Read the committed watermarks of all sources.
+Each source's watermark is stored in the offset metadata, and is committed together with the
+forwarded records. The reader of a downstream partition repeats these steps:
+
+1. Read the committed watermarks of all sources. The lowest one is the *combined watermark*.
 2. Read the end offset (read_uncommitted) of the downstream partition. All records that the sources
    sent up to their watermarks lie before this offset.
-3. Adopt the sources' watermark after reading up to that offset. If Kafka has lost the end of the
-   log, the new, lower end offset is used.
+3. Read up to that offset, and then adopt the combined watermark. The end offset can move back if
+   Kafka loses the end of the log. Reading up to the new end offset is then enough.
 
-The slowest source determines the combined watermark. While a source is idle and its watermark
-advances, the worker that owns it commits the watermark once a second. If a source's watermark stops
-advancing, the combined watermark waits for it. The wait ends when the source has been fully read
-and idle for `HOLD_MS_MAX`. There are two exceptions:
+An idle source's watermark may advance even without records. The worker that owns the source then
+commits the watermark once a second.
+
+A source whose watermark stops advancing holds back the combined watermark. So a source is ignored
+once it has been fully read and has stayed idle for `HOLD_MS_MAX`. There are two exceptions:
 
 - A source that never had a record may be ignored sooner, if the other sources have live data.
-- A source that is itself downstream of a ``group_by`` is never ignored once it has a watermark. It
-  may be idle only because its own sources are slow.
+- A source may itself be downstream of a ``group_by``. It may then look idle just because its own
+  sources are slow. So once it has a watermark, it is never ignored.
 
 An alternative design would send watermarks as control records. But each worker would have to send
 one record per partition every second, and every consumer would have to understand these records.
@@ -53,13 +56,13 @@ class SourcePartitionSnapshot(NamedTuple):
         offset: the committed offset; None before the first commit.
         watermark_ms: the watermark that was committed with the offset, or None. Offsets that
             were committed before onceflow supported event time have no watermark.
-        is_read: whether the partition has been read to its end, and may therefore become idle.
-            The end offset for this check is fetched after the committed offset. For a
-            ``group_by`` or ``through`` partition, the flag can be true only if the partition has
-            no watermark and its own source topics have always been empty.
+        is_read: whether the partition has been read to its end, and may therefore become
+            idle. The end offset is fetched after the committed offset. For a partition of a
+            ``group_by`` or ``through`` topic, two more conditions must hold. The partition
+            has no watermark, and the topics that feed it have always been empty.
         has_due_left: whether windows or timers are due at ``watermark_ms``, but have not sent
-            their results yet. If so, downstream partitions keep using this partition's previous
-            watermark.
+            their results yet. If so, downstream partitions keep using this partition's
+            previous watermark.
     """
 
     offset: int | None
@@ -205,10 +208,10 @@ class PendingWatermarks:
         self._pending: list[tuple[int, int]] = []
         """The queued (offset, watermark) pairs. Invariant: both increase along the list."""
         self._idle: tuple[int, int] | None = None
-        """While all upstream partitions are idle: (end offset, time when they became idle).
+        """An (offset, time) pair if all upstream partitions are known to be idle, or else None.
 
-        The offset is the last known end of the downstream partition. The value is None if the
-        upstream partitions are not known to be idle.
+        The upstream partitions are those that feed this partition. The offset is the last known
+        end offset of this partition. The time is when the upstream partitions became idle.
         """
 
     def add(self, end: int, sources: SourceWatermarks) -> None:
@@ -243,9 +246,11 @@ class PendingWatermarks:
     def progress_at(self, position: int) -> UpstreamWatermarkProgress:
         """Return the upstream watermark that applies when this partition reaches ``position``.
 
-        All records below the offset ``position`` must have been processed. If all upstream
-        partitions are idle and this partition has caught up with their output, the result also
-        says when they became idle.
+        The upstream partitions are those that feed this partition. In this partition, all
+        records below the offset ``position`` must have been processed.
+
+        The result also says since when the upstream partitions have been idle. That time is set
+        only if all of them are idle, and ``position`` is past every record that they sent here.
         """
         idle = self._idle
         return UpstreamWatermarkProgress(

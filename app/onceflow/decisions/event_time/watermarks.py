@@ -4,18 +4,17 @@
    that feed it.
 2. A partition's watermark is the newest timestamp of its records. A table's watermark is
    the lowest watermark of its input partitions.
-3. An idle partition's watermark advances without records, but only after an idle timeout.
+3. A partition is *idle* if it is read to its end and no records arrive. After an idle
+   timeout, its watermark advances at the speed of the wall clock.
 4. If the application itself produces to a topic, the topic takes the watermark of its
    sources (`decisions.event_time.watermark_propagation`).
 
-A partition is *idle* if it is read to its end and no records arrive. A partition is not
-idle if its records merely wait while the worker reads other partitions.
+A partition is not idle if its records merely wait while the worker reads other partitions.
 
 The idle timeout depends on the *delay of the data* (`InputWatermark.delay_ms`): how far
 event times lag behind the wall clock. The delay is the median of the last ten samples,
 each taken from a record that ended an idle period. The timeout is twice the delay, but no
-less than a configured minimum. After the timeout, the watermark advances at the speed of
-the wall clock.
+less than a configured minimum.
 
 - Live data has a short delay, so its last window closes without another record.
 - Historical data has a delay of days, so a pause in the data closes nothing.
@@ -24,9 +23,9 @@ A long timeout must not stall a table that has other inputs. So a table ignores 
 that has been idle for `HOLD_MS_MAX`, unless the application has configured a longer wait
 (`PartitionIdleTimeout`).
 
-The engine replaces its `WatermarkState` at each commit. So watermarks advance only between
-transactions: there is no cost per record, and an abort has nothing to undo. The exception
-is tasks with timers, which also advance watermarks per record
+Watermarks advance only between transactions: at each commit, the engine replaces the task's
+`WatermarkState` with a new one. So there is no cost per record, and an abort has nothing to
+undo. Tasks with timers are an exception, because they also advance watermarks per record
 (`engine.event_time.punctuation`).
 
 Partition watermarks are stored in the offset metadata. Table watermarks are derived from
@@ -48,10 +47,11 @@ from onceflow.errors import invariant
 from onceflow.ids import Partition
 
 HOLD_MS_MAX: Final = 3_600_000
-"""The longest time for which an idle partition holds back the watermark.
+"""The longest time for which an idle partition holds back the watermark by default.
 
-It allows for data that arrives every half hour, but an abandoned topic cannot delay results
-forever.
+An hour is long enough for a topic that gets data only every half hour. Without a limit, an
+abandoned topic could delay results forever. An application can configure a longer wait (see
+`PartitionIdleTimeout`).
 """
 
 _AGES_MAX: Final = 10
@@ -119,8 +119,12 @@ class PartitionIdleTimeout(NamedTuple):
         """Return how long a partition must be idle before its watermark advances by itself.
 
         ``delay_ms`` is how far the partition's event times usually lag behind the wall clock.
-        The result is twice that delay, but at least ``idle_after_ms``. So a pause in
-        historical data closes no windows. With ``is_exact``, the delay is ignored.
+        The result is twice that delay, but at least ``idle_after_ms``. For example, records that
+        are a day old give a timeout of two days. So a short pause in historical data closes no
+        windows.
+
+        If the application has set the topic's timeout (``is_exact``), the result is always
+        ``idle_after_ms``.
         """
         return self.idle_after_ms if self.is_exact else max(self.idle_after_ms, 2 * delay_ms)
 
@@ -140,18 +144,22 @@ class Progress(NamedTuple):
 
     The *age* of an event time is how far it lies behind the wall clock.
 
+    The application itself may produce to the partition, as after a ``group_by``. The
+    partitions from which those records originate are called *upstream* partitions.
+
     Fields:
         latest_ms: the largest event time that was processed; None if no record was processed.
-        is_caught_up: whether the partition is read up to its last stable offset, and none of its
-            records is buffered, paused or held back.
+        is_caught_up: whether the partition is read up to its last stable offset, and none of
+            its records is buffered, paused or held back.
         first_age_ms: the age of the first processed record; None if no record was processed.
-        latest_age_ms: the age of ``latest_ms``, or of the upstream watermark if the partition takes
-            its watermark from upstream partitions.
-        limit_ms: an upper limit for the watermark, used if the application itself produces to this
-            partition. It is 0 while the limit is unknown, and None if there is no limit.
-        upstream: the watermark of the upstream partitions that feed this partition, as after a
-            ``group_by``. It is set only if the application is this partition's only producer. The
-            timestamps in this partition are then ignored.
+        latest_age_ms: the age of ``latest_ms``. If ``upstream`` is set, it is the age of the
+            upstream watermark instead.
+        limit_ms: an upper limit for the watermark, so that the watermark does not overtake
+            records that are still on their way from upstream. It is 0 while the limit is
+            unknown, and None if there is no limit.
+        upstream: the watermark of the upstream partitions, which is used instead of the
+            timestamps in this partition. It is set only if the application is this
+            partition's only producer.
     """
 
     latest_ms: int | None = None
@@ -487,9 +495,12 @@ class WatermarkState:
     def with_tables_capped(self, watermark_ms: int, read: WatermarkState) -> WatermarkState:
         """Return a copy in which table watermarks are capped at ``watermark_ms``.
 
-        At the end of a bounded run, the watermarks jump ahead to close the remaining windows. The
-        cap takes back only that jump. ``read`` holds the watermarks that the tables reached by
-        reading input records, and no table is lowered below its watermark in ``read``.
+        At the end of a bounded run, the watermarks jump ahead to close the remaining windows.
+        But one transaction may close only some of these windows. The cap keeps the committed
+        watermarks at the time up to which windows were actually closed.
+
+        ``read`` holds the watermarks from before the jump, which come from input records. No
+        table is lowered below its watermark in ``read``.
         """
         bounds = {
             each: max(watermark_ms, read.table_watermarks.get(each, watermark_ms))

@@ -192,10 +192,10 @@ The value is JSON. Each window has the same format as in the table's keys.
 """
 
 LISTED_WINDOWS_MAX: Final = 100
-"""The maximum number of windows in the header that lists a late record's missed windows.
+"""The maximum number of windows that are listed in `LATE_WINDOWS_HEADER`.
 
-A list of this length takes about 3 kB. A record may belong to 100,000 windows, and the full list
-would exceed Kafka's record size limit.
+A list of this length takes about 3 kB. A late record may have missed 100,000 windows, and the
+full list would exceed Kafka's record size limit.
 """
 
 

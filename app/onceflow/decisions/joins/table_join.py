@@ -163,7 +163,7 @@ def plan_foreign_key_join_actions(
 
 
 STALE = JoinedPair(None, None)
-"""A placeholder that means: a foreign-key join emitted a result, but no longer knows it."""
+"""Stands for an earlier result of a foreign-key join whose value is no longer known."""
 
 
 def last_emitted_result(

@@ -234,9 +234,10 @@ def _mark_dormant_tables(
 ) -> dict[str, StandbyTablePlan]:
     """Return the table plans, with ``DORMANT`` set on tables that stay empty until cutover.
 
-    In a blue/green upgrade, the standby version may copy a join or table from the active
-    version. The new code may add an internal table to that join or table. The active version
-    has no such table to copy, so the added table is marked as dormant.
+    A join or a table can own internal tables. In a blue/green upgrade, the standby version may
+    copy the owner's state from the active version. If the standby's code gives that owner a
+    new internal table, the active version has nothing to copy into it. The new table is then
+    marked as dormant.
     """
     carried = {name for name, table in tables.items() if table.treatment is TableTreatment.CARRIED}
     joined = _union_names(each.driven_by for each in flow.processors if each.driven_by & carried)
@@ -256,9 +257,11 @@ def _mark_required_tables_computed(
     """Decide which code the standby of a blue/green upgrade runs, and which tables it computes.
 
     The standby either copies a table from the active version, or computes the table from the
-    input. A copied table triggers no callbacks or joins. So if a computed table depends on such
-    a callback or join, the table that triggers it must be computed too. This function applies
-    that rule until nothing changes, and updates ``tables`` in place.
+    input. Only a computed table triggers callbacks and joins.
+
+    Suppose that a callback or join of table A writes to table B. If B is computed, that callback
+    or join must run, so A must be computed too. This function applies the rule until nothing
+    changes, and updates ``tables`` in place.
 
     Computing a table that would have been copied discards its old state. Raise `ConfigError` if
     the user has not allowed that with ``rebuild=``. A rollback needs no such permission.
@@ -323,9 +326,9 @@ def _add_upstream_processors(
 ) -> list[DataflowProcessor]:
     """Return the processors in ``found``, plus all ``candidates`` that are upstream of them.
 
-    A processor is an agent, callback or join. It is upstream of another processor if it sends
-    to a topic that the other reads, directly or through further candidates. Topics that both
-    versions of a blue/green upgrade read are not followed.
+    A processor is an agent, callback or join. Processor A is upstream of processor B if A
+    sends to a topic that B reads, directly or through other candidates. A topic is ignored
+    if both versions of a blue/green upgrade read it.
 
     If an agent reads an in-memory channel, all candidate agents count as upstream of it.
     """

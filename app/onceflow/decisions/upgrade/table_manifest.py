@@ -8,13 +8,14 @@ The *standby* is the new version before the cutover, or the old version after th
 - A **computed** table is written by the standby's own agents, which process the input in shadow
   mode. The table is *rebuilt* if the active version has a table of that name, and *new* otherwise.
 
-An agent of the standby runs only if a computed table depends on it. Input that no running agent
-needs is *skipped*: the standby does not fetch it, and commits the active version's offsets and
-stream time instead. At the cutover, both kinds of table therefore reflect exactly the input before
-the cutover offsets.
+An agent of the standby runs only if a computed table depends on it. The standby *skips* any
+input that its running agents do not need. It does not fetch that input, and commits the active
+version's offsets and stream time instead. At the cutover, both kinds of table therefore reflect
+exactly the input before the cutover offsets.
 
-Every version publishes a `Manifest`, and a standby also publishes its `StandbyPlan`. So neither the
-other version nor a CLI command needs to load that version's code.
+Every version publishes a `Manifest`, and a standby also publishes its `StandbyPlan`. CLI
+commands and the other version read these descriptions, so they need not load the publisher's
+code.
 """
 
 from __future__ import annotations
@@ -150,8 +151,8 @@ class StandbyPlan(Struct, frozen=True):
     until it becomes active.
 
     Attributes:
-        period: The number of the cutover at which the standby last became inactive
-            (`Deactivation.period`). 0 if the standby was never active.
+        period: Identifies the most recent cutover that made this version inactive
+            (`Deactivation.period`). It is 0 if this version was never active.
         tables: The plan for each of the standby's tables, by name.
         dropped: The tables that only the active version has.
         idle_agents: The standby's agents that receive no records.
@@ -160,12 +161,12 @@ class StandbyPlan(Struct, frozen=True):
             version's offsets for them.
         deferred: Topics that the active version does not read, and that the standby starts
             to read only when it becomes active.
-        consumed: Topics that the active version does not read, but that the standby must
-            read before the cutover because an event-time table needs them. The output that
-            agents produce for these records is discarded.
-        unfed: Topics through which one running agent sends to another, but where the records
-            do not arrive. The code does not name such a topic directly as an output. The
-            topic therefore counts as external, and the standby discards all sends to it.
+        consumed: Topics that the active version does not read, but that an event-time table
+            of the standby needs. The standby reads them before the cutover, and discards
+            the resulting output.
+        unfed: Topics that link two running agents, but get no records from the standby. The
+            sending agent refers to such a topic only indirectly, for example through an
+            object. So the topic counts as external, and the standby discards sends to it.
     """
 
     period: int = 0
@@ -180,10 +181,14 @@ class StandbyPlan(Struct, frozen=True):
 
     @property
     def expendable_topics(self) -> frozenset[str]:
-        """The topics whose records Kafka may delete before the standby has read them.
+        """The topics in which the standby may miss records without harm.
 
-        These are the ``skipped`` topics. If the standby was never active, the ``deferred`` topics
-        are included too.
+        It is not an error if Kafka deletes their records before the standby has read them. The
+        set consists of these topics:
+
+        - The input topics that the standby does not fetch (``skipped``).
+        - If the standby was never active, also the topics that it starts to read only when it
+          becomes active (``deferred``).
         """
         return self.skipped if self.period else self.skipped | self.deferred
 
@@ -214,17 +219,17 @@ class ActiveVersionPosition(NamedTuple):
 class ChangelogCopyPosition(Struct, frozen=True):
     """How far the standby in a blue/green upgrade has copied one changelog partition.
 
-    The standby copies the active version's changelog. It saves this position periodically, and at
-    every commit during a cutover. The copy may be ahead of the saved position. That is safe,
-    because copying a record twice is harmless.
+    The standby copies the active version's changelog. It saves this position periodically,
+    and at every commit during a cutover. After a restart, the standby may copy some records
+    again, which is harmless.
 
     Attributes:
-        period: The value of `StandbyPlan.period` when the copy was made. The position is obsolete
-            once that value changes.
+        period: The number of the cutover at which the standby last became inactive, or 0
+            (`StandbyPlan.period`). A position from an earlier period is obsolete.
         topic_id: The topic id of the active version's changelog.
         offset: The next offset to copy.
-        complete_ms: The Unix time at which the copy began or last caught up. If this time is too
-            long ago, Kafka may have removed tombstones that were not copied yet.
+        complete_ms: The Unix time at which copying began or last caught up. If this time is
+            too long ago, Kafka may have removed tombstones that were not copied yet.
     """
 
     period: int
@@ -234,15 +239,14 @@ class ChangelogCopyPosition(Struct, frozen=True):
 
 
 class Deactivation(Struct, frozen=True):
-    """Records the most recent blue/green cutover that made this version inactive.
+    """The most recent blue/green cutover that made this version inactive.
 
     The upgrade command stores this value.
 
     Attributes:
         period: Identifies the cutover. It is the value of `UpgradeRole.number` at that time.
-        allows_calls: Whether ``--with-calls`` was given. Before a rollback, this version must
-            catch up with the input. The flag lets its agents call external services during
-            that time.
+        allows_calls: Whether this version's agents may call external services while they
+            catch up with the input before a rollback. ``--with-calls`` sets this flag.
     """
 
     period: int

@@ -1,4 +1,4 @@
-"""Replacements for Faust's app, agents, streams, topics and services, which use the engine."""
+"""Adapts Faust to the engine by replacing its app, agents, streams, topics and services."""
 
 from __future__ import annotations
 

@@ -425,8 +425,9 @@ class Agent(faust.Agent):
         The failure handler applies the agent's error policy. If the handler or the callback
         raises an exception, the worker exits.
 
-        ``aborts`` is the number of aborts that the handler had counted when this instance of the
-        agent started. If there has been another abort since, no record is blamed for the error.
+        ``aborts`` is the handler's count of aborted transactions from when this agent instance
+        started. If the count has grown since, the instance is about to be replaced and its
+        records will be read again. No record is then blamed for the error.
         """
         runtime, stream = get_runtime(self.app), cast("Stream", aref.stream.get_active_stream())
         _keep_subscriptions_for_new_actor(stream)
@@ -596,8 +597,9 @@ class Agent(faust.Agent):
                 outside the transaction. Inside an agent, only `"at_least_once"` is allowed.
 
         Raises:
-            OutsideRecord: An agent called this with exactly-once delivery. The request would become
-                visible only with the commit that waits for the reply.
+            OutsideRecord: An agent called this method with exactly-once delivery, which would
+                deadlock. The request is invisible until the transaction commits, and the
+                transaction cannot commit while the agent waits for the reply.
             SerializationError: The request cannot be encoded or is too large.
             OutcomeUnknown: It is unknown whether the request was committed.
         """

@@ -299,17 +299,19 @@ class App(faust.App):
     ) -> AgentDecorator[Any]:
         """Return a decorator that declares an agent: a function that processes a stream.
 
-        The decorated `async` function receives a `Stream`. The records that it sends, its table
-        updates and the values that it yields to sinks are committed together with the offset of the
-        input record. The decorator returns an `Agent`.
+        The decorated `async` function receives a `Stream`. The agent's sends, table updates
+        and sink output are committed together with the offset of the input record. The decorator
+        returns an `Agent`.
 
         Args:
             channel: The input: a topic, a topic name, the result of a join or of `App.group_by`, or
                 an in-memory channel.
             on_error: The error policy for a record on which this agent fails: `"retry"`, `"wait"`,
                 `"dead_letter"`, `"stop"` or `"skip"`. None uses the setting `on_error`.
-            retries_max: How many times a failed record is retried. None uses the setting.
-            retry_backoff_ms: The delay before the first retry. None uses the setting.
+            retries_max: How many times a failed record is retried. None uses the setting
+                `retries_max`.
+            retry_backoff_ms: The delay before the first retry. None uses the setting
+                `retry_backoff_ms`.
             after: For a stream-table join, a table that is materialized with `Table.follow`, or a
                 list of such tables. Each record waits until these tables have read their topics up
                 to the record's event time, or to the end.
@@ -318,8 +320,9 @@ class App(faust.App):
             ahead: For async I/O, an `async` function that is called with each record's value before
                 the agent receives the record. Calls run concurrently, and the stream yields
                 `(value, result)` pairs in the order of the partition. The function must not send
-                records, write tables, or read a table that these records write. It may be called
-                again after a crash.
+                records or write tables. If processing a record of the input topic writes to a
+                table, the function must not read that table either. After a crash, the function
+                may be called again for the same record.
             at_once: The concurrency limit for `ahead` in each worker.
             batch: If set, `ahead` receives a list of up to this many values of one partition and
                 returns a list with one result per value.
@@ -552,9 +555,9 @@ class App(faust.App):
             time_unit: The unit of numeric times. None infers the unit from the magnitude.
             time_zone: The time zone of times that do not specify one, such as `"Europe/Berlin"`.
             idle_after: The idle timeout in seconds. When a partition has received no record for
-                this long, its watermark advances with the wall clock. With None, the timeout is
-                twice the usual lag of the partition's event times behind the wall clock, but at
-                least the setting `idle_after_ms`.
+                this long, its watermark advances with the wall clock. With None, the timeout
+                depends on how far the partition's event times usually lag behind the wall clock.
+                The timeout is twice that lag or the setting `idle_after_ms`, whichever is longer.
             key_type: The type into which keys are decoded.
             value_type: The type into which values are decoded.
             key_serializer: The codec of the keys, such as `"json"`, `"raw"` or `"avro"`.
@@ -610,11 +613,11 @@ class App(faust.App):
         Args:
             name: The name under which the timers are stored. It must differ from the names of all
                 tables. If you change it, pending timers do not fire.
-            on_due: The function that is called with the key and the timer's value when a timer
-                fires. Like an agent, it may send records, update tables and set timers. Its effects
-                are committed together with the deletion of the timer.
-            grace: How long after its time a timer fires, in seconds or as a `timedelta`. The delay
-                lets out-of-order records cancel the timer.
+            on_due: The function to call when a timer fires. It receives the key and the timer's
+                value. Like an agent, it may send records, update tables and set timers. Its
+                effects are committed together with the deletion of the timer.
+            grace: An extra delay before each timer fires, in seconds or as a `timedelta`. The
+                delay lets out-of-order records cancel the timer.
             clock: `"event"` for event time, or `"wall"` for processing (wall-clock) time.
             sink: A sink, or a list of sinks, for the rows that `on_due` yields.
             key_type: The type of the keys.

@@ -191,8 +191,8 @@ class Consumer(FaustConsumer):
     async def on_task_error(self, exc: BaseException) -> None:
         """Do nothing when an agent fails.
 
-        Faust's consumer commits at this point. In onceflow, a commit pauses all agents, so one
-        failed agent would hold up the others.
+        Faust's consumer commits when an agent fails. onceflow does not, because its commits pause
+        all agents. Committing here would let one failed agent hold up the others.
         """
 
     async def on_stop(self) -> None:
@@ -328,9 +328,9 @@ class Consumer(FaustConsumer):
 
 @contextmanager
 def _exit_on_fatal_error(runtime: EngineRuntime) -> Generator[None]:
-    """If the ``with`` block raises an `OnceflowError`, stop the worker with its exit code.
+    """Stop the worker if the ``with`` block raises an `OnceflowError`, and re-raise the error.
 
-    The error is re-raised. Faust on its own would always exit with code 1.
+    The worker exits with the error's exit code. Faust on its own would always exit with 1.
     """
     try:
         yield

@@ -281,10 +281,10 @@ class _DeduplicationSteps:
         return value
 
     async def send_to_id(self, value: Any) -> Any:
-        """Send the current record to the first repartition topic, keyed by its deduplication id.
+        """Repartition the current record by its deduplication id, through the ``by_id`` topic.
 
-        Duplicates then meet in one partition. A header holds the record's original partition and
-        key, so that both can be restored after the check for duplicates.
+        Duplicates then meet in one partition. A header holds the record's original partition
+        and key, so that both can be restored after the check for duplicates.
         """
         event, topics = _get_current_record(), self._get_topics()
         id_json = await _encode_id(self.get_id, value)

@@ -274,7 +274,7 @@ class DirectJoinInput(JoinInputTopics):
     def reading(self) -> tuple[Callable[[Any], Any], Callable[[RecordRun], Any]]:
         """Raise `ConfigError`, because a join with ``at_once()`` can only be read in batches.
 
-        Other topics return the functions that decode their values one at a time.
+        On an ordinary topic, this method returns the functions that decode one value at a time.
         """
         raise ConfigError(
             f"The join {self.waiting.name} uses at_once(), so its results can only be read with "
@@ -286,8 +286,10 @@ class DirectJoinInput(JoinInputTopics):
         """Join consecutive records of one input with the other input, and return the pairs.
 
         The records belong to one polled batch. They start at ``event``, and end before the index
-        ``stop`` in that batch. Records from the join's result topic are already joined, so they
-        are only converted.
+        ``stop`` in that batch.
+
+        Besides the two inputs, the agent also reads the join's result topic. The records of that
+        topic are already joined, so they are only converted to a batch of pairs.
 
         Returns:
             The index after the last processed record, which may be less than ``stop``, and a

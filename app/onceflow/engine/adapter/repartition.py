@@ -1,7 +1,8 @@
 """Implements ``group_by``, which repartitions records by a new key through a topic.
 
-If only the key function needs to see the individual records, ``group_by`` forwards the
-polled records in bulk. `serde.key_codecs` explains how the new keys are written and read.
+Where possible, ``group_by`` forwards the polled records in bulk. It forwards them one by
+one if, for example, a stream processor must see each record first. `serde.key_codecs`
+explains how the new keys are written and read.
 """
 
 from __future__ import annotations
@@ -51,9 +52,9 @@ Unless the topic has an explicit serializer, Faust then accepts only str and byt
 """
 
 _TEXT_KEY_TYPES = (None, str, bytes)
-"""If a repartition topic's ``key_type`` is one of these, string keys need no extra header.
+"""The values of a repartition topic's ``key_type`` for which string keys need no header.
 
-``group_by`` otherwise may add a header that gives the key's type, so that the key can be decoded.
+``group_by`` adds a header with the key's type if the key cannot be decoded without it.
 """
 
 _RECORDS_PER_TURN = 512
@@ -307,12 +308,13 @@ class Repartitioner:
         return new_keys.encode_without_header, _EncodedKeyCache(new_keys.string_encoder)
 
     def _discard_key_result(self, key: Any) -> None:
-        """Discard a result of the user's key function that bulk forwarding cannot use.
+        """Discard ``key``, a result of the user's key function, when it cannot be used in bulk.
 
-        The key function will be called again when the record is forwarded on its own.
+        Records are normally forwarded in bulk. This record will be forwarded on its own instead,
+        and the key function will then be called again.
 
-        If ``key`` is awaitable, the key function is async. All further records are then forwarded
-        one by one.
+        If ``key`` is awaitable, the key function is async. In that case, all further records are
+        also forwarded one by one.
         """
         if isawaitable(key):
             self._is_one_by_one = True

@@ -45,8 +45,11 @@ A real id identifies a worker's current attempt to process its uncommitted recor
 class ReplyConsumer(FaustReplyConsumer):
     """Delivers the replies of agents to the callers that are waiting in ``ask``.
 
-    Unlike Faust's class, it starts without a 3 s pause and forgets answered requests. It also
-    passes a send error to the waiting caller.
+    This class differs from Faust's class in these ways:
+
+    - It starts without a 3 s pause.
+    - It forgets a request once the reply has arrived.
+    - If a request cannot be sent, the waiting caller receives the error.
     """
 
     def __init__(self, app: AppT, **options: Any) -> None:
@@ -148,7 +151,7 @@ class ReplyReader:
     def subscribe(self, topic: Topic) -> None:
         """Start reading a reply topic, and deliver its records to the stream on ``topic``.
 
-        If no stream iterates over this `Topic` object, it is not subscribed.
+        ``topic`` is ignored if no stream iterates over it.
         """
         for name in topic.topics:
             readers = self.topics.setdefault(name, [])

@@ -34,7 +34,7 @@ def has_record_hooks(sensor: Any) -> bool:
 
 
 class GuardedSensor:
-    """A wrapper around a Faust sensor that logs exceptions from its hooks instead of raising.
+    """Wraps a Faust sensor, so that exceptions in its hooks are logged and not propagated.
 
     A hook that fails returns None.
     """
@@ -100,9 +100,9 @@ class SensorHooks:
         return cls(plain, get_runtime(app).tracing.traces, stream) if found else None
 
     def on_records_in(self, events: Sequence[RecordEvent]) -> None:
-        """Notify the sensors that the agent receives ``events``, and begin a tracing span.
+        """Report to the sensors that the agent is receiving ``events``; begin a tracing span.
 
-        If the events of the previous call were not yet reported as finished, that is done first.
+        Any events that remain from the previous call are first reported as finished.
         """
         self.on_records_out()
         self._begun = [

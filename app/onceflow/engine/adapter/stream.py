@@ -136,15 +136,17 @@ class Stream(faust.Stream[V_co]):
         ```
 
     Internal:
-        subscriptions: channels read by ``group_by`` and ``through`` of this chain, by topic; the
-            agent keeps them when its actors restart.
-        reader: the agent or task that iterates this stream or one derived from it.
-        is_replaced: whether a new stream has taken over the subscription, which must therefore
-            outlive this one.
-        is_paired: whether its values come with the results of their agent's async calls.
-        pinned_processors: how many of its first processors must run before records are forwarded.
-            Faust moves all others to the derived stream.
-        named_after: the stream whose topic names the repartition topics, if it is not this one.
+        subscriptions: maps each ``group_by`` or ``through`` topic to the channel that reads it.
+            The agent keeps these channels when it restarts, and so keeps its read positions.
+        reader: the agent or task that iterates over this stream or over a derived stream.
+        is_replaced: whether a new stream has taken over this stream's subscription. If so, the
+            subscription must stay open when this stream stops.
+        is_paired: whether each value is paired with the result of an async call (``ahead=``).
+        pinned_processors: the number of leading processors that stay on this stream, so that
+            they run before a record is repartitioned. Faust moves the other processors to the
+            derived stream.
+        named_after: the names of repartition topics are normally derived from this stream's
+            topic. If ``named_after`` is set, they are derived from that stream's topic instead.
     """
 
     is_replaced = False
@@ -403,10 +405,11 @@ class Stream(faust.Stream[V_co]):
         A slice is a range of consecutive records from one polled batch of one partition.
 
         Args:
-            process: A function that is called as ``process(event, stop)``. ``event`` is the slice's
-                first record, and ``stop`` is the batch index after its last record. The function
-                returns (index after the last record that it processed, result to yield). It must
-                not wait for anything, because the records count as unread until it returns.
+            process: A function that is called as ``process(event, stop)``. ``event`` is the
+                slice's first record. ``stop`` is the slice's exclusive end, as an index into
+                the batch. The function returns ``(end, result)``, where ``end`` is the index
+                after the last processed record. The records are marked as read only after
+                the function returns, so it must not wait for anything.
         """
         channel = cast("Topic", self.channel)
         event: RecordEvent | None = None
@@ -446,9 +449,10 @@ class Stream(faust.Stream[V_co]):
             await self._stop_reading(channel, started_here=started_here)
 
     def _set_failure_offset_range(self, event: RecordEvent, stop: int) -> None:
-        """Note which records the agent is working on, so that a failure is attributed to them.
+        """Remember the records that the agent is working on, so that a failure is blamed on them.
 
-        The records start at ``event``, and end before the index ``stop`` of the same batch.
+        These are the records of ``event.batch`` from ``event.index`` up to, but not including,
+        ``stop``.
         """
         batch, start = event.batch, event.index
         offsets = batch.run.offsets
@@ -751,16 +755,17 @@ class Stream(faust.Stream[V_co]):
     ) -> Stream[V_co]:
         """Return a stream that drops each record whose id has already occurred.
 
-        The first record with an id is passed on. Further records with that id are dropped, unless
-        their timestamp is at least `within` after the first record's. So a duplicate with an
-        earlier timestamp is dropped too. Dropped records do not extend the interval.
+        The first record with an id is passed on. Its timestamp starts an interval of length
+        `within`. Further records with that id are dropped if their timestamp is before the end of
+        the interval. This includes timestamps that are earlier than the first record's. Dropped
+        records do not extend the interval.
 
         Call this method once per agent, in the agent's function, and before any `group_by`.
 
         Args:
             key: The id: a field of the topic's model, a field's name, or a function that takes a
                 value. The function may be `async`. With None, the record key is the id.
-            within: How long after a record its id counts as a duplicate, in event time.
+            within: The length of the interval in which duplicates are dropped, in event time.
             grace: How far a record may lag behind stream time. None means `within`. A record that
                 lags further is late, unless it is recognized as a duplicate.
             scope: Where to look for duplicates of the id that `key` selects. `"topic"` looks in
@@ -768,8 +773,8 @@ class Stream(faust.Stream[V_co]):
                 their keys and partitions, but not their order. `"key"` compares only records with
                 the same record key, and keeps the order.
             late: The topic for late records. With None, they are counted and passed on.
-            name: The name from which the names of the state and the internal topics are derived.
-                None uses the agent's name.
+            name: The base name of the state and of the internal topics. None uses the agent's
+                name.
 
         Example:
             ```python
@@ -788,11 +793,11 @@ class Stream(faust.Stream[V_co]):
         return deduplicate_stream(self, DeduplicateOptions(key, within, grace, scope, late, name))
 
     def pin_processors(self) -> None:
-        """Keep the processors that were added so far on this stream.
+        """Pin the stream's current processors, so that they stay on this stream.
 
-        ``group_by`` and ``through`` derive a new stream, and Faust moves the existing processors
-        to it. They would then run after the record is forwarded. A pinned processor runs before
-        the record is forwarded, as `deduplicate` requires.
+        ``group_by`` and ``through`` forward each record to a new stream. Faust normally moves
+        the existing processors to the new stream, where they run after the forwarding. A pinned
+        processor runs before the forwarding, as `deduplicate` requires.
         """
         self.pinned_processors = len(self._processors)
 

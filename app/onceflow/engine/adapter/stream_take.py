@@ -35,12 +35,13 @@ if TYPE_CHECKING:
 class TakeBuffer:
     """Collects the records for one stream's ``take()``, in one list per partition.
 
-    Each list is also registered with the subscription's cursor, in ``self.cursor.collected``.
-    An abort or the loss of the partition removes the list only from the cursor.
+    The subscription's cursor, which tracks the read position, refers to the same lists in
+    ``self.cursor.collected``. After an abort or the loss of a partition, the cursor drops the
+    affected lists. This buffer still holds those lists, but they are now stale.
 
     Fields:
-        held: Maps each partition to its list of collected records. A list that is no longer
-            registered with the cursor is stale, and must not be delivered.
+        held: Maps each partition to its list of collected records. A stale list must not be
+            delivered.
     """
 
     stream: faust.Stream

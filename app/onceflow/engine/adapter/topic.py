@@ -149,18 +149,23 @@ class Topic(SubscribedTopic[K, V]):
     ) -> Awaitable[RecordMetadata]:
         """Send a record to the topic.
 
-        In an agent, the record joins the transaction of the input record, and the call does not
-        wait for the broker. In a task, a web view or an `@app.timer` function, the record is sent
-        with the next commit and is not sent again after a crash; there the call waits while too
-        many sends are pending. Without a running worker, the record is sent immediately and without
-        a transaction. The method can be called from any thread or event loop.
+        When the record is written depends on where you call this method.
+
+        - In an agent, the record joins the transaction of the input record. The call does not
+          wait for the broker.
+        - In a task, a web view or an `@app.timer` function, the record is sent with the next
+          commit. It is not sent again after a crash. If too many sends are pending, the call
+          waits.
+        - Without a running worker, the record is sent immediately and without a transaction.
+
+        You can call this method from any thread or event loop.
 
         Args:
             key: The record key, which selects the partition.
             value: The record value. None sends a tombstone.
             partition: A partition number that overrides the choice by key.
             timestamp: The record timestamp, in seconds since the Unix epoch. The default is the
-                current time. If the application itself reads the topic into windows, the default is
+                current time. If the topic feeds the application's own windows, the default is
                 the event time of the input record. Kafka counts retention from the timestamp.
             headers: Record headers, as a dict or a list of `(name, bytes)` pairs.
             schema: A `faust.Schema` that replaces the topic's schema for this record.
@@ -178,7 +183,8 @@ class Topic(SubscribedTopic[K, V]):
         Raises:
             SerializationError: The key or value cannot be encoded, or the record is too large. In
                 an agent, this counts as a failure of the input record.
-            OutsideRecord: A task that an agent started sends after the input record was finished.
+            OutsideRecord: An agent started a task, and the task calls this method after the
+                agent has finished the input record.
         """
         del force
         sender = self._sender or self.sender
@@ -404,11 +410,13 @@ class Topic(SubscribedTopic[K, V]):
             raise TransactionAborted(str(error)) from error
 
     def _get_calling_app_sender(self, error: Exception) -> OutputRecordSender:
-        """Return the record sender to use when an agent of another app sends to this topic.
+        """Return the calling agent's record sender, if that agent belongs to another app.
 
-        Such a send must join the transaction of the agent's own app, so it first fails with
-        ``error`` in this topic's app. If the caller is not an agent of another app, re-raise
-        ``error``.
+        An agent may send to a topic that another app has declared. The topic first tries the
+        sender of its own app, which fails with ``error``. The record must instead join the
+        agent's transaction, so the topic tries again with the sender that this method returns.
+
+        If the caller is not an agent of another app, re-raise ``error``.
         """
         record = current_record()
         if record is None or record.app is self.app:

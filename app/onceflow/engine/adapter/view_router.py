@@ -38,8 +38,9 @@ _ROUTED_HEADER = "Onceflow-Routed"
 _KEYS_COMPARED = 16
 """How many keys per partition the router samples to check a table's partitioning.
 
-The sample is used if other workers cannot be queried. The router then hashes a key's JSON only if
-that hash gives the right partition for every sampled key.
+If the router cannot query other workers, it has to compute a key's partition by hashing
+the key's JSON. It trusts the result only if the same hash gives the right partition for
+every sampled key.
 """
 
 

@@ -29,7 +29,7 @@ class Web(aiohttp.Web):
     """
 
     async def start_server(self) -> None:
-        """Start listening, trying the following ports if the default port is taken.
+        """Start listening. If the default port is taken, try the next higher port numbers.
 
         If the server cannot listen, stop the worker with exit code 2.
         """

@@ -365,16 +365,20 @@ def _warn_engine_not_enabled(app_id: str, scheme: str, until: WorkerExitConditio
 def resolve_repartition_topic_names(
     app: Any, broker: str | None = None, command: Sequence[str] = ()
 ) -> None:
-    """Restart this process if Kafka has the app's repartition topics under other names.
+    """Restart this process if it uses the wrong names for the app's repartition topics.
 
-    The topics have one of two naming schemes, depending on whether the application was first
-    started with ``after=`` (as a blue/green upgrade). The scheme is chosen when the app is
-    imported. So switching to the names of the existing topics requires a new process.
+    There are two naming schemes, and the existing topics in Kafka show which one is right.
+    The right scheme depends on whether the application was first started with ``after=`` (as
+    a blue/green upgrade).
+
+    A process chooses its scheme when it imports the app, before it has contacted Kafka. Only
+    a new process can correct a wrong choice.
 
     Args:
         app: The app.
         broker: The Kafka broker to ask. None uses the app's broker.
-        command: The command line for the restart. If it is empty, the current command line is used.
+        command: The command line for the restart. If it is empty, the current command line is
+            used.
     """
     if app.conf.broker[0].scheme != SCHEME:
         return

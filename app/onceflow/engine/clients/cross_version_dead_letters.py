@@ -1,22 +1,24 @@
 """Tracks an application's earlier versions, and the records that they dead-lettered.
 
-A dead-letter record can be replayed after a blue/green upgrade has replaced the version that failed
-on it. During an upgrade, the *active* version emits output. The *standby* version processes the
-same input in *shadow mode*, in which its output is discarded. Three rules ensure that each input
-record counts exactly once across all versions:
+One version may dead-letter a record, and an operator may replay the record after a
+blue/green upgrade has replaced that version.
 
-- If the active version dead-lettered a record, the record had no effect. The standby skips the
-  original record too. The replayed copy is ordinary input for every version.
-- If only the standby dead-lettered a record, the active version has already emitted the record's
-  output. The replayed copy is then a *repair*: only that standby processes it, and only in shadow
-  mode.
-- If a reset has made the application read the original record again, the dead-letter record is
-  *obsolete*.
+During an upgrade, the *active* version emits output. The *standby* version processes the
+same input in *shadow mode*, in which its output is discarded. Three rules ensure that each
+input record counts exactly once across all versions:
 
-These facts are stored as metadata records in each version's offset backup topic. Before a standby
-becomes active, it lists the earlier versions in its own backup topic. So an active worker needs to
-read only that topic. When `upgrade finish` deletes a version, it moves that version's metadata
-records to the active version.
+- If the active version dead-lettered a record, the record had no effect. The standby skips
+  the original record too. The replayed copy is ordinary input for every version.
+- If only the standby dead-lettered a record, the active version has already emitted the
+  record's output. The replayed copy is then a *repair*: only that standby processes it, and
+  only in shadow mode.
+- If ``onceflow reset`` has made the application read the original record again, the
+  dead-letter record is *obsolete*.
+
+Each version stores the data for these rules as metadata records in its offset backup topic.
+Before a standby becomes active, it lists the earlier versions in its own backup topic. So an
+active worker needs to read only that topic. When `upgrade finish` deletes a version, the
+metadata records of the deleted version move to the active version.
 """
 
 from __future__ import annotations
@@ -103,9 +105,9 @@ class VersionLineage:
         """Store this application version's id and agent names, and compute its ``repair_id``.
 
         A record that is replayed from the dead-letter queue can be addressed to ``repair_id``, so
-        that only this version processes it. The id changes whenever this version is reset. The
-        number of resets comes from ``metadata``, the contents of this version's offset backup
-        topic.
+        that only this version processes it. ``repair_id`` includes the number of times that this
+        version has been reset, so each reset gives a new id. That number is read from
+        ``metadata``, the contents of this version's offset backup topic.
         """
         self._app_id, self._agents = app_id, frozenset(agents)
         self.repair_id = get_shadow_replay_id(app_id, metadata)
@@ -120,7 +122,10 @@ class VersionLineage:
         self.former |= {name: each for name, each in versions.items() if name != self._app_id}
 
     def build_records(self) -> Iterator[MetadataRecord]:
-        """Yield the metadata records that persist ``former``, one per application version."""
+        """Yield one metadata record for each application version in ``self.former``.
+
+        The record stores how that version's agent names map to the names in this version.
+        """
         return (build_former_version_record(*each) for each in self.former.items())
 
     def find_successor_agents(self, version: str | None, agents: Collection[str]) -> frozenset[str]:
@@ -158,10 +163,11 @@ def find_former_versions(metadata: MetadataRecords) -> dict[str, AgentNames]:
 
 
 def get_shadow_replay_id(app_id: str, metadata: MetadataRecords) -> str:
-    """Return the id that addresses a replayed dead letter to a version in shadow mode.
+    """Return the id that marks a replayed dead letter as meant only for the standby.
 
-    In a blue/green upgrade, both versions read the topic to which the record is replayed. The
-    id marks the record as meant only for the standby, ``app_id``.
+    In a blue/green upgrade, the standby version (``app_id``) runs in shadow mode next to the
+    active version. Both versions read the topic to which a dead letter is replayed, so the
+    record must name its recipient.
 
     The id includes the number of times that the standby has been reset. After a reset, the
     standby therefore ignores the records that were replayed before.
@@ -170,11 +176,11 @@ def get_shadow_replay_id(app_id: str, metadata: MetadataRecords) -> str:
 
 
 def build_standby_reset_record(metadata: MetadataRecords) -> MetadataRecord:
-    """Return the metadata record that counts one more reset of a blue/green standby.
+    """Return the metadata record that increments a blue/green standby's reset count.
 
-    The reset count is part of the id that addresses replayed dead-letter records to the
-    standby (`get_shadow_replay_id`). A new count gives a new id, so the standby ignores the
-    records that were addressed to it before the reset.
+    A dead letter that is replayed for the standby carries an id, which includes this count
+    (see `get_shadow_replay_id`). A new count gives a new id, so the standby ignores the
+    records that were replayed before the reset.
     """
     return build_json_record(_RESETS, _get_reset_count(metadata) + 1)
 
@@ -217,10 +223,10 @@ def build_dead_letter_records(
 
 
 def iter_retired_dead_letters(metadata: MetadataRecords) -> Iterator[DeadLetterLocation]:
-    """Yield the locations of the records that deleted application versions dead-lettered.
+    """Yield the locations of the dead-lettered records of old, deleted app versions.
 
-    `upgrade finish` saves these locations in ``metadata`` when it deletes an old version
-    together with its dead-letter queue.
+    `upgrade finish` deletes an old version together with its dead-letter queue. The command
+    saves the locations in ``metadata``, so that they are not lost.
     """
     for key in metadata:
         if key.topic.startswith(_FAILURES):
@@ -244,14 +250,13 @@ def select_records_kept_after_retirement(
 def build_obsolete_dead_letter_records(
     failures: Iterable[DeadLetterLocation], obsolete: Collection[DeadLetterLocation]
 ) -> Iterator[MetadataRecord]:
-    """Yield metadata records that mark the dead-letter records in ``obsolete`` as obsolete.
+    """Yield metadata records that declare the given dead letters ``obsolete``.
 
-    A reset can make the application read a failed input record again. The dead-letter record
-    of the earlier failure is then obsolete.
+    After ``onceflow reset``, the application may read a failed input record again. The dead
+    letter from the earlier failure is then obsolete.
 
-    Each metadata record covers a range of consecutive obsolete records in the dead-letter
-    queue. To find these ranges, ``failures`` must list all dead-letter records in queue order,
-    whether obsolete or not.
+    Each metadata record covers a range of consecutive obsolete dead letters. To find these
+    ranges, the function needs ``failures``: all dead letters in queue order, obsolete or not.
     """
     ranges = groupby(failures, lambda f: (f.version, f.queue_id, f.place[0], f in obsolete))
     for (version, queue_id, number, is_obsolete), members in ranges:

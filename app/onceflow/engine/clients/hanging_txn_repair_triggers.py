@@ -37,10 +37,11 @@ T = TypeVar("T")
 log = EventLogger(__name__)
 
 _BUDGET: Final = HangingTxnRepairLimits(time_s=20.0, log_bytes=32 << 20)
-"""The time and the log bytes that one repair of hanging transactions may use.
+"""The limits for one repair of hanging transactions.
 
-The limits are small, because agents are paused during the repair. The transaction's outcome is
-usually near the end of the log anyway.
+They bound the duration of the repair, and how much of ``__transaction_state`` is read per
+transactional id. The limits are small, because agents are paused during the repair. A
+transaction's outcome is usually near the end of that log anyway.
 """
 
 _ATTEMPTS: Final = 5
@@ -70,14 +71,14 @@ class HangingTxnRepairer:
         self._due_s: dict[Partition | frozenset[Partition], float] = {}
 
     async def repair_own_transactions(self, transactional_ids: Iterable[str]) -> None:
-        """End the hanging transactions of this worker's transactional ids, before their reuse.
+        """End any hanging transactions before this worker reuses its transactional ids.
 
-        A transaction hangs if Kafka has committed or aborted it, but has left it open in a
-        partition. The producer's next commit or abort would then also apply to the records of
-        that old transaction.
+        A transaction hangs if the transaction coordinator has committed or aborted it, but a
+        partition still treats it as open. The producer's next commit or abort would then also
+        apply to the records of that old transaction.
 
-        If a transaction is known to hang and this worker cannot end it, the call waits until the
-        transaction has been repaired, for example by an operator.
+        This worker may be unable to end a transaction that is known to hang. The call then waits
+        until the transaction has been repaired, for example by an operator.
         """
         ids = re.compile("|".join(map(re.escape, transactional_ids)))
         for attempt in count(1):

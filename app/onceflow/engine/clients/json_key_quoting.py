@@ -84,9 +84,10 @@ class KeyQuotingResolver:
         self._has_metadata = False
         self._resolving: dict[tuple[str, asyncio.AbstractEventLoop], asyncio.Task[None]] = {}
         self._conflicting_worker: str | None = None
-        """The name of a worker that wrote quoted keys, although the app writes unquoted keys.
+        """The name of a worker that wrote keys in the wrong format; None if none was found.
 
-        The value is None if no such worker was found.
+        The app writes typed keys, such as UUIDs, without JSON quotes. That worker ran a
+        release that adds the quotes.
         """
 
     @property

@@ -118,15 +118,16 @@ class KafkaClients(AdminClientProvider):
 
     Fields:
         transaction: The producer of the current transaction. See `alternate_producer`.
-        transaction_thread: The thread that runs the producer's blocking transaction calls. It is
-            replaced if it gets stuck.
-        recover_offsets: A function that restores committed offsets that Kafka has deleted. It must
-            be set before any offset is read.
-        choose_witness: A function that returns the partition for a test commit. An offset read with
-            consistency ``PROVEN`` uses the test commit to prove that its result is current (see
-            `kafka.committed_offsets`). The function must be set before the first such read.
-        retry_until_s: The monotonic time until which startup requests are retried. Once the worker
-            has started, the value is infinite.
+        transaction_thread: The thread that runs the producer's blocking transaction calls.
+            It is replaced if it gets stuck.
+        recover_offsets: A function that restores committed offsets after Kafka has deleted
+            them. It must be set before any offset is read.
+        choose_witness: A function that is needed for reading offsets at the consistency
+            level ``PROVEN``. Such a read commits a test offset to prove that the result is
+            current; see `kafka.committed_offsets`. The function chooses the partition for
+            the test offset. It must be set before the first ``PROVEN`` read.
+        retry_until_s: The monotonic time until which startup requests are retried. Once the
+            worker has started, the value is infinite.
         batch_bytes: The largest producer batch size that all output topics accept.
     """
 
@@ -296,7 +297,8 @@ class KafkaClients(AdminClientProvider):
     async def _destroy_producer(self, producer: TransactionalProducer) -> None:
         """Destroy a producer, on the thread that runs the producer's blocking calls.
 
-        If that thread is stuck in a call, before or afterwards, a new thread replaces it.
+        If that thread is stuck in an earlier call, it is replaced first. It is also replaced if it
+        gets stuck while destroying the producer.
         """
         self._batch_bytes_of.pop(producer, None)
         self._replace_stuck_thread()

@@ -5,16 +5,18 @@ transaction that commits the offset, so the two always agree.
 `decisions.commit.offset_metadata_codec` says when a position is written and what it proves. If
 the topic cannot be created or written, the worker logs a warning and runs without the backup.
 
-Positions are read in two situations:
+A worker reads positions in two situations:
 
 - A committed offset is missing. This happens at the application's first start, for a new
   partition, or after Kafka deleted offsets.
-- A worker takes over a partition that has a watermark, feeds a materialized table, or was
-  last committed by another program.
+- The worker takes over a partition, and needs more than the committed offset. This applies
+  to partitions with a watermark, to the inputs of materialized tables, and to partitions
+  whose last commit came from another program.
 
-A position also stores how far the partition's event time lags behind the wall clock, because
-the committed offset's metadata has no room for that value. Without it, a worker that starts
-after an hour of downtime would mistake a live topic for historical data.
+A position also stores how far the partition's event time usually lags behind the wall
+clock. The committed offset's metadata has no room for this value. Without the value, a
+worker would count an hour of downtime as an hour of lag, and would mistake a live topic
+for historical data.
 
 The topic also holds *metadata records*, which store:
 
@@ -68,17 +70,19 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 IDLE_CHECK_S = 30.0
-"""The interval, in seconds, at which a worker backs up the offsets of idle partitions.
+"""The interval, in seconds, between a worker's periodic offset backups.
 
-At the same time, it writes one backup record for each partition that is not idle. After two
-intervals without input, all of the worker's offsets are backed up.
+A partition counts as idle if its offset has not changed since its last backup. It then gets
+one more backup, which is marked as final, and no others until its offset changes. So after
+two intervals without input, all of the worker's offsets have a final backup.
 """
 
 OFFSETS_RENEWED_S = 3_600.0
 """A worker commits all its offsets again if it has not committed for this many seconds.
 
-This keeps the offsets from expiring. Under Kafka's ``consumer`` group protocol, an offset's age
-counts from its last commit. Kafka deletes old offsets when their worker leaves the group.
+This keeps the offsets from expiring. Under Kafka's ``consumer`` group protocol, an
+offset's age counts from its last commit. Without renewal, the offsets of a long-idle
+worker could exceed their retention, and be deleted once the worker leaves the group.
 """
 
 _OPEN_TXN_WAIT_S = 1.0
@@ -170,9 +174,12 @@ space, so it cannot be confused with a topic name.
 _REVISION = 1
 """The format version of the metadata record in which a worker publishes its addresses.
 
-The number is stored in the ``offset`` field of that record. 1 means that the worker follows the
-stored rule for quoting keys (`KeyFormatRecord`). Older onceflow releases write 0. One of them,
-c43723ae, can be recognized because it also lists the worker's tables.
+The version is stored in the record's ``offset`` field. It shows whether the worker puts
+JSON quotes around typed keys, such as UUIDs:
+
+- 1: The worker follows the application's stored choice (`KeyFormatRecord`).
+- 0, and the record lists tables: The worker runs release c43723ae, which writes quotes.
+- 0 otherwise: The worker runs another older release, which writes no quotes.
 """
 
 
@@ -211,9 +218,9 @@ def encode_worker_record(endpoint: WorkerEndpoint) -> BackupRecord:
 class LastPartitionOwner(NamedTuple):
     """The worker that most recently took ownership of any of the application's partitions.
 
-    ``writes_quotes`` is true if that worker ran the onceflow release that puts JSON quotes
-    around typed keys, such as UUIDs. `json_key_quoting` uses this flag to find the format of
-    the application's existing keys.
+    Only one onceflow release, c43723ae, writes keys such as UUIDs with JSON quotes around
+    them. ``writes_quotes`` is true if the worker ran that release. `json_key_quoting` uses
+    this flag to find the format of the application's existing keys.
     """
 
     name: str
@@ -312,10 +319,11 @@ def find_known_topics(
 
 
 def encode_topic_tombstone(name: str) -> tuple[bytes, None]:
-    """Return the offset backup tombstone that deletes a topic's saved id and partition count.
+    """Return the tombstone that deletes a topic's saved id and partition count.
 
-    A reset writes this tombstone, so that the next worker accepts the topic as it now is.
-    That worker saves the current id and count when it takes over partitions.
+    These values are saved in the offset backup topic, so that workers can detect a topic that
+    was recreated or gained partitions. A reset writes this tombstone to make the next worker
+    accept such a topic. That worker saves the current values when it takes over partitions.
     """
     return encode_topic_record(name, RecordedTopicIdentity("", 0)).key, None
 
@@ -530,11 +538,12 @@ class OffsetBackup:
     ) -> Iterator[BackupRecord]:
         """Yield the metadata records that the current transaction writes to the backup topic.
 
+        When a worker takes over partitions, it claims them in a transaction. Such a claim
+        publishes the worker's addresses, and any changes to the key format and the topic ids.
+
         Args:
             scattered: The names of the tables that are not partitioned by their keys.
-            endpoint: The worker's addresses, if the transaction claims new partitions; otherwise
-                None. A transaction that claims partitions publishes these addresses. It also
-                publishes any changes to the application's key format and to the topic ids.
+            endpoint: The worker's addresses. Pass None unless the transaction is a claim.
         """
         if not self.is_enabled:
             return
@@ -559,11 +568,12 @@ class OffsetBackup:
     ) -> dict[Partition, CommittedOffset]:
         """Return the backed-up offsets of partitions whose committed offsets Kafka has deleted.
 
-        ``missing`` holds the partitions that have no committed offset. Those without a backup,
-        such as partitions that no worker has ever owned, are left out of the result.
+        ``missing`` holds the partitions that have no committed offset. A partition without a
+        backup is left out of the result. An example is a partition that no worker has ever owned.
 
-        A backup may be outdated, for example if the last worker was killed. The result for that
-        partition then has a commit marker, but ``offset=None``. See
+        A partition's backup may be outdated, for example if the last worker was killed. The
+        partition is then returned with ``offset=None``, and only its commit marker is recovered.
+        The commit marker is the metadata that is stored with an offset; see
         `decisions.commit.offset_metadata_codec`.
 
         Raises:

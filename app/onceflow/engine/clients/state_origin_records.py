@@ -95,12 +95,12 @@ def find_corrections(metadata: MetadataRecords, table: str) -> list[StateCorrect
 def iter_inherited_corrections(
     active: MetadataRecords, plan: StandbyPlan
 ) -> Iterator[MetadataRecord]:
-    """Yield the records of manual table edits that the standby inherits at a cutover.
+    """Yield metadata records that pass manual table edits on to the standby at a cutover.
 
     In a blue/green upgrade, the standby version copies some tables from the active version.
-    The active version's metadata records, ``active``, list the manual edits to its tables.
-    For each edit to a copied table, yield a metadata record with the standby's name for that
-    table.
+    These tables may have been edited manually. ``active`` holds the active version's
+    metadata records, in which the edits are listed. This function yields one new record for
+    each edit to a copied table. The new record uses the standby's name for the table.
     """
     for name, table in plan.carried.items():
         for correction in find_corrections(active, table.source):

@@ -84,10 +84,11 @@ A topic that is created without these configs behaves differently:
 _CLOCK_SKEW_MS = 60_000
 
 _TIME_TO_READ_MS = 3_600_000
-"""The time that consumers are assumed to need to read a record after it is sent.
+"""How long a sent record must stay in its topic, so that consumers can read it.
 
-If the topic's retention would delete a record sooner, the record counts as lost. The time is capped
-at a tenth of the topic's retention.
+Kafka counts retention from a record's timestamp, so it may delete an old record soon
+after the send. A record is safe to send only if it has this much retention left. If a
+tenth of the topic's retention is shorter, that tenth is enough.
 """
 
 
@@ -195,10 +196,10 @@ class TopicCreator:
         replication_factor: A function that takes a topic's declared replication factor, and
             returns the factor with which to create the topic.
         existing: The topics that are known to exist. Every send checks this set.
-        creation_errors: Maps each topic that could not be created to the error. A send does
-            not wait for its topic to be created, so it may leave the transaction unable to
-            commit. The next send to the topic therefore raises the error, once.
-        invalid_names: Maps each declared topic whose name Kafka rejects to the error.
+        creation_errors: The errors from creating topics in the background, by topic name. The
+            send that starts a creation does not wait for it, and so never sees the error. The
+            next send to the topic raises the error instead, and removes it from this dict.
+        invalid_names: The errors for declared topics with an invalid name, by topic name.
         compacted: The compacted topics, which reject records without a key.
         ahead_max_ms: Maps each topic to how far a record's timestamp may be ahead of the wall
             clock.
@@ -569,7 +570,7 @@ class TopicCreator:
             log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
 
     def cache_topic_limits(self, configs: Mapping[str, Mapping[str, str]]) -> None:
-        """Cache the limits that topic configs place on a record's size, timestamp and key."""
+        """Cache each topic's limits on record sizes, timestamps and keys, from its config."""
         # Brokers other than Apache Kafka may omit any of these configs.
         for name, config in configs.items():
             self.compacted.discard(name)

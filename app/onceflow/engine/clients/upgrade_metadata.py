@@ -37,8 +37,9 @@ _COPY: Final = "copy "
 def build_json_record(key: Partition, content: object) -> MetadataRecord:
     """Return a metadata record that stores ``content`` as JSON in the offset backup topic.
 
-    The records of that topic are keyed by partition, so ``key`` is a made-up partition. Its
-    topic name must contain a space, which rules out a collision with a real topic.
+    Every record in that topic needs a partition as its key. A metadata record belongs to no
+    partition, so ``key`` is a made-up one. The topic name in ``key`` must contain a space, so
+    that it cannot be the name of a real topic.
     """
     text = msgspec.json.encode(content, order="deterministic").decode()
     return key, OffsetBackupRecord("", 0, text, is_last=False)
@@ -85,8 +86,9 @@ def build_standby_plan_record(plan: StandbyPlan) -> MetadataRecord:
 def find_standby_plan(metadata: MetadataRecords) -> StandbyPlan | None:
     """Return the plan for building the standby version's state in a blue/green upgrade.
 
-    Return None if there is no plan, or if the plan is outdated. A plan is outdated if, since
-    its publication, a cutover has made this version inactive.
+    ``metadata`` holds the standby's metadata records. Return None if they contain no plan, or
+    if the plan is outdated. A plan becomes outdated when a later cutover makes the plan's
+    version inactive.
     """
     plan = read_json_record(metadata, _PLAN, StandbyPlan)
     return plan if plan is not None and plan.period == find_deactivation(metadata).period else None
@@ -117,11 +119,11 @@ def find_copy_position(
 
 
 def iter_standby_metadata_keys(metadata: MetadataRecords) -> Iterator[Partition]:
-    """Yield the keys of the metadata records that a version keeps for its role as standby.
+    """Yield the keys of the metadata records that belong to a version's standby role.
 
-    The standby is the inactive version in a blue/green upgrade. The records hold the standby's
-    plan, its last deactivation, and its progress in copying tables. A reset of the application must
-    delete these records.
+    The standby is the inactive version in a blue/green upgrade. A standby stores its plan for
+    building state, the cutover that last made it inactive, and its progress in copying
+    tables. A reset of the application must delete these records.
     """
     for key in metadata:
         if key in {_PLAN, _DEACTIVATION} or key.topic.startswith(_COPY):

@@ -185,56 +185,65 @@ def merge_closed_windows(
 class UpgradeState:
     """This worker's view of its application version's role in a blue/green upgrade.
 
-    A version that is not active is the *standby*. It runs in shadow mode, in which its external
-    output is dropped.
+    A version that is not active is the *standby*. It runs in shadow mode, in which its
+    external output is dropped.
+
+    During a cutover, the active version first *drains*: it stops reading input and finishes
+    its remaining work. The standby then passes through the role READY, and becomes active.
+    Each worker writes *progress reports*, which say whether its work for a role is done.
 
     Fields:
         latest_role: The role that was most recently read from Kafka.
         role: The role that applies to the current transaction.
         is_role_verified: Whether the role was read again after this worker took over its
-            partitions. A command may have changed the role just before the takeover, and relies on
-            workers following the change.
-        is_delivered: Whether the sinks have received all rows of committed transactions. The value
-            is known only while the version is draining.
-        version_info: This version's description. If the version has a predecessor, the names of its
-            internal topics contain its application id.
-        must_return_input: Whether the agents must drop their queued input, so that the other
-            version processes it. The queue may be long, and no version would be active while the
-            agents worked through it.
-        reported: The role number and the ``is_done`` flag of this worker's last progress report.
-        ready_limits: The offsets up to which internal topics are read in the role READY. They are
-            the end offsets from just before the role was last seen to be READY. Later records may
-            come from a worker that is already active, so their output must not be dropped.
+            partitions. The second read is needed because a CLI command may have changed the
+            role just before the takeover.
+        is_delivered: Whether the sinks have received all rows of committed transactions. The
+            value is known only while the version is draining.
+        version_info: This version's description. If the version has a predecessor, internal
+            topic names contain this version's application id.
+        must_return_input: Whether the agents must drop their queued input, because draining
+            has begun. The other version will process those records, so the cutover does not
+            have to wait for a long queue.
+        reported: The `UpgradeRole.number` and the ``is_done`` flag of this worker's last
+            progress report.
+        ready_limits: The offsets up to which this worker may read internal topics in the role
+            READY. Other workers of this version may already be active. Their records must
+            wait until this worker is active too, or the resulting output would be dropped. So
+            the worker fetches the end offsets, confirms that the role is still READY, and
+            uses those offsets as the limits.
         limits: Maps each partition to the offset up to which agents may read in shadow mode.
-            Partitions that the other version does not read have no limit.
-        closed: Maps each table to how far the other version has closed its windows. None until the
-            other version reports this.
-        names: Maps the other version's names of renamed tables and agents to their names in this
-            version.
-        intermediate_topics: The topics that this version both writes and reads, and that the other
-            version does not read. This version must read them to the end before it becomes
-            inactive.
+            A partition has a limit only if the other version reads it.
+        closed: Maps each table to how far the other version has closed its windows. None
+            until the other version reports this.
+        names: Maps the name of each renamed table or agent in the other version to its name
+            in this version.
+        intermediate_topics: The topics that this version both writes and reads, and that the
+            other version does not read. This version must read them to the end before it
+            becomes inactive.
         private_topics: The intermediate topics that the other version does not write to. This
             version must write to them even in shadow mode.
         ancestors: The application ids of this version's predecessors, as in the `Manifest`.
-        allows_calls: Whether external calls are permitted in shadow mode despite this version's own
-            setting. The new version or the rollback command can give this permission.
-        manifest: The description of this version's tables and topics. It is published when the
-            worker next takes ownership of partitions.
+        allows_calls: Whether external calls are permitted in shadow mode despite this
+            version's own setting. The new version or the rollback command can give this
+            permission.
+        manifest: The description of this version's tables and topics. It is published when
+            the worker next takes ownership of partitions.
         plan: The plan by which this version builds its state while it is the standby.
-        frozen: The tables that agents must not change in the current transaction. Only copying from
-            the active version may change them.
-        active_positions: The active version's position in each partition that both versions read.
-            For any other partition that ``plan`` skips, the position is the log start offset.
-        outputs_while_draining: A count of the commits that produced output during draining. Each
-            such commit makes an earlier check of ``is_delivered`` obsolete.
-        waiting_for: The reasons why this worker's last progress report said that it was not done.
+        frozen: The tables that agents must not change in the current transaction. Only
+            copying from the active version may change them.
+        active_positions: The active version's position in each partition that both versions
+            read. For any other partition that ``plan`` skips, the position is the log start
+            offset.
+        outputs_while_draining: A count of the commits that produced output during draining.
+            Each such commit makes an earlier check of ``is_delivered`` obsolete.
+        waiting_for: The reasons why this worker was not done at its last progress report.
         on_adopted: The callbacks to run when ``role`` changes.
         lineage: The versions that were active earlier. This version processes their replayed
             dead-letter records.
-        left_out: The input records that the other version dead-lettered, as ``{partition: {offset:
-            agents}}``. The same agents of this version skip these records until they are replayed
-            from the dead-letter queue.
+        left_out: The input records that the other version dead-lettered, as
+            ``{partition: {offset: agents}}``. In this version, the listed agents skip each
+            record until it is replayed from the dead-letter queue.
     """
 
     def __init__(self, repartition_topics: Collection[str]) -> None:
@@ -281,11 +290,14 @@ class UpgradeState:
 
     @property
     def predecessor_app_ids(self) -> tuple[str, ...]:
-        """The ids under which this version accepts replayed dead letters, besides its own.
+        """The additional application ids for which this version processes replayed records.
 
-        A replayed dead letter names the application that should process it. After a
-        blue/green upgrade, that name may be the id of an earlier version, so these ids are
-        included. A standby also accepts the active version's id, and its own ``repair_id``.
+        A record that is replayed from the dead-letter queue is addressed to an application id.
+        Besides its own id, this version accepts the ids of its predecessors in blue/green
+        upgrades.
+
+        A standby accepts two more ids: the id of the active version, and ``lineage.repair_id``,
+        which addresses a record to the standby alone.
         """
         # Release c43723ae records no lineage, only the version that it began after.
         former = *self.lineage.former, self.version_info.after
@@ -455,9 +467,9 @@ class ShadowProducer:
 
 
 class ShadowPlainProducer:
-    """A stand-in for the non-transactional producer that drops every record.
+    """Replaces the non-transactional producer in shadow mode, and drops every record.
 
-    It is used in shadow mode, that is, by the standby version of a blue/green upgrade.
+    Shadow mode is the mode in which the standby version of a blue/green upgrade runs.
     """
 
     queued = 0

@@ -1,9 +1,11 @@
 """Changes the roles of both versions of a blue/green upgrade in one Kafka transaction.
 
-Two commands must not change the roles at the same time. So they use the same
-transactional id, which is derived from the active version's id. A new command's
-producer thus fences the producers of all earlier commands. This also works with more
-than two versions, because every role change involves the active version.
+Two upgrade commands must not change the roles at the same time. To prevent this, all
+commands use the same transactional id. A new command's producer thus fences the producers
+of all earlier commands.
+
+The transactional id is derived from the active version's application id. This works even
+with more than two versions, because every role change involves the active version.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ If the upgrade command is killed, its open transaction blocks readers for this l
 
 
 def role_writer_txn_id(version: str) -> str:
-    """Return the transactional id with which the roles in a blue/green upgrade are changed.
+    """Return the transactional id for writing role changes in a blue/green upgrade.
 
     ``version`` is the application id of the active version.
     """

@@ -163,37 +163,40 @@ class WorkerContext:
     Fields:
         settings: The app's onceflow settings. Do not keep a copy, because the object may be
             replaced before the worker starts.
-        incarnation: The random id of this worker instance. It is part of the worker's transactional
-            ids, and of the metadata of its committed offsets.
+        incarnation: The random id of this worker instance. It is part of the worker's
+            transactional ids, and of the metadata of its committed offsets.
         former_incarnations: The instance ids that this process used earlier.
-        partition_counts: The partition count that each topic had when the worker subscribed to it.
+        partition_counts: The partition count that each topic had when the worker subscribed
+            to it.
         joins: Descriptions of all joins, for display.
-        repartition_topics: The internal topics whose records are deleted once they are processed.
+        repartition_topics: The internal topics whose records are deleted once they are
+            processed.
         idle_timeouts: The idle timeout of each topic that declares ``idle_after``.
-        other_names: Maps each `App.group_by` topic to the other name that it may have in Kafka. See
-            `repartition_topic_names`.
-        has_predecessor: Whether a CLI command has found in Kafka that this version replaces an
-            older version.
-        pending_repartitions: The agents that have not started yet and may repartition records.
-            Until they start, it is unknown which topics they feed.
-        joined_topics: The topics that the worker subscribed to after it had started to process
-            co-partitioned topics.
-        placement_checked: The topics for which the worker has checked that records are partitioned
-            by key.
-        described: Maps each topic name to the first `Topic` object that the application declared
-            for it.
-        unpublished: Maps each topic to the private fields that were omitted from values sent to it.
-        has_event_time: Whether any table or aggregate depends on the watermark, for example to
-            close windows or fire timers.
+        other_names: An `App.group_by` topic has two possible names. This dict maps the name
+            in use to the other name. See `repartition_topic_names`.
+        has_predecessor: Whether the topic names in Kafka show that this version was started
+            as a blue/green upgrade. Only the CLI sets this field.
+        pending_repartitions: The agents that have not started yet and may repartition
+            records. Until they start, it is unknown which topics they feed.
+        joined_topics: The topics that were added to a task while the task was already
+            running. The name has nothing to do with stream joins.
+        placement_checked: The topics for which the worker has checked that records are
+            partitioned by key.
+        described: Maps each topic name to the first `Topic` object that the application
+            declared for it.
+        unpublished: Maps each topic to the private fields that were omitted from values sent
+            to it.
+        has_event_time: Whether any table or aggregate depends on the watermark, for example
+            to close windows or fire timers.
         upgrade: This version's role in a blue/green upgrade.
         rescale: The application's most recent rescale, or None if it was never rescaled.
         is_bounded: Whether the worker exits at the end of its input.
-        ended: The error that every call raises once the application has stopped inside a host
-            process that keeps running. None until then.
-        http_url: The URL at which other workers reach this worker's HTTP server, or "" if it has no
-            server.
-        exit_with_error: A function that exits the process with an error's exit code. If the app is
-            embedded in another program, the function stops only the app.
+        ended: Normally None. An app that is embedded in another program can stop while the
+            process keeps running. Later calls to the app then raise this error.
+        http_url: The URL at which other workers reach this worker's HTTP server, or "" if it
+            has no server.
+        exit_with_error: A function that exits the process with an error's exit code. If the
+            app is embedded in another program, the function stops only the app.
     """
 
     def __init__(
@@ -330,11 +333,11 @@ class WorkerContext:
 
     @property
     def accepted_app_ids(self) -> tuple[str, ...]:
-        """The application ids that a record may be addressed to, for this application to accept it.
+        """The ids that count as this application when a record names its recipient.
 
-        A record's header can address the record to one application, as in a replayed dead-letter
-        record. This application accepts its own id, and the ids that it has from blue/green
-        upgrades; see `UpgradeState.predecessor_app_ids`.
+        A header can address a record to one application. For example, replayed dead letters have
+        such a header. This application accepts records for its own id. After a blue/green
+        upgrade, it also accepts records for the ids in `UpgradeState.predecessor_app_ids`.
         """
         return (str(self.app.conf.id), *self.upgrade.predecessor_app_ids, "")
 

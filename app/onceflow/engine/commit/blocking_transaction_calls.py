@@ -1,16 +1,17 @@
 """Makes the blocking Kafka calls that begin, commit and abort a worker's transactions.
 
-The calls run on a dedicated transaction thread. Each result is posted as an event to the commit
-state machine. `epoch_driver` starts at most one such operation at a time.
+The calls run on a dedicated transaction thread. Each result is posted as an event to the
+commit state machine. `epoch_driver` starts at most one call at a time.
 
-If a call times out, the worker abandons both the call and its producer. The abandoned call may
-still return later, and must not affect a later transaction. So each call keeps using the producer
-that it started with, and stores its results separately.
+If a call times out, the worker abandons both the call and its producer. The abandoned call
+may still return later, and must not affect a later transaction. So each call keeps using
+the producer that it started with, and stores its results separately.
 
-A commit sends the consumer offsets while the transaction's last records are still being delivered.
-The delivery takes longer the more partitions the transaction writes to. librdkafka sends one
-request per partition, with at most five in flight to each broker, and the broker handles a
-connection's requests one at a time. app/docs/speed.md has the formula.
+A commit must wait until the transaction's last records are delivered, and sends the
+consumer offsets in the meantime. The wait grows with the number of partitions that the
+transaction writes to, because librdkafka sends one request per partition. At most five
+requests are in flight to each broker, and a broker handles the requests of a connection
+one at a time. app/docs/speed.md has a formula for the number of round trips.
 """
 
 from __future__ import annotations
@@ -181,9 +182,10 @@ class KafkaTransactionRunner:
     async def _commit_on_thread(
         self, calls: KafkaCommitCallState, effect: fx.CommitTransaction
     ) -> ev.EpochEvent:
-        """Send the offsets, flush and commit on the transaction thread, and return the outcome.
+        """Commit the Kafka transaction on the transaction thread, and return the outcome.
 
-        Raise `CallTimedOut` if `flush_and_commit` times out.
+        The thread first runs `send_offsets`, and then `flush_and_commit`. Raise `CallTimedOut` if
+        `flush_and_commit` times out.
         """
         thread = self.clients.transaction_thread
         # The thread gets both calls at once: on a busy machine it takes milliseconds to return to

@@ -398,12 +398,15 @@ class EpochDriver:
             self.inbox.spawn(txn_errors.diagnose_failure(commit_epoch))
 
     def back_off_partition(self, partition: Partition) -> None:
-        """Pause a partition after one of its records has caused an abort, if that is frequent.
+        """Pause a partition whose record has caused an abort, unless such aborts are rare.
 
-        The pause keeps failing records from taking most of the worker's time. It lasts
-        `BACKOFF_FACTOR` times as long as the aborted transaction, minus the time between the
-        previous such abort and the start of this transaction. So a rare abort causes no pause.
-        The longest pause is `RETRY_BACKOFF_S_MAX`.
+        The pause keeps failing records from taking most of the worker's time. Its length is
+        ``BACKOFF_FACTOR * wasted - productive``, but at most `RETRY_BACKOFF_S_MAX`:
+
+        - ``wasted`` is the duration of the aborted transaction.
+        - ``productive`` is the time from the previous such abort to the start of that transaction.
+
+        If the result is not positive, the partition is not paused.
         """
         before_s, self._lost_at_s = self._lost_at_s, env.monotonic()
         for_s = BACKOFF_FACTOR * (self._lost_at_s - self.opened_s) - (self.opened_s - before_s)

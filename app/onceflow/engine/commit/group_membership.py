@@ -342,7 +342,11 @@ class GroupMembership:
             check_tasks_not_split(_filter_by_topics(assigned, common), common)
 
     def _get_common_topic_counts(self) -> dict[str, int]:
-        """Return the partition counts of the topics that every worker reads from startup."""
+        """Return the partition counts of the topics on which the agents are declared.
+
+        Every worker subscribes to these topics at startup. Other topics, such as those of
+        ``group_by()``, are subscribed to only when the code reaches them.
+        """
         agents = self.context.app.agents.values()
         named = {name for agent in agents for name in get_topic_names(agent.channel)}
         counts = self.context.partition_counts
@@ -426,11 +430,12 @@ class GroupMembership:
     def _remove_from_assignment(self, partitions: frozenset[Partition]) -> frozenset[Partition]:
         """Remove partitions from `assigned`, and return the partitions to stop reading.
 
-        The result also includes any assigned partition whose co-partitioned partitions are not
-        all assigned to this worker.
+        Co-partitioned partitions can only be read together. If the worker now has just a part of
+        such a set, the result includes that part too.
 
-        Call this only from rebalance callbacks, never from the commit protocol. The protocol
-        drops a partition later, and by then the group may have assigned it to this worker again.
+        Call this method only from rebalance callbacks, never from the commit protocol. The
+        protocol drops a partition some time after the revocation. By then, the group may have
+        assigned the partition to this worker again, and the call would undo the new assignment.
         """
         self.assigned -= partitions
         self.is_member = bool(self.assigned)

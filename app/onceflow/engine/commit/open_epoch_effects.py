@@ -1,4 +1,7 @@
-"""Commits or discards the table writes, sends and sink rows of one transaction together."""
+"""Commits or discards all effects of a transaction together.
+
+The effects are table changes, output records and sink rows.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ if TYPE_CHECKING:
 
 @dataclass(eq=False)
 class OpenEpoch:
-    """Manages the table writes, sends and sink rows of a worker's current transaction.
+    """Manages the current transaction's table changes, output records and sink rows.
 
     Before the commit, this class produces the changelog records. After the commit, it writes the
     changes to the state stores. After an abort, it discards the changes.

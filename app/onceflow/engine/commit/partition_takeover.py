@@ -232,9 +232,11 @@ class PartitionTakeoverDriver:
     ) -> DataAtRisk | None:
         """Return an error if another tool has moved the committed offsets backwards.
 
-        Such a move shows as a start offset that is lower than the offset in the backup. The
-        tables already include the records between the two offsets, so resuming would apply those
-        records twice. An application without state is not checked.
+        The application keeps a backup of its committed offsets in a Kafka topic. ``backups``
+        holds these offsets. If an offset in ``starts`` is lower than its backup, the tables
+        already include the records in between. Resuming would apply those records twice.
+
+        An application without state is not checked.
         """
         for partition, at in sorted(backups.items()):
             start = starts[partition]

@@ -179,9 +179,9 @@ class ReplayCheckpointer(EpochListener):
         self._last_checkpoint: tuple[int, Mapping[Partition, int]] = (0, {})
         """The time and offsets of the last checkpoint."""
         self._taken: int | None = None
-        """The number of ``_steps`` entries in the checkpoint that awaits its commit.
+        """The number of replay steps in the pending checkpoint; None if no checkpoint is pending.
 
-        None if no checkpoint is waiting.
+        When the checkpoint is committed, these steps are removed from ``_steps``.
         """
         self._oldest: tuple[float, Mapping[Partition, int]] = (float("-inf"), {})
 
@@ -288,7 +288,7 @@ class ReplayCheckpointer(EpochListener):
         self._add_epoch_steps(self._last_commit[0], ended)
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Note that any checkpoint in the aborted transaction was not written.
+        """Treat any checkpoint in the aborted transaction as not written.
 
         The checkpoint's data is kept, so that the next checkpoint includes it.
         """

@@ -69,7 +69,7 @@ class StandbyEpochListener(EpochListener):
         self._has_adopted_watermarks = False
         self.requires_commit = self._is_reporting = False
         self._report: WorkerUpgradeReport | None = None
-        """The blue/green upgrade progress report that the current commit publishes."""
+        """This worker's report of its upgrade progress, to be published by the current commit."""
 
     @property
     def frozen(self) -> frozenset[str]:
@@ -97,8 +97,10 @@ class StandbyEpochListener(EpochListener):
     def take_rewind_request(self) -> bool:
         """Return whether the agents must drop their queued input, and clear that request.
 
-        The request is made when this version starts draining in a blue/green cutover. The
-        other version will process the queued records, so the cutover need not wait for them.
+        In a blue/green cutover, the active version drains: it finishes its work before the
+        other version takes over. The request is made when the draining starts, so that the
+        cutover need not wait for the queued records. The other version will process them.
+
         If the result is True, the caller must abort the transaction that has just begun.
         """
         is_requested, self._upgrade.must_return_input = self._upgrade.must_return_input, False
@@ -139,11 +141,12 @@ class StandbyEpochListener(EpochListener):
     def on_drained(self, offsets: MutableMapping[Partition, Offset]) -> None:
         """Prepare the offsets and watermarks of a commit, after the agents finish their records.
 
-        In a blue/green upgrade, the standby version skips input that it does not need. For that
-        input, the active version's offsets are written into ``offsets``, so that the standby can
-        continue from there after the cutover.
+        In a blue/green upgrade, the standby version skips the input partitions that it does not
+        need for its state. After the cutover, it must read these partitions from where the active
+        version stopped. This method therefore copies the active version's offsets for these
+        partitions into ``offsets``.
 
-        This method also decides whether the commit reports this worker's progress in the upgrade.
+        It also decides whether the commit reports this worker's progress in the upgrade.
         """
         upgrade = self._upgrade
         # A standby skips the input that it does not need for its state. It commits the active
@@ -169,10 +172,10 @@ class StandbyEpochListener(EpochListener):
         self.requires_commit = self._is_reporting = upgrade.is_report_due(is_done=is_done)
 
     def request_progress_report(self) -> None:
-        """Make the next commit report which windows this application version has closed.
+        """Make the next commit include a progress report for a blue/green upgrade.
 
-        The other version of a blue/green upgrade reads this progress report. The call does
-        nothing if the app does not use event time.
+        The report tells the other application version which windows this version has closed.
+        The call does nothing if the app does not use event time.
         """
         self._is_reporting = self._is_reporting or self.context.has_event_time
 
@@ -221,9 +224,9 @@ class StandbyEpochListener(EpochListener):
         return self._upgrade.is_shadow and self.copier.has_backlog()
 
     def has_effects(self) -> bool:
-        """Return whether a blue/green upgrade gives the current transaction work to commit.
+        """Return whether the current transaction has blue/green upgrade data to commit.
 
-        A standby version has three kinds of such work:
+        A standby version commits three kinds of upgrade data:
 
         - watermarks that it has adopted from the active version;
         - its plan for building state, if that plan is not published yet;
@@ -234,10 +237,14 @@ class StandbyEpochListener(EpochListener):
         )
 
     def is_idle(self, committed: Mapping[Partition, Offset]) -> bool:
-        """Return False if a blue/green upgrade needs this worker to commit, even without input.
+        """Return whether a blue/green upgrade has nothing for this worker to commit.
 
-        That is the case during a role change. In shadow mode, it is also the case if the
-        worker has a plan to publish, copied state to commit, or input offsets to skip.
+        If the result is False, the worker must commit even without input. A commit is needed
+        while the version changes its role. In shadow mode, a commit is also needed to:
+
+        - publish the standby's plan for building its tables;
+        - save state that was copied from the active version; or
+        - skip input that the standby does not need.
         """
         if self._upgrade.is_changing:
             return False
@@ -264,11 +271,11 @@ class StandbyEpochListener(EpochListener):
         return [self._encoded[1], *self._upgrade.lineage.build_records()]
 
     async def seal(self, transaction: TransactionalProducer) -> list[CopiedChangelogRecords]:
-        """Add the progress of a blue/green upgrade's standby to the transaction, before the commit.
+        """Before a commit, write the standby version's copy progress to the transaction.
 
-        The standby version copies tables from the active version. This method produces metadata
-        records that say how far copying has got. It also produces the standby's plan, if that is
-        not published yet.
+        In a blue/green upgrade, the standby copies some tables from the active version. This
+        method produces metadata records that say how far copying has got. It also publishes the
+        `StandbyPlan`, which says how each table is built, unless the plan is already published.
 
         Return the copied table entries, which the caller must write to the standby's changelogs.
         If this version is not in shadow mode, do nothing and return an empty list.
@@ -298,11 +305,11 @@ class StandbyEpochListener(EpochListener):
     def before_table_changes_cleared(self) -> None:
         """Do the bookkeeping of a blue/green upgrade after a commit.
 
-        If this version is draining for a cutover and the commit had output, note that the
-        sinks have not received that output yet.
+        While this version is draining for a cutover, a commit may still produce output. Mark
+        such output as not yet delivered to the sinks.
 
-        In shadow mode, some tables may change only by being copied from the active version.
-        Discard what agents wrote to these tables.
+        In shadow mode, some tables are copied from the active version, and agents must not
+        change them. Discard any writes that agents made to these tables.
         """
         upgrade = self._upgrade
         if upgrade.role.stage is UpgradeStage.DRAINING and self._has_output():
@@ -313,10 +320,11 @@ class StandbyEpochListener(EpochListener):
                 source.drop()  # what agents wrote in shadow mode
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Note that the transaction's upgrade progress report and metadata are committed.
+        """Mark the upgrade's progress report and metadata as committed.
 
-        The transaction may also have copied table entries from the active version. If a running
-        agent uses such a table, discard the table's cache, so that the agent sees the new entries.
+        The transaction may also have copied entries from the active version into some tables. If
+        a running agent uses one of those tables, this method discards the table's cache, so that
+        the agent sees the new entries.
         """
         if self._report is not None:
             self._upgrade.reported = self._report.number, self._report.is_done

@@ -156,9 +156,9 @@ class OutboxDeadLetterSender:
         self._sent: dict[tuple[str, int, int], tuple[RefusedMessage, asyncio.Future[Any]]] = {}
         """The dead-letter records that were sent, but whose commit is not yet confirmed.
 
-        The key is the rejected message's position in the outbox topic. With this dict, the sender
-        neither waits for the Kafka commit nor sends a record twice. It has at most
-        ``OUTBOX_UNTOLD_MAX`` entries.
+        The key is the rejected message's position in the outbox topic. The sender does not wait
+        for the Kafka commit, so it needs this dict to avoid sending a record twice. The dict has
+        at most ``OUTBOX_UNTOLD_MAX`` entries.
         """
 
     def request_rescan(self) -> None:
@@ -171,10 +171,11 @@ class OutboxDeadLetterSender:
     async def copy_rejected_messages(self) -> None:
         """Copy outbox messages that the sink rejected to the dead-letter topic.
 
-        The sink's database keeps the rejected messages. This method takes two steps:
+        The sink's database keeps the rejected messages, and marks those that have been
+        copied. A copy counts only once Kafka has committed it. So each call takes two steps:
 
-        1. Mark a message as sent in the database if Kafka has committed its earlier copy.
-        2. Send copies of the unmarked messages, except those whose copy is awaiting its commit.
+        1. Check the copies from earlier calls. Mark each message whose copy has committed.
+        2. Send copies of the unmarked messages, unless a copy is already awaiting its commit.
 
         Raises:
             ParticipantUnavailable: the database did not respond; try again.
@@ -400,11 +401,12 @@ class OutboxSinkWriter(OutboxState):
         return self._has_applied_up_to(await self.clients.admin.fetch_end_offsets(self.partitions))
 
     def _owned_partition_numbers(self) -> frozenset[int]:
-        """Return the numbers of the outbox partitions whose rows this worker writes to the sink.
+        """Return the numbers of the outbox partitions that this worker applies to the sink.
 
-        A worker handles outbox partition N if it owns partition N of the topic ``_source``.
-        During a shutdown, it keeps its current outbox partitions even after it has released
-        its input partitions.
+        Outbox partitions follow the assignment of one input topic (see `set_source_topic`).
+        The worker that owns partition N of that topic applies outbox partition N. During a
+        shutdown, the worker keeps its outbox partitions, even after it has released its input
+        partitions.
         """
         if self.context.is_stopping:
             return self.partition_numbers
@@ -493,7 +495,7 @@ class OutboxSinkWriter(OutboxState):
     async def _seek_to_sink_offsets(self, numbers: frozenset[int]) -> None:
         """Start reading the outbox partitions ``numbers`` where the sink left off.
 
-        The sink stores the next offset of each partition in its target.
+        The sink's database stores the next offset to read for each partition.
 
         Raises:
             ParticipantUnavailable, Unreachable: the sink or Kafka is unavailable; try again.

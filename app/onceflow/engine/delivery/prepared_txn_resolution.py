@@ -1,12 +1,17 @@
 """Commits or rolls back prepared transactions that were left behind in two-phase sinks.
 
-Recovery runs when a worker takes over a partition, and in a scan once a minute. The scan finds the
-prepared transactions that no takeover would find. It also closes abandoned entries of the
-coordinator's transaction log.
+This recovery runs at two points:
 
-`decisions.commit.prepared_txn_recovery` decides on each step. This module performs the step, and
-returns the result as an event. Calls to unavailable servers are retried indefinitely, because no
-partition may be taken over or released before the result is known.
+- When a worker takes over a partition. It resolves the transactions of the previous owner.
+- In a scan once a minute. The scan resolves the transactions that takeovers do not check,
+  such as those of a worker that died without owning a partition. It also closes abandoned
+  entries of the coordinator's transaction log.
+
+`decisions.commit.prepared_txn_recovery` decides on each step. This module performs the
+step, and returns the result as an event.
+
+If a server is unavailable, the call to it is retried indefinitely. The worker must know
+the call's result before it takes over or releases any partition.
 """
 
 from __future__ import annotations

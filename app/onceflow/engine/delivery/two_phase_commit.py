@@ -1,26 +1,27 @@
 """Prepares, commits and rolls back this worker's transactions in two-phase sinks.
 
-All sinks prepare concurrently, before the Kafka transaction commits. The commit or rollback
-in the sinks then runs in the background, while later records are processed. It is retried
-until it succeeds. Each result is posted as an event to the commit state machine.
+All sinks prepare concurrently, before the Kafka transaction commits. The commit or
+rollback in the sinks then runs in the background, while later records are processed. It
+is retried until it succeeds. Each result is posted as an event to the commit state
+machine.
 
-If a sink is down:
+While a sink is down, the worker behaves as follows:
 
 - Only the partitions with rows for two-phase sinks are paused.
-- A worker that releases a partition does not wait for the sink. The next owner can finish the
-  prepared transaction, using the metadata of the committed offset (the commit marker).
-- A worker that shuts down does wait, up to its timeout, because there may be no next owner
-  for a while.
+- A worker that releases a partition does not wait for the sink. The next owner can finish
+  the prepared transaction, using the metadata of the committed offset (the commit
+  marker).
+- A worker that shuts down does wait, up to its timeout, because there may be no next
+  owner for a while.
 
-A worker with sinks may lose a partition without an orderly release. The worker then continues
-under a new instance id (incarnation), for two reasons:
+A worker with sinks may lose a partition without an orderly release. The worker then
+continues under a new instance id (incarnation), for two reasons:
 
-- The partition's next owner fences the old id in the sinks' marker rows. After that, the old
-  id cannot prepare transactions.
-- The lost partition's commit marker still names the last transaction in which the old id
-  wrote rows. A sink that is ahead of a commit marker is treated as inconsistent with Kafka.
-  If the old id went on committing rows, a healthy sink would be ahead too, and that check
-  would be impossible.
+- The partition's next owner fences the old id in the sinks' marker rows. After that, the
+  old id cannot prepare transactions.
+- The worker can no longer update the lost partition's commit marker. If the worker went
+  on committing rows under the old id, the sinks would get ahead of that marker. This
+  would look like an inconsistency: rows in a sink that Kafka has not committed.
 """
 
 from __future__ import annotations
@@ -160,10 +161,13 @@ class SinkPausedPartitions:
             self._timer = asyncio.get_running_loop().call_later(for_s, self._on_backoff_elapsed)
 
     def start_backoff(self) -> None:
-        """Start the backoff timer after which the paused partitions are resumed.
+        """Start the backoff timer that resumes the paused partitions.
 
-        Call this method once no sink transaction is in doubt any more, which shows that all
-        sinks respond. The delay doubles each time the timer starts, until `reset_backoff`.
+        Partitions are paused when a sink does not accept their rows. Call this method once
+        all sink transactions have been committed or rolled back, because the sinks are then
+        known to respond.
+
+        The delay doubles each time the timer starts, until `reset_backoff` is called.
         """
         if self.partitions and self._timer is None and not self.is_due:
             self._timer = asyncio.get_running_loop().call_later(
@@ -352,9 +356,12 @@ class TwoPhaseCommitter:
     ) -> bool:
         """Try to drop the rows that the sink ``name`` rejected, to avoid a transaction abort.
 
-        The input records that produced these rows must then be dead-lettered or skipped. That is
-        possible only if none of the records needs a retry, and none has sent a record, written to
-        a table or produced a row for another sink.
+        Dropping a row means that its input record is dead-lettered or skipped. That is possible
+        only if each of these input records meets two conditions:
+
+        - The error policy does not ask for a retry of the record.
+        - Processing the record had no other effect: no send, no table write and no row for
+          another sink.
 
         On success, remove all rows of these records from ``rows``, and return True. Otherwise
         change nothing, and return False.
@@ -444,11 +451,12 @@ class TwoPhaseCommitter:
     def _attribute_rejections_to_records(
         self, name: str, rows: list[BufferedRows], error: RowsRefused
     ) -> None:
-        """Report the input records whose rows the sink ``name`` rejected to the failure handler.
+        """Tell the failure handler which input records produced the rejected rows.
 
-        If each rejected row can be traced to a single record, that record is counted as failed or
-        is retried alone. Otherwise the suspected records are retried in smaller groups, to find
-        the bad record. The partitions of these records may then be paused for a while.
+        ``name`` is the sink that rejected the rows. If each rejected row can be traced to a
+        single record, that record is counted as failed or is retried alone. Otherwise the
+        suspected records are retried in smaller groups, to find the bad record. The partitions of
+        these records may then be paused for a while.
         """
         rejected = error.rejected if isinstance(error, _RejectedRowsError) else []
         if not (rejected and all(each.culprits.records == 1 for each, _ in rejected)):
@@ -496,9 +504,9 @@ class TwoPhaseCommitter:
         rolled back. This method sleeps for `AWAIT_BRANCHES_S_MAX` seconds, and then posts
         ``EarlierSinkTxnsTimedOut``.
 
-        If an earlier transaction is still unfinished by then, an error is logged. If the current
-        transaction is also still waiting, the input partitions that produced its sink rows are
-        paused.
+        If an earlier transaction is still unfinished after the sleep, the method logs an error.
+        It also pauses the input partitions that produced the waiting transaction's sink rows,
+        unless that transaction has been aborted in the meantime.
         """
         await asyncio.sleep(AWAIT_BRANCHES_S_MAX)
         if effect.branches & self.in_doubt.keys():
@@ -515,7 +523,8 @@ class TwoPhaseCommitter:
     async def commit_branch(self, effect: fx.CommitSinkTxn) -> None:
         """Commit an epoch's prepared transaction in every sink.
 
-        Post ``SinkTxnCommitted``, or ``PreparedSinkTxnMissing`` if a sink has lost the transaction.
+        On success, post the event ``SinkTxnCommitted``. If a sink has lost the transaction, post
+        ``PreparedSinkTxnMissing`` instead.
         """
         self.context.crash_if_configured(CrashPoint.BEFORE_FINISH)
         branch, participants = (

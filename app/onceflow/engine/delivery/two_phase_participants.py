@@ -1,12 +1,13 @@
 """Calls a worker's two-phase-commit sinks, each on its own thread.
 
-Sink calls are blocking. Each sink has only one thread, so a rollback can never run before the
-PREPARE that it undoes. If a call never returns, the worker exits.
+Sink calls are blocking. Each sink has only one thread, so a rollback can never run before
+the PREPARE that it undoes. If a call never returns, the worker exits.
 
-A prepared transaction must always be committed or rolled back. So those calls are retried
-indefinitely, with backoff, and each failure is logged. `two_phase_commit` makes the calls for this
-worker's own transactions. `prepared_txn_resolution` makes the calls for transactions that were left
-behind.
+A prepared transaction must always be committed or rolled back. So commits and rollbacks
+are retried indefinitely, with backoff, and each failure is logged.
+
+Two modules make these calls. `two_phase_commit` handles this worker's own transactions.
+`prepared_txn_resolution` handles leftover transactions, such as those of a crashed worker.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Finds and removes the windows, timers and sessions that are due before a commit.
+"""Finds and removes due windows, timers and sessions. This happens before each commit.
 
-An entry is due once the watermark has reached its time. `window_closing` takes the due entries in
-event-time order, and runs their callbacks. If a callback writes an entry that is already due, that
-entry is queued too.
+An entry is due once the watermark has reached its time. `window_closing` takes the due
+entries in event-time order, and runs their callbacks. If a callback writes an entry that
+is already due, that entry is queued too.
 """
 
 from __future__ import annotations
@@ -201,10 +201,10 @@ class ClosedWindowCollector(DueEntryCollector):
         return build_window_close_arguments(part, store_key, cell.row or cell.mark, value)
 
     def requeue_written_rows(self, watermark_ms: int) -> None:
-        """Add the windows that a callback has just written to the queue of windows to close.
+        """Queue the windows that a callback has just written, so that they can close too.
 
-        Windows close in time order, and this table's windows have had their turn up to
-        ``watermark_ms``. So only windows that close after that time are added.
+        Windows close in time order, and this table's windows have already closed up to
+        ``watermark_ms``. So a window is queued only if it closes after that time.
         """
         dirty = self.part.dirty
         for cell in dirty[self._seen :]:
@@ -215,8 +215,8 @@ class ClosedWindowCollector(DueEntryCollector):
     def finish(self, *, is_left: bool) -> None:
         """Schedule the closed windows for deletion from the store.
 
-        ``is_left`` is true if this transaction did not get to all due windows and timers. The
-        next transaction then continues with the remaining windows.
+        One transaction may not have time for all the windows and timers that are due. In that
+        case, ``is_left`` is true, and the next transaction closes the remaining windows.
         """
         part = self.part
         candidates = (
@@ -238,8 +238,9 @@ def build_window_close_arguments(
 ) -> WindowOrTimerCallbackArgs:
     """Return the arguments for a closed window's ``on_window_close`` callback.
 
-    ``row`` is needed only to restore the Python type of the key. A stored value may end with
-    a hint that records this type. Pass either the stored form of ``value``, or just its hint.
+    A stored value may begin with a hint that records the Python type of its key. ``row`` is
+    used only to read that hint. So ``row`` can be either the stored form of ``value``, or
+    just the hint.
     """
     codec = part.codec
     key, text = codec.decode_key(store_key, row), codec.changelog_key(store_key)

@@ -168,7 +168,7 @@ class GraceWindowWrapper(WindowWrapper):
     ValueType = GraceWindowSet
 
     def select_open_cells(self, part: Any, key: Any, event: Any) -> Iterable[TableCacheEntry]:
-        """Return the cache entries of ``key`` that a write for the record ``event`` changes.
+        """Return the cache entries to update when the record ``event`` writes to ``key``.
 
         There is one entry for each open window that contains the record's event time.
         """
@@ -244,8 +244,8 @@ def divert_late_record(
 ) -> None:
     """Count a late record, and forward it to the table's topic for late records, if any.
 
-    The key and value stay unchanged, and headers list the ``missed`` windows. Repeated calls for
-    the same record and table do nothing.
+    The forwarded record keeps its key and value, and gets extra headers that list the
+    ``missed`` windows. Calling this function again for the same record and table does nothing.
     """
     where = event.batch, event.index
     if where in part.late_records:

@@ -3,8 +3,8 @@
 `punctuation` uses this watermark to fire timers between records. The rules are the same
 as at a commit (see `decisions.event_time.watermarks`).
 
-However, two facts that these rules use can be refreshed only by a request to Kafka. They
-keep their old values until the transaction ends:
+However, no requests are sent to Kafka for this computation. So two facts keep their old
+values until the transaction ends:
 
 - which partitions are idle;
 - the progress of the source topics that feed internal topics, such as repartition topics.
@@ -34,13 +34,15 @@ The value is so low that no timer or window is due at this time.
 class ReaderWatermark:
     """The event time that one stream has reached in one partition.
 
-    A record advances this time only after the stream's agent has finished processing the record.
+    A record advances this time only after the stream's agent has finished processing the
+    record.
 
     Fields:
-        latest: The scanner that finds the highest event time before the stream's position. None if
-            the watermark does not come from the partition's own records.
-        is_idle: Whether the partition was idle when the transaction began, so that no table's
-            watermark had to wait for it.
+        latest: Scans the finished records for their highest event time. None if the
+            partition's own records do not determine the watermark, as in a repartition
+            topic.
+        is_idle: Whether the partition was idle when the transaction began. An idle
+            partition does not hold back the watermarks of tables.
     """
 
     input: InputPartition

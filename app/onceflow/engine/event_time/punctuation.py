@@ -181,22 +181,27 @@ class DueCallbackPunctuator:
         self._callbacks: WindowAndTimerCallbackRunner | None = None
         self._fired = asyncio.Event()
         self._delaying_since_s: float | None = None
-        """When timer or window callbacks began to delay a requested commit, or None."""
+        """The monotonic time since which timer or window callbacks have delayed a commit.
+
+        The value is None if no commit is being delayed.
+        """
         self._due: _TaskCallbackSchedule | None = None
         """The schedule whose timer or window callbacks are due now, or None.
 
         While it is set, all streams pause so that the callbacks can run.
         """
         self._paused: tuple[Partition, float] | None = None
-        """The partition and the time at which a stream paused to let due callbacks run.
+        """Where and when a stream paused to let due callbacks run: (partition, monotonic time).
 
         If several streams pause, only the first is recorded.
         """
         self._priority: tuple[Sequence[SubscriptionCursor], float] | None = None
-        """The subscriptions that temporarily run before all others, and when that priority ends.
+        """The subscriptions that currently have priority, and the time when the priority ends.
 
-        A subscription gets priority after a slow agent has delayed its timer or window callbacks.
-        Without priority, it would process only one record for each record of the slow agent.
+        Timer and window callbacks wait until no agent is processing a record, so a slow agent
+        can delay the callbacks of another partition. That partition's subscriptions then run
+        before all others for a while. Otherwise they would process only one record for each
+        record of the slow agent.
         """
         self._awaits_end = False
         """Whether the transaction was asked to commit or abort because a callback failed.
@@ -208,8 +213,8 @@ class DueCallbackPunctuator:
     def partition_counts(self) -> frozenset[int]:
         """The partition counts of the tables whose callbacks must run between records.
 
-        A topic can be co-partitioned with such a table only if it has the same partition count.
-        So the records of other topics need no check for due callbacks.
+        A topic with any other partition count cannot be co-partitioned with these tables. Its
+        records therefore need no check for due callbacks.
         """
         return frozenset([each.partition_count for each in self._order_sensitive_tables])
 
@@ -217,9 +222,9 @@ class DueCallbackPunctuator:
     def _order_sensitive_tables(self) -> list[StoredTable]:
         """The tables whose due callbacks must run before the next input record.
 
-        These are the tables with an event-time callback that either hold timers, or use
-        another table in the callback. The results may depend on whether such a callback
-        runs before or after a record.
+        For some event-time callbacks, the results depend on whether the callback runs before or
+        after a record. This is the case if the callback's table holds timers or has a TTL, or if
+        the callback uses another table.
         """
         return [
             table
@@ -324,11 +329,12 @@ class DueCallbackPunctuator:
         )
 
     def _should_yield_to_priority_readers(self, cursor: SubscriptionCursor) -> bool:
-        """Return whether a subscription must wait, because other subscriptions have priority.
+        """Return whether a topic subscription must wait, because others have priority.
 
-        When a slow agent delays the timer or window callbacks of a partition, that partition's
-        subscriptions get priority for a while, to catch up. The priority ends early if they run
-        out of records, or if a commit begins.
+        Timer and window callbacks run only after all agents have paused between records. So a
+        slow agent can hold up a partition that has callbacks due. The subscriptions that read
+        this partition then get priority for a while, to catch up. The priority ends early if
+        they run out of records, or if a commit begins.
         """
         if self._priority is None:
             return False
@@ -443,8 +449,10 @@ class DueCallbackPunctuator:
     def _end_epoch_if_callback_skipped(self) -> bool:
         """End the transaction if a timer or window callback failed under ``on_error="skip"``.
 
-        If the callback failed in this attempt, request an abort to undo its effects. If this
-        attempt is the retry and has skipped the callback, request an immediate commit.
+        Skipping a failed callback takes two attempts at the transaction:
+
+        1. The callback fails. This method requests an abort, to undo the callback's effects.
+        2. The retry skips the callback. This method requests an immediate commit.
 
         Return whether an abort or a commit has been requested.
         """
@@ -471,8 +479,8 @@ class DueCallbackPunctuator:
     def _resume_record_processing(self, schedule: _TaskCallbackSchedule) -> None:
         """Let the paused streams continue, after the timer and window callbacks have run.
 
-        The watermark of each table was advanced to make the callbacks due. The table keeps that
-        watermark.
+        While a callback runs, the watermarks of the tables are held back to that callback's
+        due time. This method sets each table to its full watermark again.
         """
         for each in schedule.tables:
             each.set_watermark(each.watermark_ms)
@@ -557,11 +565,13 @@ class DueCallbackPunctuator:
 
     @cached_property
     def _shared_table_names(self) -> frozenset[str]:
-        """The names of the windowed tables that have a callback and may be shared by agents.
+        """The names of the windowed tables that have a callback and are shared by agents.
 
-        A table is shared if two agents read the same topic, and both may use the table. A record
-        must then be late for both agents or for neither. So in a task with such a table, the
-        watermarks of windowed tables advance only at commits.
+        A table counts as shared if two agents read the same topic, and both may use the table.
+        Each record must then be late for both agents or for neither, although the agents process
+        it at different moments. To ensure this, the table's watermark advances only at commits.
+        So do the watermarks of the task's other windowed tables, because the callback may write
+        to those tables.
         """
         agents = self.context.app.agents
         return frozenset(

@@ -321,9 +321,9 @@ class SessionTablePartition(TimerOrSessionPartition):
         return self.codec.value_of(span.row or b"")
 
     def to_row_key(self, key: Any) -> Any:
-        """Return the key of the row that stores a session, given its ``(key, window)`` pair.
+        """Return the row key for a ``(table key, window)`` pair.
 
-        A key's sessions are stored together, so the window is not part of the row's key.
+        All sessions of a table key are stored in one row, so the row key is just the table key.
         """
         return key[0]
 

@@ -80,7 +80,8 @@ if TYPE_CHECKING:
 def configure_sliding_windows(table: StoredTable, merge: Any, grace: Any) -> SlidingWindowWrapper:
     """Set up ``table`` for sliding windows, and return the wrapper that the application uses.
 
-    Each record ends its own sliding window, which reaches back for a fixed length of time.
+    Each record has its own window. The window has a fixed length and ends at the record's
+    timestamp.
     """
     is_plain = table.WindowWrapper is WindowWrapper and not table.is_global
     if not is_plain or table.closes_windows() or not is_json_serializer(table.value_serializer):
@@ -216,7 +217,7 @@ class SlidingWindowCodec(WindowedCodec):
         """
 
     def freeze_value(self, value: Any) -> Any:
-        """Return a value in a form that later changes by the user's code cannot affect.
+        """Return a snapshot of a value, in case the user's code mutates the value later.
 
         An immutable value is returned unchanged. A mutable value is encoded as an `EncodedValue`.
         """

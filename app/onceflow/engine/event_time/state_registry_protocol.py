@@ -1,4 +1,7 @@
-"""Defines the interface through which event-time code lists an app's tables and aggregates."""
+"""Defines an interface for listing an app's tables and aggregates.
+
+The modules that handle event time use this interface.
+"""
 
 from __future__ import annotations
 

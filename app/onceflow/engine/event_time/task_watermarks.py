@@ -53,15 +53,15 @@ if TYPE_CHECKING:
 _IDLE_COMMIT_INTERVAL_MS = 60_000
 """How often the watermarks of idle partitions are committed while windows are open.
 
-A crash loses the advance since the last commit. So a window may then close later, by up to this
-interval.
+An idle partition's watermark advances with the wall clock. After a crash, the watermark
+restarts from its last committed value. A window may then close up to one interval later.
 """
 
 _PROPAGATION_INTERVAL_MS = 1_000
-"""The commit interval for an idle partition's watermark, if internal topics need it.
+"""How often to commit watermarks for idle partitions that feed an internal topic.
 
-An internal topic, such as a repartition topic, derives its watermark from the committed watermarks
-of its source topics.
+An internal topic, such as a repartition topic, derives its watermark from the committed
+watermarks of its source topics. So its watermark advances only after such a commit.
 """
 
 
@@ -136,13 +136,15 @@ class TaskWatermarks(EpochListener):
         self._replayed_ms: dict[Partition, int] = {}
         """Maps each partition to its highest event time so far, during a point-in-time replay.
 
-        The value is tracked here because replay checkpoints hold only the watermarks of tables.
+        A replay takes its watermarks from replay checkpoints, which cover only tables. The
+        watermarks of input partitions do not advance, so these times stand in for them.
         """
         self._counted: list[tuple[InputPartition, int]] = []
-        """The postponed event times that this transaction has applied to the watermarks.
+        """The held-back event times that this transaction has applied to the watermarks.
 
-        Event times are postponed at startup, until every agent that may repartition records has
-        started. After an abort, the times in this list are postponed again.
+        At startup, a partition's event time is held back from the watermark until every agent
+        that may repartition records has started (see ``InputPartition.withheld_ms``). If the
+        transaction aborts, this list is used to restore ``withheld_ms``.
         """
         self._searched: list[tuple[ExpiringPartition, int | None]] = []
         """The (table partition, watermark) pairs known to have no due window or timer.
@@ -180,7 +182,7 @@ class TaskWatermarks(EpochListener):
         ]
 
     def feeding_topics(self, table: Any, task: Task) -> FeedingTopics:
-        """Return the input topics of a task whose records update a table.
+        """Return the topics that update ``table``, among the input topics of ``task``.
 
         If no such topic is known, return all input topics of the task.
         """
@@ -198,10 +200,10 @@ class TaskWatermarks(EpochListener):
         return self._table_watermark_ms(table, task, task.pending)
 
     def _table_watermark_ms(self, table: Any, task: Task, watermarks: WatermarkState) -> int | None:
-        """Return a table's watermark, which is that of the topics that feed the table.
+        """Return a table's watermark, based on the watermarks of the table's input topics.
 
-        ``watermarks`` holds the watermarks of these topics. In a blue/green upgrade, the standby
-        version's watermark is capped at that of the active version.
+        ``watermarks`` holds the input watermarks. In a blue/green upgrade, the standby version
+        must not close windows before the active version does, so the standby's result is capped.
         """
         return self.limit_to_active_version(
             table, task, watermarks.table_watermark_ms(self.feeding_topics(table, task))
@@ -210,12 +212,13 @@ class TaskWatermarks(EpochListener):
     def limit_to_active_version(self, table: Any, task: Task, reached_ms: int | None) -> int | None:
         """Limit a standby's watermark, so that it closes no window ahead of the active version.
 
-        The standby is the version of a blue/green upgrade that is not active. Any other version
-        gets ``reached_ms`` back unchanged.
+        The standby is the version of a blue/green upgrade that is not active. ``reached_ms`` is
+        the watermark that ``table`` has reached in ``task``. If this version is not a standby,
+        ``reached_ms`` is returned unchanged.
 
-        ``reached_ms`` is the watermark that ``table`` has reached in ``task``. A result of None
-        means that no window may close. A standby that is ready for the cutover gets the limit
-        itself, even if ``reached_ms`` is lower.
+        For a standby, the active version's progress sets a limit, and the result is at most that
+        limit. Once the standby is ready for the cutover, the result is exactly the limit, even if
+        ``reached_ms`` is lower. A result of None means that no window may close.
         """
         upgrade = self._context.upgrade
         if not upgrade.is_shadow:
@@ -234,13 +237,13 @@ class TaskWatermarks(EpochListener):
         )
 
     def is_watermark_record_driven(self, at: InputPartition) -> bool:
-        """Return whether a partition's watermark is simply the highest timestamp of its records.
+        """Return whether a partition's watermark is simply its highest record timestamp.
 
-        There are two exceptions:
+        The result is False in these cases:
 
         - The application itself writes the topic, so the watermark depends on upstream topics.
-        - Watermarks are on hold: for a rescale, for an upgrade, or until the agents that may
-          repartition records have started.
+        - Watermarks are on hold for a rescale or an upgrade.
+        - Watermarks are on hold until an agent starts, because it may repartition records.
         """
         topic, context = at.partition.topic, self._context
         is_own = topic in self._graph.origins or topic in self._graph.find_internal_topic_sources()
@@ -273,10 +276,11 @@ class TaskWatermarks(EpochListener):
         return reader.time_ms
 
     def record_punctuation(self, table: Any, task: Task, watermark_ms: int) -> None:
-        """Note that a table's window or timer callbacks have run up to ``watermark_ms``.
+        """Record that a table's window or timer callbacks have run up to ``watermark_ms``.
 
-        The callbacks ran between two records of the open transaction (see `punctuation`). That
-        transaction will therefore commit a watermark of at least ``watermark_ms``.
+        Call this method when callbacks have run between two records of the open transaction (see
+        `punctuation`). It makes the transaction commit a watermark of at least ``watermark_ms``
+        for the table.
         """
         feeds = self.feeding_topics(table, task)
         task.punctuated[feeds] = max(task.punctuated.get(feeds, watermark_ms), watermark_ms)
@@ -489,11 +493,13 @@ class TaskWatermarks(EpochListener):
         ``watermark_ms`` is the time up to which windows have actually been closed.
 
         At the end of a bounded run (``--until-end``), the watermarks jump ahead, but one
-        transaction closes only a limited number of windows. Example: the watermark has jumped to
-        13:00, but windows were closed only up to 12:10. If 13:00 were committed, the windows'
-        results would be late for a downstream window that ends at 12:15.
+        transaction closes only a limited number of windows. Suppose that the watermark has jumped
+        to 13:00, but windows are closed only up to 12:10. Committing 13:00 would close a
+        downstream window that ends at 12:15. The results for 12:10 to 12:15 would then arrive too
+        late for that window.
 
-        A watermark is never lowered below the value that it reached by reading input records.
+        The cap takes back only the jump. A watermark keeps the value that it reached by reading
+        input records.
         """
         for task in self.tasks.values():
             if task.pending is not None:
@@ -549,10 +555,10 @@ class TaskWatermarks(EpochListener):
         )
 
     def _has_due_entries(self) -> bool:
-        """Return whether a stored window or timer is due at the uncommitted watermarks.
+        """Return whether the next commit would close a stored window or fire a stored timer.
 
-        If so, a commit is needed to close the window or fire the timer. Uncommitted writes
-        are not checked, because they cause a commit anyway.
+        If so, a commit is needed. The check uses the watermarks that this commit would save. It
+        ignores uncommitted writes, because they cause a commit anyway.
         """
         for task in self.tasks_with_pending_watermarks():
             for table, part in self.event_time_tables(task):
@@ -587,7 +593,8 @@ class TaskWatermarks(EpochListener):
         advance that was not committed. Without these commits, an idle worker that restarts
         every hour would never close a two-hour window.
 
-        Windows that begin after ``limit_ms`` are no reason to commit.
+        ``limit_ms`` is the latest plausible event time. A window that begins later comes from
+        a wrong timestamp and may stay open for years, so it does not cause a commit.
         """
         if now_ms - self._committed_ms < (
             self.propagation_interval_ms if self._has_moved else _IDLE_COMMIT_INTERVAL_MS

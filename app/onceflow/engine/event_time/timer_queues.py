@@ -35,17 +35,21 @@ _SCAN_KEYS: Final = 256
 _LOOKAHEAD_MS: Final = 500
 """How far past the watermark a timer or window queue initially reads the state store.
 
-The distance is small, so that the scan does not pass over all cancelled timers. It doubles with
-each scan, so a backlog needs few scans.
+Cancelled timers leave deleted entries in the store, and a scan takes time to skip them.
+Starting with a short distance avoids most of that work. The distance doubles whenever a
+scan covers all of it, so a backlog needs few scans.
 """
 
 
 class DueTimeQueue(ABC):
-    """A heap of one table partition's timers, sessions or windows, by due time and then key.
+    """A heap of one table partition's timers, sessions or windows, in the order they are due.
 
-    An entry may be changed or deleted after its item was pushed. So each item is checked against
-    the table when it reaches the top of the heap. An outdated item never makes an entry fire late,
-    because the entry always has an item at or before its due time.
+    Each heap item is a pair (due time, key) that refers to an entry of the table. An item
+    becomes outdated if its entry is changed or deleted. So when an item reaches the top of
+    the heap, the item is checked against the table.
+
+    An outdated item never makes an entry fire late, because the heap always has an item for
+    the entry at or before the entry's due time.
     """
 
     def __init__(self, part: TablePartition) -> None:

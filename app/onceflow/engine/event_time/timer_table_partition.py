@@ -157,7 +157,7 @@ class TimerOrSessionPartition(TablePartition):
 
     @abstractmethod
     def to_table_item(self, key: Any, span: TimerOrSession) -> tuple[Any, Any]:
-        """Return the (key, value) pair that table reads show for a timer or session."""
+        """Return a timer or session as the (key, value) pair that a reader of the table sees."""
 
     # -- rows --
 
@@ -344,9 +344,10 @@ class TimerOrSessionPartition(TablePartition):
         return due_ms if due_ms > timed.index_time_ms else timed.index_time_ms  # noqa: FURB136 - `max` is slower
 
     def postpone_index_entry(self, row_key: bytes) -> None:
-        """Update a row's entry in the timer index, if the row is now due later than indexed.
+        """Move a row's entry in the timer index to a later time, if the entry is too early.
 
-        For example, a session becomes due later when a record extends it.
+        The row holds one key's timer or sessions. Its entry becomes too early when, for example,
+        a record extends a session.
         """
         cell = self.find_cache_entry_by_store_key(row_key)
         timed = cell.value if cell.fresh else self.decode_cell(cell)
@@ -363,8 +364,10 @@ class TimerOrSessionPartition(TablePartition):
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
         """Return the earliest and latest due time of the stored timers or sessions.
 
-        Entries that are due after ``timestamp_ms + reach_ms`` are ignored, because they are taken
-        to come from records later than ``timestamp_ms``. Return None if no entry is left.
+        ``timestamp_ms`` is the latest record timestamp to consider. A record's timer or session
+        is expected to be due within ``self.reach_ms`` of the record's timestamp. So entries that
+        are due after ``timestamp_ms + self.reach_ms`` are ignored. Return None if no entry is
+        left.
         """
         timestamp_ms += self.reach_ms
         first_ms = self.first_index_time_ms()
@@ -416,10 +419,11 @@ class DueTimersOrSessions(DueEntryCollector):
         part.closing_ms, part.changed = watermark_ms, []
 
     def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:
-        """Yield (time, row key) for each due entry of the timer index.
+        """Yield (due time, row key) for each due entry of the timer index.
 
-        The index may list a row too early, for example after a record has extended a session.
-        The yielded rows are therefore remembered, so that `finish` can correct their times.
+        Each entry points to the row that holds one key's timer or sessions. The entry's time
+        may be too early, for example because a record has since extended the session. This
+        method therefore remembers the row keys, so that `finish` can correct the entries.
         """
         for entry in self.index_entries:
             if entry[1] != MORE_DUE_KEY:
@@ -431,7 +435,10 @@ class DueTimersOrSessions(DueEntryCollector):
         return split_timer_index_key(store_key)
 
     def due_index_keys(self) -> set[bytes]:
-        """Return the keys of the due index entries, including this epoch's changes."""
+        """Return the keys in the timer index that are due at the watermark.
+
+        The result reflects the current transaction's uncommitted changes to the index.
+        """
         index_changes, horizon = self.part.index_changes, self.horizon
         found = {
             key
@@ -472,9 +479,10 @@ class DueTimersOrSessions(DueEntryCollector):
     def finish(self, *, is_left: bool) -> None:
         """Update the timer index after the callbacks of this transaction have run.
 
-        The index may list a row too early, for example after a record has extended a session.
-        Each such entry that this transaction has read is moved to the row's real due time. Due
-        entries that were not handled stay in the index for the next transaction.
+        The time in an index entry may be earlier than the row's real due time, for example
+        after a record has extended a session. Correct that time for the rows that this
+        transaction has visited. Due entries that were not handled stay in the index for the
+        next transaction.
         """
         del is_left
         for row_key in self._visited_keys:

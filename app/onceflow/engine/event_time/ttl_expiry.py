@@ -32,10 +32,10 @@ from onceflow.state.ttl_codec import (
 )
 
 _SCANNED_PER_WRITE = 2
-"""Each changed table entry raises a transaction's TTL scan limit by this much.
+"""How many extra TTL index entries a transaction may scan per changed table entry.
 
-The limit is the number of TTL index entries to scan. Raising it lets expiry keep up with any write
-rate.
+Each transaction scans a limited part of the TTL index to find expired entries. The limit
+grows with the number of writes, so that expiry keeps up with any write rate.
 """
 
 
@@ -153,10 +153,10 @@ class DueTtlEntries(DueEntryCollector):
         super().__init__(table, part, watermark_ms)
 
     def read_due_rows(self) -> dict[bytes, bytes]:
-        """Read the keys that the stored TTL index lists as due at the watermark.
+        """Return the keys of the stored TTL index entries that are due at the watermark.
 
-        At most one transaction's limit of keys is read. The base class expects a dict of rows, so
-        each key is mapped to the placeholder ``b""``.
+        Each transaction reads only a limited number of keys. The base class expects a dict of
+        rows, so each key is mapped to the placeholder ``b""``.
         """
         return dict.fromkeys(_scan_due_entries(self.part, self.watermark_ms)[0], b"")
 
@@ -196,7 +196,7 @@ class DueTtlEntries(DueEntryCollector):
         return _pop_entry(self.part, row_key)
 
     def requeue_written_rows(self, watermark_ms: int) -> None:
-        """Add the table entries that a callback has just created to the expiry queue.
+        """After a callback has created table entries, add them to the expiry queue.
 
         An entry that is already expired at ``watermark_ms`` is not queued. It is left for the
         next transaction.

@@ -129,8 +129,9 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         self._read_alive: WeakKeyDictionary[RecordEvent, set[bytes]] = WeakKeyDictionary()
         """Maps each input record to the unexpired table keys that were read while processing it.
 
-        A write for the same record still treats these keys as unexpired; see
-        `_is_expired_for_write`. The map is used only with ``ttl_clock="wall"``.
+        With ``ttl_clock="wall"``, a key can expire after an agent reads it and before the agent
+        writes it back. `_is_expired_for_write` uses this map to treat such a key as unexpired.
+        The map is not used for a TTL in event time.
         """
 
     # -- time --
@@ -196,10 +197,10 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         return self._is_expired(row)
 
     def _get_write_time_ms(self, record: Any) -> int:
-        """Return the time at which an entry's TTL starts, if it is written during ``record``.
+        """Return the start time of the TTL for an entry that is being written now.
 
-        For a TTL in event time, this is normally the record's event time. Otherwise it is
-        the wall-clock time.
+        ``record`` is the record that is being processed. A TTL in event time normally starts at
+        that record's event time. A wall-clock TTL starts at the current wall-clock time.
 
         Raises:
             ConfigError: the TTL is in event time, and the agent reads with ``take()`` or
@@ -390,8 +391,8 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
     def on_commit(self) -> None:
         """After a commit, remove the TTL index entries that the transaction checked for expiry.
 
-        A checked row may not have expired, because it was rewritten in the meantime. Such a row
-        gets a new index entry with a later time.
+        Some of the checked rows are still live, because they were rewritten after they were
+        indexed. Each such row gets a new index entry with a later time.
         """
         kept, added = self.postponed, self._added_keys
         earliest = min(added)[:TIME_DIGITS] if added else INDEX_END
@@ -405,9 +406,10 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         super().on_commit()
 
     def clear_epoch_state(self) -> None:
-        """Forget the ended transaction's TTL index changes and deletions of expired rows.
+        """Reset the TTL bookkeeping after a transaction has committed or aborted.
 
-        Call this after a commit or an abort.
+        The bookkeeping records how the transaction changed the TTL index, and which expired rows
+        it deleted.
         """
         self.unindexed, self.purged_keys, self.postponed, self._added_keys = [], [], [], []
         self.handled_range = self._batch = None
@@ -416,10 +418,10 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
 class TtlCallbackPartition(TtlPartition, is_plain=True):
     """A partition of a TTL table that has an ``on_expire`` callback.
 
-    The callback runs when the watermark passes an entry's expiry time. A record can be ahead
-    of the watermark, so it may find an entry expired and overwrite it before the callback has
-    run. ``overwritten`` keeps the old value for the callback, which then runs in the same
-    transaction.
+    The callback runs when the watermark passes an entry's expiry time. But a record's
+    timestamp can be ahead of the watermark. So an agent may see the entry as expired, and
+    overwrite it, before the callback has run. ``overwritten`` keeps the old value for the
+    callback, which then runs in the same transaction.
     """
 
     __slots__ = ("overwritten",)

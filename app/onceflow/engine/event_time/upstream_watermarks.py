@@ -71,10 +71,12 @@ class UpstreamWatermarks:
     ) -> None:
         """Fetch the upstream watermarks for the internal topics that this worker reads.
 
-        An internal topic, such as a repartition topic, takes its watermark from the topics that
-        feed it. Their watermarks are read from the metadata of their committed offsets.
+        An internal topic, such as a repartition topic, takes its watermark from the upstream
+        topics that feed it. The upstream watermarks are read from the metadata of committed
+        offsets.
 
-        A partition that is assigned during this call is covered only by the next call.
+        If a partition is assigned during this call, its upstream watermarks are not fetched
+        until the next call.
 
         Args:
             watermarks: returns the current watermark of each of this worker's input partitions.

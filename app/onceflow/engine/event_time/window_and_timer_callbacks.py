@@ -94,9 +94,9 @@ class CallbackBatch(InFlightBatch):
         self._arguments = arguments
 
     def format_record_id(self, offset: int) -> str:
-        """Return an id for the callback's synthetic record.
+        """Return an id for the synthetic input record with which the callback runs.
 
-        The record has no real offset, so ``offset`` is ignored. The id is built from the
+        That record does not come from Kafka, so ``offset`` is ignored. The id is built from the
         table, partition, key and due time instead.
         """
         del offset
@@ -133,7 +133,7 @@ class FailedCallbackTracker(EpochListener):
 
     @property
     def has_skipped_callbacks(self) -> bool:
-        """Whether this attempt has skipped a callback that failed in an aborted attempt."""
+        """Whether this transaction has skipped a callback that failed in an aborted transaction."""
         return bool(self._skipped)
 
     def skip_if_failed_before(self, target: WindowOrTimerId) -> bool:
@@ -236,7 +236,8 @@ class WindowAndTimerCallbackRunner:
         """Return whether a failed callback requires the transaction to be aborted.
 
         With ``on_error='skip'``, a failed callback may already have sent or written something.
-        Only an abort undoes that. The transaction is then retried without this call.
+        Only an abort undoes that. The retry of the transaction then skips the callback for the
+        window or timer that failed.
         """
         self.skipped.ran_out_of_time = self.is_out_of_time
         return self.skipped.has_new_failure

@@ -1,28 +1,31 @@
 """Deletes due windows, timers and similar entries before a commit, and runs their callbacks.
 
-This applies to windows, sessions, timers, versioned tables and joins. A table's
-`TableKindBehavior.time_source` selects one of three clocks that make its entries due:
+This applies to windows, sessions, timers, versioned tables and joins. One of three clocks
+makes a table's entries due. `TableKindBehavior.time_source` selects the clock:
 
-- The watermark of the table's *task* (one partition number across co-partitioned topics). The
-  watermark closes windows permanently, even if no further record arrives.
-- The time of the partition's newest record, for windows with ``expires=``. This clock depends only
-  on the input, so reprocessing closes the same windows. If a late record recreates a closed window,
-  the window is closed again.
-- The wall clock, for wall-clock timers. These timers fire before the watermark closes anything,
-  just as the transaction's records are processed first.
+- The watermark of the table's *task* (one partition number across co-partitioned topics).
+  The watermark closes windows permanently, even if no further record arrives.
+- The time of the partition's newest record, for windows with ``expires=``. This clock
+  depends only on the input, so reprocessing closes the same windows. If a late record
+  recreates a closed window, the window is closed again.
+- The wall clock, for wall-clock timers. Like the transaction's input records, these
+  timers are handled before the watermark closes anything.
 
-The watermark closes the windows of all tables of a task in one event-time order. A window's
-callback may write to other tables. Such a write gets the last timestamp of the closing window, and
-can go into any window that closes later. See `decisions.event_time.timer_firing_order`.
+The watermark closes windows in event-time order across all tables of a task. A window's
+callback may write to other tables. Such a write gets the last timestamp of the closing
+window, and can go into any window that closes later. See
+`decisions.event_time.timer_firing_order`.
 
-Each entry is deleted and passed to its callback in the same transaction, so an abort undoes both. A
-transaction closes a limited number of entries, and runs callbacks for a limited time. The remaining
-entries stay in the store, and come first in the next transactions.
+Each entry is deleted and passed to its callback in the same transaction, so an abort
+undoes both. A transaction closes a limited number of entries, and runs callbacks for a
+limited time. The remaining entries stay in the store, and come first in the next
+transactions.
 
 Each task normally uses its own watermark. The exception is the end of a bounded run
-(``--until-end``), when all input has been read. Event time then advances in all tasks together. It
-advances in steps, so that the results of one window reach a downstream window before that window
-closes. See `decisions.event_time.end_of_input.WindowClosingTargetWatermark`.
+(``--until-end``), when all input has been read. Event time then advances in all tasks
+together. It advances in steps, so that a downstream window receives the results of
+upstream windows before it closes. See
+`decisions.event_time.end_of_input.WindowClosingTargetWatermark`.
 """
 
 from __future__ import annotations
@@ -169,8 +172,9 @@ async def _close_expired_windows(
 ) -> list[_DueWindowAndTimerCloser]:
     """Close the expired windows of tables with ``expires=``.
 
-    Return a closer for each table partition that had expired windows. After the transaction's
-    last callback has run, the caller must call ``finish`` on each closer.
+    Return one `_DueWindowAndTimerCloser` for each table partition that had expired windows.
+    After the transaction's last callback has run, the caller must call ``finish`` on each of
+    these objects.
     """
     found: list[_DueWindowAndTimerCloser] = []
     if callbacks.context.is_rescale_moving_state:
@@ -264,10 +268,11 @@ class _DueWindowAndTimerCloser:
             each.requeue_written_rows(watermark_ms)
 
     async def close_all(self, callbacks: WindowAndTimerCallbackRunner, called_before: int) -> None:
-        """Close the due windows and timers, until the transaction's count or time limit is hit.
+        """Close the due windows and timers, within the limits of one transaction.
 
-        ``called_before`` is the value that ``callbacks.call_count`` had when closing began. The
-        time limit applies only once the count is higher, so that at least one callback can run.
+        Both the number of closed entries and the time spent are limited. The time limit is
+        ignored until at least one callback has run. To detect that first callback, the method
+        needs ``called_before``: the value of ``callbacks.call_count`` when closing began.
         """
         for _ in range(env.limit("due_rows", EXPIRED_ROWS_PER_EPOCH)):
             # The first callback ignores the time limit. All stream tasks share `called_before`, so
@@ -326,9 +331,11 @@ async def _close_due_entries_of_task(
 ) -> bool:
     """Close a stream task's due windows and timers, and return whether any remain due.
 
-    Some may remain, because one transaction runs only a limited number of callbacks; see
-    `_DueWindowAndTimerCloser.close_all`. Callbacks are counted toward that limit from
-    ``called_before``, an earlier value of ``callbacks.call_count``.
+    Some may remain, because closing stops at a count limit or a time limit; see
+    `_DueWindowAndTimerCloser.close_all`.
+
+    ``called_before`` is the value of ``callbacks.call_count`` when closing began. The time
+    limit is ignored until one more callback has run.
     """
     await due.close_all(callbacks, called_before)
     return due.finish(callbacks)

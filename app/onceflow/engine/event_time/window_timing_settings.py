@@ -18,10 +18,11 @@ def has_sessions(table: Any) -> bool:
 
 
 def get_window_timing(table: Any) -> Windows:
-    """Return the close delay and the step of a table's or columnar aggregate's windows.
+    """Return the close delay and the step of the windows of ``table``.
 
-    The close delay is the time from a window's end until the window closes. The step is the time
-    between the starts of two consecutive windows.
+    ``table`` is a windowed table or a columnar aggregate. The close delay is the time from a
+    window's end until the window closes. The step is the time between the starts of two
+    consecutive windows.
     """
     if not isinstance(table, StoredTable):
         spec = table.spec

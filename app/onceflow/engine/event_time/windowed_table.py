@@ -1,10 +1,13 @@
 """Windowed tables: onceflow's subclasses of Faust's `WindowWrapper` and `WindowSet`.
 
-A record's timestamp selects its window, unless the table uses ``relative_to_field``. A time without
-a time zone counts as UTC, so that all workers agree.
+A record's timestamp selects its window, unless the table uses ``relative_to_field``. A
+time without a time zone counts as UTC, so that all workers agree.
 
-A window ends at ``start + size - 0.1``, as in Faust, because the bounds are part of the changelog
-keys. Store keys begin with the window's start, so expired windows are adjacent in the state store.
+Changelog keys contain the window's bounds, and must match the keys that Faust writes. So
+a window ends at ``start + size - 0.1``, as in Faust.
+
+Store keys begin with the window's start, so expired windows are adjacent in the state
+store.
 """
 
 from __future__ import annotations
@@ -229,8 +232,8 @@ class DueExpiredWindows(ClosedWindowCollector):
 class WindowSet(FaustWindowSet[Any, V]):
     """The windows of one key, as returned by `table[key]` on a windowed table.
 
-    Operators such as `+=` update every window that contains the current record. A read,
-    such as `value`, uses a single window for the time that it looks up:
+    Operators such as `+=` update every window that contains the current record. A read, such as
+    `value`, looks up one point in time and uses a single window:
 
     - With hopping windows, it uses the newest window that contains that time.
     - With sliding windows, it uses the window that ends at that time.
@@ -239,8 +242,9 @@ class WindowSet(FaustWindowSet[Any, V]):
     Internal:
         cell: the cache entry of the newest window that `apply` has changed, if any.
             `current` reads it to save a lookup.
-        panes: the partition's ``panes`` cache when ``cell`` was set. The partition replaces
-            that cache when it evicts entries, which shows that ``cell`` may be stale.
+        panes: the partition's ``panes`` cache at the time when ``cell`` was set. An eviction
+            replaces that cache. So if the partition now has a different cache object, ``cell``
+            may be stale.
     """
 
     cell: TableCacheEntry | None = None
@@ -330,7 +334,8 @@ class WindowSet(FaustWindowSet[Any, V]):
     def value(self, event: Any = None) -> V:
         """Return the value of the record's window.
 
-        If the table uses `relative_to_field` or `relative_to_now`, that time selects the window.
+        With `relative_to_field`, the time in the given field of the record selects the
+        window. With `relative_to_now`, the wall clock selects the window.
 
         Args:
             event: The record whose time selects the window. None uses the current record.
@@ -387,17 +392,19 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
     `await table.lookup(key)` runs an interactive query, as `Table.lookup` does.
 
     Inherited from Faust:
-        relative_to_field(field): Assigns records to windows by a field of their model instead of
-            their timestamp. It cannot be combined with `grace`; use `time=` of `App.topic`.
+        relative_to_field(field): Assigns records to windows by a field of the value instead
+            of the record timestamp. It cannot be combined with `grace`; use `time=` of
+            `App.topic`.
         relative_to_now(): Assigns records to windows by the wall clock. It cannot be combined with
             `grace`.
         items(): Iterates over keys and their values in the current window. It needs
             `key_index=True`, as do `keys()` and `values()`.
 
     Internal:
-        is_by_record: whether windows follow the record's timestamp.
-        is_tumbling: whether each time is in one window.
-        pane_s: the length of time in which records fall into the same windows.
+        is_by_record: whether records are assigned to windows by their timestamp.
+        is_tumbling: whether the windows are tumbling, so that each record falls into one window.
+        pane_s: the length of a pane, in seconds. A pane is a slice of time in which all records
+            fall into the same windows.
     """
 
     is_by_record: bool
@@ -582,9 +589,11 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
 
 
 def to_unix_seconds(value: Any) -> float:
-    """Convert a time to seconds since 1970, or to NaN if the value is not a time.
+    """Convert a time to seconds since 1970.
 
-    It may be a number, a datetime or its ISO 8601 text. A time without a zone is UTC.
+    ``value`` may be a number, a datetime or an ISO 8601 string. A time without a zone is
+    taken as UTC. An invalid string raises ValueError. Any other value that is not a time
+    gives NaN.
     """
     if value.__class__ is bool:
         return math.nan

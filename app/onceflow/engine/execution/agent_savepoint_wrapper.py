@@ -48,11 +48,11 @@ def with_savepoints(
 
 
 def _resume_with_savepoints(resume: Callable[[], Any], gate: RecordDeliveryGate) -> Any:
-    """Run an agent instance until it next suspends, so that a failed record can be rolled back.
+    """Run an agent instance until it next suspends, with savepoints enabled.
 
-    During this call, a savepoint is taken before a record's writes and sends. If the agent
-    raises, the savepoints of its last record are kept for the rollback. If the agent suspends,
-    they are discarded.
+    A savepoint is taken before a record writes or sends anything, so that a failed record can
+    be rolled back. If the agent raises, the savepoints of its last record are kept for that
+    rollback. If the agent suspends, the savepoints are discarded.
     """
     undo = gate.undo = RecordUndoLog()
     try:

@@ -115,7 +115,7 @@ def _try_pickle(value: Any) -> bytes:
 
 
 def estimate_memory_bytes(values: Iterable[Any]) -> int:
-    """Estimate how many bytes dropping these values would free.
+    """Estimate how much memory would be freed if these values were dropped.
 
     Shared objects, such as the program's clients and caches, are not counted.
     """

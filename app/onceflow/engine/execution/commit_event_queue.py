@@ -91,7 +91,7 @@ class CommitEventInbox:
     def spawn(self, job: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         """Run a coroutine as a background task. If the coroutine raises, the worker stops.
 
-        The coroutine's return value is ignored. It must report its result by calling `post`.
+        The coroutine must report its result by calling `post`. Its return value is ignored.
         """
         task: asyncio.Task[Any] = asyncio.ensure_future(job)
         self._jobs.add(task)

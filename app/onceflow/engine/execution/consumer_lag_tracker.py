@@ -108,12 +108,12 @@ class ReadProgress:
     ) -> None:
         """Update each partition's consumer lag and lag metrics from a librdkafka report.
 
-        The poll thread queues this call behind the records that it has already polled. The worker
-        must receive those records before it handles the report.
+        The report treats polled records as consumed. So the poll thread schedules this call to
+        run after the worker has received all records polled so far.
 
         Args:
-            statistics: the monotonic time of the report, the partitions that the poll thread was
-                holding back, and the lag statistics of each partition.
+            statistics: the monotonic time of the report, the partitions that were paused for
+                backpressure, and the lag statistics of each partition.
         """
         (measured_s, held_back, behind), mine = statistics, self._inbox.machine.committed_offsets
         at_ms, update = wall_ms(), self._context.metrics.update

@@ -1,14 +1,16 @@
 """The event loop of a worker, and calls into it from other threads.
 
-Only that loop accesses engine state. Other threads run, for example, synchronous web views and
-``asyncio.to_thread`` functions. A call from such a thread runs on the worker's loop while the
-caller waits.
+Only the worker's loop may access engine state. But some user code runs on other threads,
+such as synchronous web views and ``asyncio.to_thread`` functions. When this code calls
+the engine, the call runs on the worker's loop while the calling thread waits.
 
-The call runs in a copy of the caller's context. So if the thread is working on a record, its sends
-and writes join that record's transaction. Results return through thread-safe futures, because the
-caller's loop may close at any time.
+The call runs with a copy of the caller's context variables. So if the caller is working
+on a record, the call's sends and writes join the transaction of that record. The result
+is passed back in a thread-safe future, because the caller's own event loop may close at
+any time.
 
-Code that runs for every record only compares thread ids, as in ``get_ident() != loop.thread_id``.
+The thread check must be cheap in code that runs for every record. There, it is a single
+comparison: ``get_ident() != loop.thread_id``.
 """
 
 from __future__ import annotations
@@ -27,10 +29,10 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 START_S_MAX: Final = 10.0
-"""The timeout in seconds for the worker's event loop to start a cross-thread call.
+"""How many seconds a cross-thread call may wait to be started by the worker's event loop.
 
-Without it, the calling thread would deadlock if the loop is blocked waiting for that thread. It is
-shorter than the default processing timeout (``record_bound_s``).
+The loop may itself be blocked, waiting for the calling thread. This timeout ends such a
+deadlock. It is shorter than the default processing timeout (``record_bound_s``).
 """
 
 _EXHAUSTED: Final = object()
@@ -54,9 +56,11 @@ class WrongThreadError(OutsideRecord):
 def callable_from_any_thread(method: Callable[P, T]) -> Callable[P, T]:
     """Decorate a method so that any thread can call it.
 
-    If the method raises `WrongThreadError`, it is called again on the worker's event loop. So it
-    must raise that error before it has any effect. Methods that run for every record catch the
-    error themselves, to avoid the cost of this wrapper.
+    On the wrong thread, the method must raise `WrongThreadError` before it has any effect.
+    The wrapper catches the error, and calls the method again on the worker's event loop.
+
+    The wrapper is too costly for methods that run for every record. Those methods catch the
+    error themselves.
     """
 
     @wraps(method)
@@ -257,7 +261,7 @@ class _CallerLoopFuture(asyncio.Future[Any]):
         return _CallerLoopFuture(self._engine, self._outcome).__await__()
 
     def cancel(self, msg: Any = None) -> bool:
-        """Cancel this future, and also the call or send on the worker's loop that it mirrors."""
+        """Cancel this future, and the corresponding call or send on the worker's loop."""
         if not super().cancel(msg):
             return False
         if not self._outcome.cancel():

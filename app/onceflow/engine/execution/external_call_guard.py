@@ -220,8 +220,11 @@ def _find_guarded_caller() -> _GuardedCaller | None:
     """Return which agent is making the current external call, and which guard checks it.
 
     An `ExternalCallGuard` blocks external calls, such as HTTP requests, in shadow mode, a
-    replay or an audit. Return None if the call needs no check: it is exempt, or it is not
-    made for a record of an app that has a guard.
+    replay or an audit. Return None if the call needs no check, for one of these reasons:
+
+    - The call is exempt.
+    - The call is not part of processing a record.
+    - The record's app has no guard.
     """
     scope = _scope.get()
     if scope is _GuardExemption.EXEMPT:

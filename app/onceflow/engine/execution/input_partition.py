@@ -91,9 +91,9 @@ class InputPartition:
         piece_records: the number of records in the next slice.
         slow: the size of the last slice that was slow to process, and its duration in seconds.
         retry: the backoff timer of a failed record; None while no record waits for a retry.
-        failed: maps (offset, agent) to the number of failures. Only failures count in which the
-            agent had not yet sent or written anything for the record.
-        fails_since_ms: the Unix time at which the next record to process first failed, or None.
+        failed: maps (offset, agent) to the number of failures. A failure is counted only if
+            the agent had not yet sent or written anything for the record.
+        fails_since_ms: the Unix time at which the currently failing record first failed, or None.
         calls: maps each agent to its async I/O calls (``ahead=``).
         is_held_by_sink: whether the partition is paused because a sink rejects its rows, or
             because its records keep failing.
@@ -108,18 +108,19 @@ class InputPartition:
         event_ms: the event time of that record.
         event_times: the event times of the current transaction's records, if the app uses event
             time.
-        withheld_ms: the highest event time that has not been applied to the watermark yet. It is
-            held back until all agents that may repartition records have started. Before that, it
-            is unknown whether they write to this topic.
+        withheld_ms: the highest event time that has not been applied to the watermark yet.
+            An agent that has not started may still repartition records into this topic. So
+            event times are withheld until all such agents have started.
         marks: the watermarks of the upstream topics, if the application itself writes to this
             topic.
-        materialized_ms: the highest event time that tables materialized from this partition have
-            read. Agents with ``after=`` wait for this time.
-        first_end: the partition's end offset when the tables began to be materialized from it.
-        missed: earlier records with which newly declared tables are backfilled. They are kept until
-            the backfill is committed.
-        moved: the sum of the committed offsets of the partitions that this one waits for. While
-            the sum changes, the stall check does not count this partition as stalled.
+        materialized_ms: the highest event time among the records that were applied to
+            materialized tables. Agents with ``after=`` wait for this time to advance.
+        first_end: the partition's end offset at the time when materialization began.
+        missed: earlier records that are needed to backfill newly declared tables. The records
+            are kept until the backfill is committed.
+        moved: the progress of other partitions that this partition waits for, as the sum of
+            their committed offsets. As long as the sum keeps changing, this partition is not
+            reported as stalled.
     """
 
     partition: Partition

@@ -5,12 +5,14 @@ record with an old timestamp before anyone reads it. Kafka may also reject times
 are far from its clock. So an event time that is too old, or too far in the future, is
 sent in a header. The record's timestamp is then the current time.
 
-An explicit ``timestamp=`` is normally kept. It moves to the header only if the
-application itself reads the topic, and would otherwise lose the record or its event time.
+An explicit ``timestamp=`` is normally sent unchanged. The exception is a topic that the
+application itself reads. There, the time moves to the header if Kafka would otherwise
+delete the record, reject it, or overwrite its timestamp.
 
-An application may send a record to a topic that feeds its own windows. Such a record
-inherits the event time of its input record. Without this rule, the result of a window
-from last week would get today's time, and would advance the downstream windows to today.
+A record without ``timestamp=`` normally gets the current time. But if the topic feeds the
+application's own windows, the record inherits the event time of its input record.
+Otherwise the result of a window from last week would get today's time, and would advance
+the downstream windows to today.
 """
 
 from __future__ import annotations
@@ -49,7 +51,8 @@ Without the flag, a topic with ``time=`` extracts the event time from the record
 class InheritedEventTime(float):
     """An event time in seconds that a send inherits from its input record.
 
-    The type distinguishes it from an explicit ``timestamp=``, even after passing through Faust.
+    The time is passed through Faust like an explicit ``timestamp=`` argument. This subclass
+    of float lets the engine tell the two apart.
     """
 
     __slots__ = ()
@@ -63,7 +66,7 @@ class OutputTimestampOrigin(Enum):
     KAFKA = auto()
     """The output record's time is the Kafka timestamp of its input record.
 
-    This origin is also used for the default timestamp of a result that onceflow emits.
+    This origin also applies when onceflow itself emits a result and sets its timestamp.
     """
     EVENT = auto()
     """The output record's time is an event time that was never a Kafka timestamp.
@@ -134,8 +137,8 @@ class OutputTimestampPolicy:
         This happens when the record's event time does not suit the topic's retention or
         timestamp limits. The event time is then sent in a header.
 
-        If the app reads the topic itself, the warning is logged only for a time that the
-        program passed as ``timestamp=``.
+        An app that reads the topic itself gets the event time from that header. So for such a
+        topic, the warning is logged only if an explicit ``timestamp=`` was replaced.
         """
         is_expected = origin is OutputTimestampOrigin.PROGRAM or topic not in self.read
         if is_expected and self._is_first_warning(topic, LogEvent.TIMESTAMP_REPLACED):
@@ -188,7 +191,11 @@ class EventTimeHeader(NamedTuple):
 
 
 def parse_time_header(topic: str, headers: Headers | None) -> EventTimeHeader | None:
-    """Parse a record's event time header. Return None if it has no such header for ``topic``."""
+    """Parse the event time header of a record in ``topic``. Return None if there is none.
+
+    The header names the topic for which it was written. Programs may forward headers, so a
+    header that names another topic is ignored.
+    """
     value = next((value for name, value in reversed(headers or ()) if name == EVENT_TIME), None)
     try:
         found: Any = None if value is None else orjson.loads(value)
@@ -236,10 +243,12 @@ def prepare_resend_time(
 ) -> tuple[int | None, Headers]:
     """Return the timestamp and headers for sending a record to its original topic again.
 
-    The record normally keeps its timestamp. But that timestamp may now be too old for the
-    topic: older than ``oldest_ms``, the maximum age from `TopicCreator.oldest_ms`. In that
-    case the returned timestamp is None, so the record gets the current time. The original
-    timestamp goes into an event time header, unless the record already has such a header.
+    ``oldest_ms`` is the maximum age of a record for that topic (see
+    `TopicCreator.oldest_ms`). A record within that age keeps its timestamp.
+
+    For an older record, the returned timestamp is None, so the record gets the current time.
+    The original timestamp goes into an event time header, unless the record already has such
+    a header.
     """
     if timestamp_ms is None or timestamp_ms < 0 or oldest_ms is None:
         return timestamp_ms, headers

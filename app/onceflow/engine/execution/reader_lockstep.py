@@ -30,17 +30,18 @@ if TYPE_CHECKING:
 _PRIORITY_S: Final = 60.0
 """How many seconds an agent keeps priority after one of its records has failed.
 
-An agent with priority gets each record before the other agents on that partition. The time is
-limited, because those agents have to wait.
+An agent with priority gets each record before the other agents on that partition. If it
+fails again, the other agents have not seen the failing record yet, so the transaction can
+commit without that record. The time is limited, because the other agents have to wait.
 """
 
 
 def prioritize_reader(reader: SubscriptionCursor) -> None:
-    """Give a reader each record before the other readers get it, after it has had a failure.
+    """Deliver each record to ``reader`` before the other readers, for a limited time.
 
-    If another record fails in this reader, the other readers have not seen that record yet.
-    The transaction can then commit without it. The priority lasts for ``_PRIORITY_S``
-    seconds.
+    Call this function when ``reader`` has failed on a record. If it then fails on another
+    record, the other readers have not seen that record yet. So the transaction can commit
+    up to that record. The priority lasts for ``_PRIORITY_S`` seconds.
     """
     reader.first_until_s = max(reader.first_until_s, env.monotonic() + _PRIORITY_S)
 
@@ -50,8 +51,9 @@ def make_readers_wait_for_priority(
 ) -> None:
     """If one reader of a partition has priority, pause the other readers until it is done.
 
-    A reader has priority for a while after its records have failed or were slow. It reads
-    the queued records first, so that a failing record has no effects in the other readers.
+    A reader has priority for a while after it has failed on a record. It then processes the
+    queued records first. If it fails again, the other readers have not seen the failing
+    record yet, so they have no sends or writes to undo.
     """
     *others, first = sorted(readers, key=attrgetter("first_until_s"))
     if others and first.first_until_s > env.monotonic():
@@ -89,13 +91,14 @@ def start_lockstep_slice(at: InputPartition, piece: RecordRun) -> None:
 
 
 def finish_lockstep_slice(at: InputPartition, run: RecordRun, last_s: float) -> bool:
-    """End the partition's current slice, if ``run`` is that slice. Return whether it was.
+    """If ``run`` is the partition's current slice, end the slice and return True.
 
-    A slice is a small batch that all agents must finish before they get more records. The
-    time that it took determines the size of the next slice.
+    A slice is a small batch that all agents must finish before they get more records. Its
+    processing time determines the size of the next slice.
 
-    ``last_s`` is when the agents last finished a slice in any partition of the topic. Until
-    then, this slice was only waiting for its turn, so that time is not counted.
+    ``last_s`` is the time when the agents finished the previous slice of this topic, in any
+    partition. Before ``last_s``, ``run`` was only waiting for its turn. That wait does not count
+    as processing time.
     """
     if at.piece is None or at.piece[0] is not run:
         return False

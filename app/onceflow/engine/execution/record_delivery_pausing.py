@@ -1,21 +1,24 @@
 """Pauses stream readers between two records, so that a transaction can be committed.
 
+A *reader* is a loop over a stream, usually in an agent. Several readers may read one partition.
+
 A transaction must contain *all* effects of the records before the committed offset, and no
 effects of later records (INV-EPOCH-2, INV-EPOCH-3). So all readers of a partition must stop
 at the same offset.
 
-Each subscription has a `SubscriptionCursor`, which holds its read position. Before a commit,
-the `RecordDeliveryGate` *closes*, and every cursor stops before its next record. A reader
-that lags behind another reader of the same partition first catches up.
+A reader gets its records from a subscription to a topic. Each subscription has a
+`SubscriptionCursor`, which holds the read position. Before a commit, the `RecordDeliveryGate`
+*closes*, and every cursor stops before its next record. If several readers share a partition,
+the slower readers first catch up with the fastest.
 
 To catch up, a reader may have to switch batches. Suppose that it stops in the middle of a
 batch from partition 0, but still lags in partition 1, whose batch is next in its queue. The
 reader then puts the unfinished batch back in the queue, and reads the batch from partition 1
 (`SubscriptionCursor.requeue_if_at_commit_limit`). Otherwise the commit would wait forever.
 
-A commit always waits for the records in progress, however long an agent awaits. So no record
-is being processed while callbacks run or a transaction commits (INV-EPOCH-9), and no record
-spans two transactions.
+A commit always waits for the records in progress, even if an agent spends a long time in an
+``await``. So no record is being processed while callbacks run or a transaction commits
+(INV-EPOCH-9), and no record spans two transactions.
 
 The offsets to commit come from the cursors, not from Faust's acknowledgement of each message.
 Faust's mechanism costs time per record, and has committed offsets beyond records that were
@@ -151,12 +154,12 @@ class SubscriptionCursor:
         unacknowledged: the records that a ``noack()`` stream has moved past without
             acknowledging them. It maps (partition, offset) to the batch, oldest first.
         was_idle: whether a reader has run out of records since delivery last resumed.
-        first_until_s: the time until which this subscription has *priority*: it reads a
-            partition's records before other subscriptions do. A subscription gets priority when
-            its records fail or are slow. If a record then fails, other agents have not
-            processed it yet, so it has had no effects in them.
-        paused: the partitions that this subscription reads only as far as a commit requires.
-            They are waiting for a retry, or for another subscription that has priority.
+        first_until_s: the time until which this subscription has *priority*. With priority, it
+            reads a partition's records before other subscriptions do. It gets priority after one
+            of its records has failed or was too slow. If another record then fails, the other
+            agents have not seen that record yet, so none of their work needs to be undone.
+        paused: the partitions that are waiting for a retry, or for another subscription that has
+            priority. This subscription reads them only as far as a commit requires.
         followers: maps each partition to the other subscriptions that are paused until this one
             has read its queued records; see `reader_lockstep.make_readers_wait_for_priority`.
         is_awaited: whether another reader is waiting for the records that ``take()`` has
@@ -262,9 +265,13 @@ class SubscriptionCursor:
     def _pop_readable_batch(self) -> InFlightBatch | None:
         """Remove and return the first queued batch that may be read now, or None.
 
-        A batch must wait while its partition is paused, while the gate admits only other
-        partitions, or while the gate is closed for a commit. A batch with records that the
-        commit is waiting for can always be read.
+        A batch normally waits in each of these cases:
+
+        - Its partition is paused.
+        - Reading is restricted to other partitions (``gate.only``).
+        - Processing is paused for a commit (``gate.closed``).
+
+        But if a commit is waiting for records in the batch, the batch can always be read.
         """
         only, closed = self.gate.only, self.gate.closed
         if only is None and not closed and not self.paused:
@@ -296,10 +303,12 @@ class SubscriptionCursor:
         return limit is not None and batch.run.offsets[self.begun.get(batch, 0)] < limit
 
     def requeue_if_blocked(self, only: frozenset[Partition] | None) -> None:
-        """Put the current batch back in the queue if its partition may not be read now.
+        """Put the current batch back in the queue if its partition is blocked.
 
-        A partition may not be read if it is paused, or if it is missing from ``only``. Pass None
-        as ``only`` to check just for a pause. In any case, all waiting readers are woken.
+        A partition is blocked if it is paused, or if it is not in ``only``. If ``only`` is
+        None, just the paused partitions are blocked.
+
+        This method always wakes all waiting readers.
         """
         partition = None if self.batch is None else self.batch.partition
         if self.batch is not None and (
@@ -339,8 +348,8 @@ class SubscriptionCursor:
         """Put records back at the front of the queue, so that they are delivered again.
 
         This is used after a failure, for records that an agent received but did not process.
-        ``parts`` holds these records as slices of their batch, in delivery order. The rest of the
-        batch that is currently being read follows them.
+        ``parts`` holds these records as slices of their batch, in delivery order. The cursor
+        delivers ``parts`` first, and then continues with the batch that it was reading.
         """
         if self.batch is not None:
             self._requeue_batch(self.batch)
@@ -460,25 +469,27 @@ class CommitBlockingSubscription(NamedTuple):
 class RecordDeliveryGate:
     """Pauses and resumes the delivery of records to all agents, so that an epoch can commit.
 
-    An epoch is the work of one Kafka transaction. Before each commit, the gate *closes*, and
-    readers stop before their next record. A reader that lags behind another reader of the same
-    partition first catches up. The gate opens again for the next epoch.
+    An epoch is the work of one Kafka transaction. A *reader* is a loop over a stream, usually
+    in an agent. Before each commit, the gate *closes*, and readers stop before their next
+    record. If several readers share a partition, the slower readers first catch up with the
+    fastest. The gate opens again for the next epoch.
 
     Fields:
         closed: whether delivery is paused. Streams check this before every record.
         opened: an asyncio event that is set while the gate is open.
-        is_committing: true from the request to commit until the next epoch opens.
+        is_committing: true from the time a commit is requested until the next epoch opens.
         is_punctuating: whether callbacks are running between two records; see `punctuation`.
         partitions: the partitions that were assigned to this worker when the gate closed.
         limits: while the gate is closed, maps each partition to the offset that every reader
-            must reach before the commit. Unread partitions have no entry.
+            must reach before the commit. A partition that was not read in this epoch may have
+            no entry.
         progress: an asyncio event that is set when a reader runs out of records or gets
             closer to ``limits``.
-        closed_cursor_offsets: for each partition, the highest offset reached by a
-            subscription that ended during this epoch. The commit must include its records.
-        awaited_topics: maps an agent's input topic to the number of in-flight records that
-            await a reply from that agent. These topics are read even while the gate is
-            closed, or the replies would never come.
+        closed_cursor_offsets: how far each partition was read by subscriptions that ended
+            during this epoch. The commit must include the records that they read.
+        awaited_topics: an agent may wait for another agent's reply in the middle of a record.
+            This dict counts those waits by the input topic of the replying agent. These
+            topics are read even while the gate is closed, or the replies would never come.
         only: the partitions that may be read in this epoch. None allows all partitions.
         targets: the offsets that the epoch must reach before it ends. They are set when
             records are retried in isolation.
@@ -490,14 +501,14 @@ class RecordDeliveryGate:
             attempt with such an error is never committed (INV-EPOCH-8).
         excluded_records: the records that were skipped or dead-lettered, or are being
             retried. Their sink rows are dropped.
-        undo: the savepoints that can undo the writes and sends of the record that is being
-            processed. It is None unless the running agent has failed recently.
+        undo: the savepoints for undoing the current record's writes and sends. It is None
+            unless the running agent has failed recently.
         loop: the worker's event loop, on which calls from other threads run.
         on_batch_finished: is called with a batch once all its readers have read it.
         on_reader_idle: is called with a subscription whose reader has run out of records.
         on_exhausted: is called when an agent reaches a record for which it has no retries left.
-        on_misrouted: is called by each reader of a record that belongs in another partition.
-        on_missing_time: is called by each reader of a record that has no event time.
+        on_misrouted: is called whenever a reader reaches a record in the wrong partition.
+        on_missing_time: is called whenever a reader reaches a record without an event time.
     """
 
     def __init__(self, attempt_id: AttemptId) -> None:
@@ -526,7 +537,7 @@ class RecordDeliveryGate:
         self.progress = asyncio.Event()
 
     def add(self, cursor: SubscriptionCursor) -> None:
-        """Register a subscription. From now on, every commit waits for its readers."""
+        """Register a subscription, so that every commit waits for the subscription's readers."""
         self.cursors.append(cursor)
 
     def discard(self, cursor: SubscriptionCursor) -> None:
@@ -743,9 +754,9 @@ def set_drain_limit(gate: RecordDeliveryGate, partition: Partition) -> None:
 
     Slower readers must catch up with the reader that is furthest ahead.
 
-    The exception is a topic whose agent still owes a reply to a record in flight. The commit
-    waits for that record, so the agent must be able to read the request. The partitions of
-    such a topic are read without a limit.
+    There is one exception. While processing a record, an agent may send a request to a second
+    agent and wait for the reply. The commit waits for that record, so the second agent must
+    be able to read the request. Its input partitions are therefore read without a limit.
     """
     positions = {c: c.get_position(partition) for c in gate.cursors}
     # All readers finish what a `take()` handed out, so that no record below it is left.

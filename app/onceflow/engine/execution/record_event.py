@@ -271,9 +271,9 @@ class AheadEvent(RecordEvent):
     __slots__ = ("offsets",)
 
     given_as = "ahead="
-    """The keyword under which the user passed the running function, such as ``ahead=``.
+    """How error messages refer to the user's function that receives this event.
 
-    Error messages use it to refer to that function.
+    The value is the keyword under which the user passed the function, such as ``ahead=``.
     """
 
     def __init__(
@@ -360,8 +360,9 @@ class AgentContextMarker(ref[Event]):
 def mark_agent_task() -> None:
     """Mark the running asyncio task as an agent that has not received a record yet.
 
-    An `AgentContextMarker` takes the place of the current event, so the agent's child tasks
-    inherit the mark.
+    The mark is an `AgentContextMarker`. It is stored in the context variable that normally
+    refers to the current record. Child tasks inherit context variables, so they inherit the
+    mark too.
     """
     nothing = Event.__new__(Event)
     reference = AgentContextMarker(nothing)
@@ -372,11 +373,13 @@ def mark_agent_task() -> None:
 
 
 def track_unacknowledged(event: RecordEvent) -> None:
-    """Note that a ``noack()`` stream has moved on while this record is unacknowledged.
+    """Track a record that a ``noack()`` stream has moved past without an acknowledgement.
 
     The agent must still acknowledge the record before the transaction can commit. If the
-    commit times out waiting, the note identifies the record to blame. A record that was
-    skipped or dead-lettered is acknowledged here instead.
+    commit times out waiting, the tracked record can be blamed.
+
+    A skipped or dead-lettered record is not tracked. This function acknowledges it
+    immediately.
     """
     if event.live:
         event.channel.cursor.unacknowledged[event.batch.partition, event.offset] = event.batch

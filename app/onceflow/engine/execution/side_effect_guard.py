@@ -32,10 +32,7 @@ AGGREGATE_UPDATE: Final = "An update of aggregate"
 SINK_ROWS: Final = "A yield to sink"
 LATE_RECORD: Final = "A late record of table"
 CHANNEL_PUT: Final = "A value for an in-memory channel of"
-"""The words that describe a put on an in-memory channel in error messages.
-
-They begin the error message when such a put is rejected.
-"""
+"""The first words of the error message for a rejected ``put()`` on an in-memory channel."""
 
 
 def admit_send_or_write(

@@ -20,16 +20,17 @@ class InFlightBatch:
 
     Attributes:
         number: the partition number, stored here to speed up table writes.
-        attempt_id: identifies the partition assignment and transaction attempt of the batch. The
-            batch is outdated once the worker's current id differs.
-        readers_left: the number of subscriptions that have not finished the batch. At 0, the batch
-            no longer counts towards the backpressure limit.
+        attempt_id: the worker's attempt id when the batch was created. An abort or a
+            rebalance changes the worker's id, which makes the batch outdated.
+        readers_left: the number of subscriptions that have not finished the batch. At 0, the
+            batch no longer counts towards the backpressure limit.
         only: the agents that receive the batch. If the set is empty, all agents receive it.
-        exhausted_by: for a batch with a single record, the agents that have no retries left for
-            that record. When such an agent reaches the record, its ``on_error`` action is applied.
-        belongs_to: for a batch with a single record, the record's correct partition if a rescale
-            has left it in the wrong partition. No agent receives the record from the wrong
-            partition.
+        exhausted_by: the agents that have no retries left for the batch's record. When such
+            an agent reaches the record, the agent's ``on_error`` action is applied. Only
+            single-record batches use this field.
+        belongs_to: normally None. A rescale can leave a record in the wrong partition. That
+            record gets a batch of its own, and this field holds the correct partition, or -1
+            if the record needs no forwarding. No agent receives such a batch.
     """
 
     __slots__ = (
@@ -108,10 +109,10 @@ class DeliveredRecords(NamedTuple):
 
     Fields:
         batch: the batch that the records come from.
-        culprits: the offset range of the records. If the agent fails, these records are the
-            suspects.
+        culprits: the offset range of the records. If the agent fails, any record in this
+            range may be the cause.
         is_finished: whether the records are acknowledged. Until then, they are in flight.
-        record: the `RecordEvent` that the agent received for one of the records.
+        record: the stream's current `RecordEvent`, which represents one of the records.
     """
 
     batch: InFlightBatch
@@ -132,14 +133,15 @@ class StreamReader:
     """The state of one iteration over a stream.
 
     Fields:
-        last: a function that returns the most recently delivered records. It returns None before
-            the first delivery and between batches.
+        last: a function that returns the most recently delivered records. It returns None
+            before the first delivery and between batches.
         delivered_range: the offsets of the last batch or list, if the stream delivers several
             records together.
-        agent: the name of the agent that reads the stream or a stream derived from it. The name
-            selects the ``on_error`` policy, and is "" outside agents.
-        is_restarted: whether an abort replaces this reader with a new reader, as it does in agents.
-            A reader in a background task continues with the reprocessed records instead.
+        agent: the name of the agent that reads the stream, directly or through a derived
+            stream; "" outside agents. The name selects the ``on_error`` policy.
+        is_restarted: whether the iteration is restarted after a transaction aborts. This is
+            true in agents. In a background task, the same iteration continues, and receives
+            the aborted records again.
     """
 
     last: Callable[[], DeliveredRecords | None]

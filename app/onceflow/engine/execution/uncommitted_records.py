@@ -84,8 +84,8 @@ class BackfillChunk(NamedTuple):
     """Consecutive input records that are read again to fill a newly declared table.
 
     Fields:
-        only: the agents to which the records are addressed, as replayed dead letters are. An
-            empty set means all agents.
+        only: the agents that should receive the records. An empty set means all agents. A
+            replayed dead letter, for example, is meant only for certain agents.
         batch: the records.
         untimed: the number of records that were left out of ``batch`` because they have no
             event time.
@@ -185,10 +185,12 @@ class MaxEventTimeScanner:
 
 
 def get_watermark_times(run: RecordRun) -> list[int]:
-    """Return each record's event time; a negative time must not advance the watermark.
+    """Return the time that each record contributes to the watermark.
 
-    If the run's event times come from values or headers, each tombstone gets -1. A
-    tombstone has no event time there, and its Kafka timestamp may be years later than the
+    This is normally the record's event time. The caller must ignore negative times.
+
+    If the event times come from values or headers, a tombstone has no event time and gets -1.
+    The tombstone's Kafka timestamp is no substitute, because it may be years later than the
     event times of the other records.
     """
     if run.kafka_timestamps is run.event_times or None not in run.values:

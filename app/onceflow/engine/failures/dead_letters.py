@@ -1,14 +1,15 @@
-"""Dead-letters or skips a record that cannot be processed, or stops the worker.
+"""Handles a record that cannot be processed: dead-letters it, skips it or stops the worker.
 
-A dead letter is a copy of the failed record in the dead-letter queue. It has the original key,
-value and headers. Additional headers name its origin and the error. The dead letter is sent in
-the transaction that commits the offset after the failed record. So exactly one dead letter is
-committed, even if the record is reprocessed many times.
+A dead letter is a copy of the failed record in the dead-letter queue. It has the original
+key, value and headers. Additional headers name its origin and the error. One transaction
+both sends the dead letter and moves the committed offset past the failed record. So
+exactly one dead letter is committed, even if the record is reprocessed many times.
 
-`onceflow dlq replay` sends dead letters back to their original topic. Only the agents that
-failed on a record must receive it again, because the topic's other readers have already
-processed it. The dead letter's `READERS` header names those agents. The command adds the
-application's id to that header, and makes it the last header of the replayed record.
+`onceflow dlq replay` sends dead letters back to their original topic. The topic's other
+readers have already processed such a record, and must not receive it again. So the dead
+letter's `READERS` header names the agents that failed, and only they receive the replayed
+record. The command adds the application's id to that header, and makes it the last header
+of the replayed record.
 
 `clients.cross_version_dead_letters` has the rules for an application with several versions.
 """
@@ -50,14 +51,17 @@ log = EventLogger(__name__)
 READERS: Final = "onceflow-readers"
 """The name of the Kafka header that lists which agents should receive a record.
 
-The value is a JSON list of a topic, agent names and optionally an application. For example,
+The value is a JSON list: a topic, then agent names, and optionally an application. For example,
 ``["orders", "charge", {"app": "shop"}]`` addresses the agent ``charge`` of the application
-``shop``. That header counts only in the topic ``orders``, because programs may copy headers to
-other topics.
+``shop``. This header is ignored in any topic other than ``orders``, because programs may copy
+headers from one topic to another.
 
-``{"app": "shop-v2", "of": "shop"}`` means that the record is for ``shop-v2``, but the agents are
-listed by their names in the version ``shop``. ``{"shadow": true}`` marks a dead letter that was
-written in shadow mode, during a blue/green upgrade.
+Blue/green upgrades use two more keys in the last item:
+
+- ``"of"`` identifies the application version whose agent names are used. For example,
+  ``{"app": "shop-v2", "of": "shop"}`` addresses ``shop-v2``, but lists the agents under the names
+  that they have in ``shop``.
+- ``"shadow": true`` marks a dead letter that was written in shadow mode.
 """
 
 NOBODY: Final = frozenset({""})
@@ -208,21 +212,23 @@ def is_for_other_app(app_ids: Collection[str], run: RecordRun, index: int = 0) -
     """Return whether the record at ``index`` is addressed to another application.
 
     Several applications may read the same topic. If one of them replays a dead-letter record
-    into that topic, the others must skip the record. So its `READERS` header names the
-    application that should process it. ``app_ids`` are the ids that count as this application.
+    into that topic, the others must skip the record. A replayed record therefore has a
+    `READERS` header, which names the application that should process the record.
+
+    ``app_ids`` are the ids that count as this application.
     """
     named = [] if run.headers is None else _parse_last_readers_header(run.topic, run.headers[index])
     return any(isinstance(each, dict) and each.get("app", "") not in app_ids for each in named)
 
 
 def find_records_with_recipients(app_ids: Collection[str], run: RecordRun) -> list[int]:
-    """Return the indexes of the records that are meant only for certain agents or another app.
+    """Return the indexes of the records that are addressed to specific recipients.
 
-    A record's `READERS` header names its recipients. For example, a replayed dead letter can
-    be meant only for the agent that failed on it.
+    A record's `READERS` header names its recipients: certain agents, or another app. For
+    example, a replayed dead letter can be addressed to the agent that failed on it.
 
-    If the header does not exclude any agent of this app, the record is treated as an ordinary
-    record. The header is then removed from the record in ``run``.
+    If the header admits all agents of this app, the record counts as an ordinary record. The
+    header is then removed from the record in ``run``.
     """
     found: list[int] = []
     for index, headers in enumerate(run.headers or ()):
@@ -241,8 +247,9 @@ def add_readers_header(
     """Return ``headers`` with a `READERS` header that addresses the record to the app ``app_id``.
 
     If the record is already addressed to particular agents, the new header keeps their names.
-    ``version`` is the application version in which the agents have these names. It is needed
-    because agents may be renamed in a blue/green upgrade.
+
+    A blue/green upgrade may rename agents, so the header can also say which application version
+    the names come from. Pass that version as ``version``.
     """
     agents, fields = _split_agent_names_and_fields(_parse_last_readers_header(topic, headers))
     version = version or fields.get("of")
@@ -252,13 +259,14 @@ def add_readers_header(
 
 
 def pop_readers_header(run: RecordRun) -> frozenset[str]:
-    """Remove the `READERS` header from the first record of ``run``, and return its agents.
+    """Remove the `READERS` header from the first record of ``run``; return the agent names.
 
-    This header names the agents that should receive the record, as for a replayed dead letter.
-    An empty result means that the record is for all agents.
+    The header addresses a record to specific agents. A replayed dead letter, for example, has
+    this header. An empty result means that the record is for all agents.
 
-    Only the first record is examined. So split the batch with `count_leading_same_recipients`
-    first, which leaves a record with this header alone in its batch.
+    Only the first record is examined. Before this call, split the batch with
+    `count_leading_same_recipients`, so that each record with this header is in a batch of its
+    own.
     """
     found, headers = get_addressed_agents(run), None if run.headers is None else run.headers[0]
     if run.headers is not None and headers and headers[-1][0] == READERS:

@@ -1,14 +1,16 @@
-"""Handles records that cannot be processed: retry alone, dead-letter, skip, or stop.
+"""Handles a record that cannot be processed.
 
-The work is divided between four modules:
+The worker retries the record in isolation, dead-letters it, skips it, or stops. The work
+is divided between four modules:
 
 - `decisions.error_policy` decides what to do about a failure.
-- This module reports each failure to that policy, and aborts the transaction if necessary.
-- `poison_pill_search` retries a suspected record alone.
+- This module reports each failure to that policy, and aborts the transaction if
+  necessary.
+- `poison_pill_search` retries a suspected record in isolation.
 - `dead_letters` dead-letters or skips the record, or stops the worker.
 
-While a record waits for its retry, only its own partition is paused. Otherwise the record
-would delay all partitions by up to 5 s.
+A record waits before each retry, by default for up to 5 s. Only the record's own
+partition is paused during that backoff, so the other partitions are not delayed.
 """
 
 from __future__ import annotations
@@ -101,8 +103,9 @@ _ATTEMPT_ERRORS = (StaleAttempt, TransactionAborted, OutcomeUnknown, Fenced)
 _UNDO_S = 60.0
 """For how many seconds an agent takes savepoints after one of its records has failed.
 
-This applies only if the record had already written or sent something. With savepoints, the next
-failure can be rolled back without aborting the transaction.
+A savepoint lets the engine undo a failed record's writes and sends without aborting the
+transaction. If a record fails before it has written or sent anything, there is nothing to
+undo, and the period does not start.
 """
 
 
@@ -365,12 +368,15 @@ class FailureHandler(EpochListener):
     ) -> None:
         """Undo a failed record's writes and sends, so that the transaction need not be aborted.
 
-        This is possible only if a savepoint was taken for the record, and no other record can be
-        at fault. The agent takes savepoints for the next `_UNDO_S` seconds, so that further
-        failures can be undone.
+        Nothing is undone unless all of these conditions hold:
 
-        ``is_restarted_alone`` is whether the agent instance can be restarted without an abort. If
-        it cannot, nothing is undone.
+        - A savepoint was taken for the record.
+        - No other record can have caused the failure.
+        - The agent instance can be restarted without an abort (``is_restarted_alone``).
+
+        Agents normally take no savepoints. If the record wrote or sent anything, this method
+        turns savepoints on for `_UNDO_S` seconds, so that the agent's next failures can be
+        undone.
         """
         if record.has_no_sends_or_writes:
             return
@@ -422,11 +428,13 @@ class FailureHandler(EpochListener):
     def _on_stale_attempt_error(self, reader: StreamReader, error: StaleAttempt) -> None:
         """Handle a `StaleAttempt` error that an agent raised.
 
-        The error normally means that the agent was still working for an aborted transaction,
-        and can be ignored. But if the agent's record belongs to the current transaction, that
-        record would never be finished. There are then two cases:
+        Normally the agent was still working on a record of an aborted transaction, and the error
+        is ignored.
 
-        - The error has already made the transaction uncommittable. Abort the transaction.
+        If the record belongs to the current transaction, ignoring the error would leave the record
+        unfinished forever. This method then does one of two things:
+
+        - If the error has already made the transaction uncommittable, abort the transaction.
         - Otherwise, stop the worker.
         """
         last = reader.last()
@@ -488,9 +496,10 @@ class FailureHandler(EpochListener):
     def _is_clean_exit(self, task: asyncio.Task[Any] | None) -> bool:
         """Return whether an ``async for`` loop over a stream ended by ``break`` or ``return``.
 
-        Python closes the stream's generator in the same way after an error or a cancellation. So
-        only ``task``, which ran the loop, shows the difference. After a clean exit, it is still
-        running or has ended without an error. No exit is clean if the app has crashed.
+        The stream's generator cannot tell: Python closes it in the same way after a ``break``,
+        an error or a cancellation. So this method examines ``task``, which ran the loop. The
+        exit was clean if the task is still running, or has ended without an error. No exit is
+        clean if the app has crashed.
         """
         if task is None or _is_cancelled(task) or self.context.app.crashed:
             return False
@@ -603,13 +612,13 @@ class FailureHandler(EpochListener):
     ) -> ApplyFailureActionNow | AbortAndRetry | None:
         """Decide what happens to a record that failed before it wrote or sent anything.
 
-        Such a record has no effects to undo, so it can be retried without an abort. ``tried`` is
-        the number of times that the record has failed.
+        ``tried`` is the number of times that the record has failed.
 
         Returns:
-            `ApplyFailureActionNow` to dead-letter or skip the record. `AbortAndRetry` to retry the
-            record or to stop the worker. None if the error is fatal, in which case this method has
-            already stopped the worker.
+            - `ApplyFailureActionNow` to dead-letter or skip the record.
+            - `AbortAndRetry` to retry the record or to stop the worker. Despite the name, the
+              retry needs no abort, because the record has no effects to undo.
+            - None if the error is fatal. This method has then already stopped the worker.
         """
         if isinstance(error, _FATAL_ERRORS):
             self.context.fail(error)
@@ -625,9 +634,9 @@ class FailureHandler(EpochListener):
         self.inbox.post(ev.RecordFailed(attempt_id, 0.0, verdict.stop_message))
 
     def on_commit_wait_started(self) -> None:
-        """Note which records the agents are still processing when a commit begins.
+        """Remember which records the agents are still processing when a commit begins.
 
-        If the commit times out, this shows which record blocked it.
+        If the commit times out, this list helps to identify the record that blocked the commit.
         """
         self.at_closing = []
         self._sample_in_flight()

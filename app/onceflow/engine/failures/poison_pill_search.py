@@ -60,9 +60,11 @@ With this factor, aborted transactions take at most a tenth of the worker's time
 """
 
 _LOST_S_MAX: Final = 0.5
-"""The time limit, in seconds, for blocking other partitions with poison pill retries.
+"""How many seconds other partitions may be held up by the retries of poison pills.
 
-Beyond this limit, further retries are postponed. It is long enough for all retries of one record.
+A suspected poison pill is retried alone, so all other partitions must wait. Once they have
+waited this long, further retries are postponed. The limit leaves enough time for all retries
+of one record.
 """
 
 
@@ -71,8 +73,9 @@ class PoisonPillIsolator:
     """Delays other records so that a suspected poison pill is processed alone.
 
     The suspected record gets its own epoch (the work of one Kafka transaction). The other
-    partitions make no progress in such an epoch, or in an aborted one. When they have lost
-    too much time in this way, further retries are postponed.
+    partitions make no progress during that epoch, so its duration counts as *lost time*. An
+    aborted epoch is lost time too. When too much time has been lost, further retries of
+    suspected records are postponed.
 
     Fields:
         inputs: the input partitions of this worker.
@@ -80,10 +83,9 @@ class PoisonPillIsolator:
         release: a function that delivers a partition's queued records to the agents.
         plan: which records the current epoch may read. None means that there is no
             restriction.
-        performed: whether the suspected record's partition has delivered the records that
-            ``plan`` allows.
-        is_lost: whether the current epoch counts as lost time, because it was aborted or only
-            serves to isolate a suspected record.
+        performed: whether the records that ``plan`` allows in the suspected record's partition
+            have been delivered.
+        is_lost: whether the current epoch counts as lost time.
         lost_s: a running total of the lost time, in seconds. A lost epoch adds its duration.
             Any other epoch subtracts its duration divided by `BACKOFF_FACTOR`.
     """
@@ -185,9 +187,10 @@ class PoisonPillIsolator:
         """Update ``lost_s`` with the duration of the epoch that has just ended.
 
         ``lost_s`` measures how long failing records have kept other partitions from making
-        progress. It grows with each epoch that was aborted or only isolated a suspected record,
-        and shrinks with every other epoch. While it exceeds `_LOST_S_MAX`, `_choose_plan`
-        postpones retries.
+        progress. An epoch counts as lost if it was aborted, or if its only purpose was to isolate
+        a suspected record. A lost epoch increases ``lost_s``, and a normal epoch decreases it.
+
+        While ``lost_s`` exceeds `_LOST_S_MAX`, `_choose_plan` postpones retries.
         """
         before_s, self._opened_s = self._opened_s, env.monotonic()
         passed_s = self._opened_s - before_s
@@ -286,8 +289,9 @@ class PoisonPillIsolator:
         """Return how many records from the start of ``run`` to retry in isolation.
 
         To find a poison pill, the worker retries a few suspect records in a transaction of
-        their own. ``records`` is the planned number. The result is lower if the range of
-        suspect offsets ends earlier. It is 0 if this transaction already has its records.
+        their own. ``records`` is the planned number of records. The result is lower if ``run``
+        has fewer suspect records than that. The result is 0 if suspect records were already
+        delivered in the current transaction.
         """
         if self.performed:
             return 0
@@ -301,18 +305,18 @@ class PoisonPillIsolator:
     ) -> list[SubscriptionCursor]:
         """Request a commit if the delivered records are suspected poison pills.
 
-        Suspected records are retried in a transaction of their own. That transaction must
-        therefore end right after them. For any other records, this method does nothing.
+        Suspected records are retried in a transaction of their own, so the commit must come
+        right after the last of these records. For any other records, this method does nothing.
 
         Args:
             run: the records that are being delivered to the agents.
-            excluded: the agents that do not receive these records. Their failed attempts are
-                ignored.
+            excluded: the agents that do not receive these records. Earlier failures of these
+                agents are ignored.
 
         Returns:
-            The read positions (cursors) of the agents that must skip the suspected record,
-            because they have no retries left for it. The list is always empty if ``run`` has
-            more than one record.
+            The read positions (cursors) of the agents that have no retries left for the
+            suspected record. These agents must skip the record. The list is always empty if
+            ``run`` has more than one record.
         """
         match self.plan:
             case ProcessRecordsInOwnEpoch(partition, _) if (
@@ -362,7 +366,7 @@ class PoisonPillIsolator:
         return list(actions)
 
     def clear_plan(self) -> None:
-        """Discard the plan for isolating poison pills after the transaction has aborted.
+        """Discard the aborted transaction's plan for isolating poison pills.
 
         Each plan applies to only one transaction.
         """

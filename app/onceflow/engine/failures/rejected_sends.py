@@ -1,16 +1,16 @@
-"""Traces sends that a broker rejected back to the input records that caused them.
+"""Finds out which input record caused a send that a broker has rejected.
 
-When a broker rejects a batch of sends, the transaction fails. Only a delivery report can show
-which input record caused a rejected send. Delivery reports are too expensive to request all
-the time, so they are turned on only when needed:
+When a broker rejects a batch of sends, the transaction fails. Only a delivery report can
+show which input record caused a rejected send. Delivery reports are too expensive to
+request all the time, so they are turned on only when needed:
 
 1. The first rejection comes without a report, so no input record is blamed.
-2. The input is reprocessed, now with a report for every send. If the rejection happens again,
-   the report identifies the input record.
+2. The input is reprocessed, now with a report for every send. If the rejection happens
+   again, the report identifies the input record.
 3. After several more transactions, the reports are turned off again.
 
-Reports are always requested for dead-letter records. `txn_error_attribution` decides which
-records are retried.
+Reports are always requested for dead-letter records. `txn_error_attribution` decides
+which records are retried.
 """
 
 from __future__ import annotations
@@ -49,8 +49,9 @@ class RejectedSend(NamedTuple):
 class RejectedSendTracker:
     """Collects the sends that brokers rejected in the current transaction.
 
-    Sends are normally not tracked individually. After a rejection, every send requests a
-    delivery report for `WATCHED_EPOCHS` commits, to find the input record that is to blame.
+    Sends are normally not tracked individually. A rejection turns tracking on for the next
+    `WATCHED_EPOCHS` commits. Every send then requests a delivery report, so that another
+    rejection can be traced to its input record.
 
     Fields:
         found: the rejected sends. The thread that runs the delivery callbacks appends them.

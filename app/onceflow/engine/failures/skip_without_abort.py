@@ -41,8 +41,8 @@ if TYPE_CHECKING:
 _SKIPPED_PER_TURN = 4
 """How many failed records an agent skips or dead-letters before it lets other agents run.
 
-This takes about a millisecond. An agent whose records all fail therefore uses less than a tenth of
-a busy worker's time.
+Handling this many records takes about a millisecond. The agent's turn is kept this short
+so that it uses less than a tenth of a busy worker's time, even if all its records fail.
 """
 
 _DATA_ERRORS = (
@@ -148,10 +148,12 @@ class FailedRecordSkipper:
     ) -> bool:
         """Return whether a failed agent can be restarted without aborting the transaction.
 
-        ``held`` is the range of records that the agent was processing when it raised. The agent
-        must have no other unfinished records, because a restart would lose them. If ``held`` has
-        several records, they must be requeued. That is impossible once another instance of the
-        agent has moved past them.
+        ``held`` is the range of records that the agent was processing when it raised. An
+        abort is necessary in these cases, among others:
+
+        - The agent has other unfinished records. A restart would lose them.
+        - ``held`` has several records, and another instance of the agent has moved past
+          them. The records can then no longer be requeued.
         """
         cursor = record.channel.cursor
         own = [each for each in self.gate.cursors if each.owner == cursor.owner]

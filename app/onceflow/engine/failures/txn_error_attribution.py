@@ -151,12 +151,13 @@ class TransactionErrorHandler(EpochListener):
     ) -> list[SuspectedFailureRecords]:
         """Return the input records that may have caused a broker to reject the transaction.
 
-        ``found`` lists the sends that a broker rejected. If it is empty, the suspects are
-        chosen from all records that the transaction read.
+        ``found`` lists sends that a broker rejected. The suspects are the input records that
+        caused these sends. If ``found`` is empty, the suspects are chosen from all records that
+        the transaction read.
 
-        Some sends, such as a timer's, have no input record. If such a send was rejected,
-        return [], because the transaction may succeed without it. If ``found`` is not empty,
-        this exception applies only once between two commits.
+        A broker may also have rejected a send that has no input record, such as a timer's. The
+        transaction may succeed without that send, so no record is blamed and the result is [].
+        The suspects from ``found`` escape blame in this way at most once between two commits.
         """
         is_entry = self.sender.check_for_rejected_pending_sends(is_alone=not found)
         if is_entry and not (found and self._is_spared):

@@ -354,13 +354,13 @@ class AgentAsyncCallRunner:
             self._manager.context.fail(ProcessingError(why))
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Free the async I/O results of the committed records, and start waiting calls.
+        """Free the async I/O results of the committed records.
 
-        Calls may have been waiting for the memory that the results used.
+        Then start any calls that were waiting for this memory.
 
-        With ``on_error="stop"``, a failed call stops the worker only once all earlier records of
-        its partition are committed. This method stops the worker if the commit has reached such a
-        record.
+        With ``on_error="stop"``, a failed call does not stop the worker at once. All earlier
+        records of the partition must be committed first. If they now are, this method stops
+        the worker.
         """
         for at in ended.inputs:
             state = at.calls.get(self.name)
@@ -389,7 +389,10 @@ class AgentAsyncCallRunner:
             state.pending, state.stop = {}, None
 
     def drop_partitions(self, partitions: frozenset[Partition]) -> None:
-        """Cancel the calls of lost partitions, and return their results' memory to the budget."""
+        """Cancel the async calls for partitions that this worker has lost.
+
+        The results of completed calls no longer count against the `ResultMemoryBudget`.
+        """
         self.cancel(partitions)
         self.scheduler.drop_partitions(partitions)
 
@@ -432,8 +435,8 @@ class AsyncCallManager(EpochListener):
         self._deferred: dict[Partition, int] = {}
         """Maps each partition to the offset from which async I/O calls are postponed.
 
-        In a blue/green upgrade, the other application version may be the one to process these
-        records.
+        During a blue/green upgrade, it may not be known yet which application version will
+        process a record. The calls for that record and all later records then wait.
         """
 
     @cached_property
@@ -583,7 +586,10 @@ class AsyncCallManager(EpochListener):
             each.on_commit(ended)
 
     def on_abort(self, ended: EpochEnded) -> None:
-        """Reset ``delivered_bytes`` after an abort. The call results are kept for the retry."""
+        """Reset the count of result bytes that agents received in the aborted transaction.
+
+        The results of the async calls are kept, and are reused when the records are reprocessed.
+        """
         del ended
         self.delivered_bytes = 0
 

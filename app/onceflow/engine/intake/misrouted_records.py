@@ -102,11 +102,11 @@ class MisroutedRecordHandler:
     def find_target_partition(self, run: RecordRun) -> int | None:
         """Return the partition to which a misrouted record must be forwarded.
 
-        After a rescale, a record may be in a partition to which its key no longer belongs.
-        There are two other results:
+        A record is misrouted if its key belongs to another partition since a rescale. Return None
+        if the record is in the right partition, or if ``run`` is not a single record.
 
-        - `_FORWARDED` if the record is addressed to another application, and must be skipped.
-        - None if the record is in the right place, or if ``run`` is not a single record.
+        A header can reserve a record for another application. For such a record, return the
+        special value `_FORWARDED`, which means "skip this record".
         """
         if len(run) != 1:
             return None

@@ -1,12 +1,13 @@
 """Passes records from the poll thread to the agents, through one queue per partition.
 
-A polled record is delivered immediately, unless a `DeliveryWaitReason` applies. The record then
-waits in its partition's queue, and all later records wait behind it. Commits do not wait for queued
-records, and after a crash these records are read again.
+A polled record is delivered immediately, unless a `DeliveryWaitReason` applies. The record
+then waits in its partition's queue, and all later records wait behind it. Commits do not
+wait for queued records, and after a crash these records are read again.
 
-Queued records count towards the in-flight limits. Records that wait for tables or async I/O calls
-may use only a share of these limits. The rest is reserved for the table updates that they wait for.
-A partition that exceeds the share is paused, and is resumed later.
+Queued records count towards the in-flight limits. Some records may wait a long time, for
+example until a table has caught up or an async I/O call has finished. If these records
+used up the limits, the worker could not fetch the table's updates. So they may use only a
+share of the limits. A partition that exceeds the share is paused, and is resumed later.
 """
 
 from __future__ import annotations
@@ -68,10 +69,11 @@ Kafka client's statistics.
 """
 
 _HELD_SHARE: Final = 1 / 4
-"""The fraction of the in-flight limits that long-waiting records may use.
+"""The fraction of ``in_flight_records`` and ``in_flight_bytes`` for blocked records.
 
-The limits are ``in_flight_records`` and ``in_flight_bytes``. A record may wait long for a table or
-an async I/O call, for example. See `_LONG_HOLDS` for all reasons.
+Queued records can be blocked for a long time, for example until a table catches up or an
+async I/O call returns. `_LONG_HOLDS` lists all reasons. When blocked records exceed this
+fraction, the worker pauses fetching their partitions.
 """
 
 
@@ -230,9 +232,9 @@ class RecordIntake(EpochListener):
     def _find_paused_agents(self, at: InputPartition) -> set[bytes]:
         """Return a token for each paused agent that reads the partition ``at``.
 
-        A token has the form ``b"agent <name>"``. Queued records list what they are waiting for in
-        `QueuedRecordRun.lacking`. An agent's token stays there, and holds the records back, until
-        the agent is resumed.
+        A queued batch of records is held back while its `QueuedRecordRun.lacking` contains any
+        token. A paused agent's token has the form ``b"agent <name>"``, and is removed when the
+        agent is resumed.
         """
         if not self.paused:
             return set()
@@ -273,10 +275,10 @@ class RecordIntake(EpochListener):
         )
 
     def _compute_queue_usage(self, records: int, size_bytes: int) -> float:
-        """Return a record count and size as a fraction of the limits for queued records.
+        """Return the fraction of the queue capacity that ``records`` and ``size_bytes`` take up.
 
-        Count and size have separate limits, and the larger fraction is returned. Above 1, a limit
-        is exceeded.
+        The queues have one limit for the record count and another for bytes. The larger of the
+        two fractions is returned. A result above 1 means that a limit is exceeded.
         """
         settings = self.context.settings
         records_share = records / settings.in_flight_records
@@ -369,10 +371,11 @@ class RecordIntake(EpochListener):
             )
 
     def _split_off_deliverable_records(self, at: InputPartition) -> bool:
-        """Split the partition's first queued batch before the first record that must wait.
+        """Separate the records that can be delivered now from the records that must wait.
 
-        The first entry of the queue then holds only records that can be delivered now, and the
-        remaining records are queued behind it. Return False if no record can be delivered yet.
+        The batch at the head of the partition's queue is split before the first record that
+        must wait. Both parts stay in the queue, in order. Return False if no record can be
+        delivered yet.
         """
         first = at.queue[0]
         for reason, ready in self._reasons.items():
@@ -567,10 +570,11 @@ class RecordIntake(EpochListener):
             self.inbox.spawn(self._wait_for_seek(cast("PollThread", poll).start_at(offsets)))
 
     def suspend_fetching(self, offsets: Mapping[Partition, Offset]) -> None:
-        """Stop fetching the partitions in ``offsets``, and drop their records from there on.
+        """Stop fetching the partitions in ``offsets``, each at the given offset.
 
-        Records at or after a partition's offset are dropped if they were already polled. A
-        blue/green upgrade suspends the topics that this version must not read in its current role.
+        Records that were already polled are dropped if they are at or after that offset. A
+        blue/green upgrade uses this method for the topics that this version must not read in its
+        current role.
         """
         if not offsets:
             return

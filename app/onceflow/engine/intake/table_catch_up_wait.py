@@ -86,11 +86,11 @@ class TableWaitTracker:
     ) -> None:
         """Make the records of ``topic`` wait until certain tables have caught up (``after=``).
 
-        ``materializers`` identifies these tables: it maps each of their source topics to the
-        agents that write that topic into a table. A record waits for at most ``wait_ms``.
+        Each of these tables is filled from a source topic. ``materializers`` maps each source
+        topic to the agents that write it into a table. A record waits for at most ``wait_ms``.
 
-        If ``topic`` already has a `TableWaitRule`, its records wait for the tables of both rules,
-        and the longer ``wait_ms`` applies.
+        If ``topic`` already has a `TableWaitRule`, the new tables are added to that rule, and
+        the longer of the two timeouts applies.
         """
         known = self.waits.get(topic)
         if known is not None:
@@ -181,9 +181,10 @@ class TableWaitTracker:
         return count + late
 
     def _report_timeout(self, topic: str, wait: TableWaitRule, records: int) -> None:
-        """Count records in a metric, because their wait for the ``after=`` tables timed out.
+        """Report that records have timed out while waiting for the ``after=`` tables.
 
-        ``records`` is their number. The first timeout of each topic also logs a warning.
+        ``records`` is the number of such records, and is added to a metric. The first timeout
+        of each topic also logs a warning.
         """
         self._context.metrics.update(metric_definitions.TABLE_WAITS_EXPIRED, records, topic)
         if topic in self._warned_topics:

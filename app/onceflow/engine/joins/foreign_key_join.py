@@ -94,10 +94,12 @@ if TYPE_CHECKING:
     from onceflow.engine.event_time.task_watermarks import TaskWatermarks
 
 RESPONSE_BYTES_MAX: Final = 4_000_000
-"""The size limit for the foreign-key join responses that report right-table changes.
+"""Limits the bytes that a foreign-key join sends to report changes of the right table.
 
-The limit applies per right-table partition and transaction. It allows about 10,000 responses.
-Sending them takes about 50 ms, during which no record is processed.
+When a right-table entry changes, the join sends a message (a *response*) to each left-table
+entry that refers to the changed entry. The limit applies per right-table partition and
+transaction, and allows about 10,000 responses. Sending them takes about 50 ms, during which
+no record is processed.
 """
 
 _RESPONSE_OVERHEAD_BYTES: Final = 200
@@ -113,10 +115,11 @@ A small sample is enough, because a different partitioner puts most keys in the 
 """
 
 _PENDING_KEYS_MAX: Final = 1_000
-"""How many right-table keys with unsent notifications one transaction handles at most.
+"""Maximum right-table keys for which one transaction sends pending notifications.
 
-In a foreign-key join, a change to a right-table key is sent to every left-table entry that
-references the key. If there are too many entries, later transactions send the rest.
+When a right-table key changes, a foreign-key join notifies every left-table entry that
+references the key. If there are too many entries, some notifications stay pending, and
+later transactions send them.
 """
 
 
@@ -187,14 +190,14 @@ class ForeignKeySubscriberPartition(BackfillingPartition):
         return self.is_behind or super().is_dirty
 
     def next_backfill_subscribers(self) -> list[tuple[bytes, bytes]]:
-        """Advance the backfill, and return the next subscribers that it must notify.
+        """Advance the backfill, and return the next subscribers to notify.
 
-        A subscriber is a left-table entry that is sent each new value of a right-table entry.
-        If the application ran without the join for a while, the subscribers missed the changes
-        of that time. The backfill therefore sends every subscriber the current value.
+        A subscriber is a left-table entry that refers to a right-table entry, and receives its
+        updates. If the application ran without the join for a while, the subscribers have missed
+        updates. The backfill therefore sends every subscriber the current value.
 
-        Return the subscribers as (store key, stored value) pairs. Those that changed in this
-        transaction are left out, because the caller handles them anyway.
+        The result is a list of (store key, stored value) pairs. It omits the subscribers that
+        changed in this transaction, because the caller handles them anyway.
         """
         if self.backfill_position is None:
             return []
@@ -255,7 +258,7 @@ class _SubscriptionResponseBatch:
         self._number = number
 
     def add(self, subscriber: ForeignKeySubscriber, version: bytes, right: bytes | None) -> None:
-        """Add a response that gives a left-table entry the right-table value it refers to.
+        """Add a response to a subscription: the right-table value for one left-table entry.
 
         Args:
             subscriber: The entry of the left table.
@@ -280,10 +283,13 @@ class _SubscriptionResponseBatch:
         key_ranges: tuple[KeyRange, ...],
         right: bytes | None,
     ) -> tuple[KeyRange, ...]:
-        """Add a response with the new right-table value for each subscriber in ``key_ranges``.
+        """Add responses to this batch that tell subscribers about a changed right-table entry.
 
-        A subscriber is a left-table entry that references the changed entry. Stop at the size limit
-        of one transaction, and return the ranges that remain.
+        A subscriber is a left-table entry that references the right-table entry. Each subscriber
+        in ``key_ranges`` gets a response with the new value, ``right``.
+
+        Stop when the batch reaches the size limit for one transaction. Return the key ranges that
+        still have to be notified.
         """
         for place, (start, stop) in enumerate(key_ranges, 1):
             for row_key, version in subscribers.store.scan(subscribers.codec.name, start, stop):
@@ -500,10 +506,14 @@ class ForeignKeyJoin(TableJoin):
     ) -> ForeignKeySubscription | None:
         """Return the subscription of a left-table entry that this transaction did not write.
 
-        A subscription is the entry's request for the right-table key that it references. It is
-        normally stored in ``state``. But ``state`` can be None, for example if the entry is older
-        than the join. The subscription is then built by applying the join's ``by=`` function to
-        ``row``, the entry's stored value.
+        Each left-table entry references a right-table key, and requests that key's value. The
+        request is called a *subscription*.
+
+        Args:
+            row: The entry's stored value.
+            state: The join's state for the entry, which holds the subscription. It can be
+                None, for example if the entry is older than the join. The subscription is then
+                built by applying the join's ``by=`` function to ``row``.
         """
         if state is not None:
             return state.subscription
@@ -544,7 +554,11 @@ class ForeignKeyJoin(TableJoin):
     async def _emit_left_changes(
         self, out: JoinResultProducer, number: int, at_ms: int | None
     ) -> None:
-        """Send the subscription changes and join results of one partition of the left table."""
+        """Send the records that result from the changes in one partition of the left table.
+
+        These records are the join results, and the new or cancelled subscriptions to right-table
+        keys. ``number`` is the partition number.
+        """
         left = cast("ForeignKeyLeftTablePartition", self.left.parts[number])
         state = cast("JoinStatePartition", self.state.parts[number])
         changed = {cell.store_key for cell in (*left.dirty, *state.dirty)}

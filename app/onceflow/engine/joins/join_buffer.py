@@ -3,13 +3,14 @@
 Time is divided into fixed intervals, called *blocks*. `decisions.joins.stream_join` decides which
 records match, and in which blocks they are buffered.
 
-Records with the same key, join side and block share one row in the state store. A full row
-continues in further rows, so that adding a record rewrites little data. With one row per record,
-each lookup would be a range scan, which costs five times as much.
+Records with the same key, join side and block share one row in the state store. If each record had
+its own row, every lookup would need a range scan, which costs five times as much. When a row is
+full, a new row is started, so that adding a record rewrites little data.
 
 All rows of one side and block form a *time segment*. Records that are close in time use the same
-segments, so their rows are read from the store together. An expired block is deleted as a whole,
-without a callback.
+segments, so their rows are read from the store together.
+
+When a block expires, all its rows are deleted. No callback runs for them.
 """
 
 from __future__ import annotations
@@ -67,9 +68,10 @@ row.
 """
 
 _CACHE_BYTES_MAX: Final = 8_000_000
-"""The maximum size of one join buffer partition's row cache after a commit.
+"""The maximum size of the cached rows in one partition of a join buffer.
 
-`trim_partition_caches` limits the total over all partitions.
+The size is checked after each commit. `trim_partition_caches` limits the total over all
+partitions.
 """
 
 _RECORD_BYTES: Final = 300
@@ -220,8 +222,8 @@ class JoinBufferTimeSegment:
     def evict_rows(self) -> None:
         """Remove all rows from the cache.
 
-        If the segment has a Bloom filter, the keys of the rows are added to it. A later lookup
-        of such a key then reads the state store.
+        The segment may have a Bloom filter of the keys that can be in the state store. Lookups
+        skip the store for all other keys. So this method adds the evicted keys to the filter.
         """
         if self._bloom is not None and self.rows:
             bloom = self._bloom = self._bloom or bytearray(_BLOOM_BYTES)
@@ -239,10 +241,11 @@ def is_row_full(block: BufferedRecordBlock) -> bool:
 
 
 class JoinSideLookupPlan(NamedTuple):
-    """Specifies where one side of a join buffers new records and searches for their matches.
+    """The parts of the join buffer to use for new records from one side of a join.
 
-    ``own`` is the time segment of the join buffer that stores the new records. ``others`` are the
-    opposite side's time segments that may contain matches.
+    The buffer is divided into segments by event time. The new records are stored in the
+    segment ``own``. Their matches are looked up in ``others``, which are segments of the
+    opposite side.
     """
 
     role: JoinSideSpec
@@ -251,11 +254,14 @@ class JoinSideLookupPlan(NamedTuple):
 
 
 class JoinLookupPlan(NamedTuple):
-    """Specifies where a stream-stream join buffers records and searches for their matches.
+    """Tells a stream-stream join where to store new records and where to look for matches.
 
-    The join buffer is divided into blocks of time. All records in ``time_range`` go into the
-    same block and search the same blocks, so they can share one plan. ``searches`` has one
-    entry for each side of the join (left or right) that the records belong to.
+    The join buffer is divided into blocks of time. All records in ``time_range`` are stored
+    in the same block. Their matches also lie in the same set of blocks, so these records can
+    share one plan.
+
+    ``searches`` has one entry for each side of the join (left or right) that the records
+    belong to.
     """
 
     time_range: BlockAlignedRange
@@ -369,7 +375,7 @@ class JoinBufferPartition(GraceWindowPartition):
         return segment
 
     def prefetch_rows(self, plans: list[tuple[JoinLookupPlan, int]], texts: list[bytes]) -> None:
-        """Load the stored rows that a batch of records will need for joining into the cache.
+        """Fill the cache with the stored rows that are needed to join a batch of records.
 
         ``texts`` holds the encoded key of each record, in order. Each item of ``plans`` is
         ``(plan, count)``, and means that the next ``count`` records use that lookup plan.
@@ -416,7 +422,7 @@ class JoinBufferPartition(GraceWindowPartition):
 
     @property
     def is_dirty(self) -> bool:
-        """Whether the current transaction changed the buffer, or expired records await deletion."""
+        """Whether the buffer has uncommitted changes, or has expired records left to delete."""
         return bool(self.changed_bytes or self.expired.keys or self.expiry.backlog)
 
     def changed_rows(self) -> PartitionRowChanges:
@@ -431,9 +437,9 @@ class JoinBufferPartition(GraceWindowPartition):
     def seal(self) -> PartitionRowChanges:
         """Return the changelog rows for the current transaction's additions and deletions.
 
-        The buffer also stores which topic is on which side of the join, to detect a later
-        deployment that swaps the sides. If that entry is missing or outdated, it is written
-        along with the other rows.
+        The buffer has one metadata row that says which topic is on which side of the join. It
+        reveals a later deployment that swaps the sides. If the metadata row is missing or
+        outdated, it is written along with the other rows.
         """
         rows = super().seal()
         if len(rows) and self.store.get(self.codec.name, SIDES_KEY) != self._sides:
@@ -524,9 +530,10 @@ class ExpiredJoinBufferBlocks(ClosedWindowCollector):
         self.closed_count += self.part.delete_block(row_key, self._rows_max - self.closed_count)
 
     def finish(self, *, is_left: bool) -> None:
-        """Set the partition's ``backlog`` flag if this transaction may have left expired records.
+        """Set the partition's ``backlog`` flag if expired records may still be stored.
 
-        The flag makes a later transaction continue deleting them.
+        One transaction deletes only a limited number of expired records. The flag makes a later
+        transaction delete the rest.
         """
         del is_left
         # Records remain if the transaction ran out of time or reached its row limit.

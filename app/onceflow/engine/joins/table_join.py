@@ -1,13 +1,18 @@
 """The base class of table-table joins, and the primary-key join.
 
-Join results are computed just before a commit, so each transaction sends at most one result per
-key. An unchanged result is not sent. The results go to an internal topic in the same transaction,
-and agents read the join from that topic.
+Join results are computed just before a commit, so each transaction sends at most one result
+per key. An unchanged result is not sent. The results go to an internal topic in the same
+transaction, and agents read the join from that topic.
 
-A join may be added to tables that already have entries. It may also be added again after an
-application version without the join has changed the tables. In these cases the join *backfills*: it
-recomputes all results in key order, a limited number per transaction. It stores a digest of each
-result, so that it sends only the results that changed.
+A join can miss changes to its tables in two ways:
+
+- The join is added to tables that already have entries.
+- The join is removed from the application and later added again, and the tables change in
+  between.
+
+In both cases the join *backfills*: it recomputes all results in key order, a limited number
+per transaction. It stores a digest of each result, so that it sends only the results that
+changed.
 """
 
 from __future__ import annotations
@@ -152,8 +157,9 @@ def check_copartitioned(name: str, left: StoredTable, right: StoredTable) -> Non
 class JoinBackfillRestartRecord(NamedTuple):
     """A changelog record that makes a table-table join recompute all its results.
 
-    A worker writes this record when it takes over partitions, if an application version
-    without the join has run in the meantime. That version may have changed the joined tables.
+    An application version without the join can change the joined tables, which leaves the
+    join's results out of date. When a worker takes over partitions, it checks whether such a
+    version has processed them. If so, the worker writes this record.
     """
 
     topic: str
@@ -205,6 +211,10 @@ def restart_stale_backfills(
 class TableJoin(ABC):
     """The base class of table-table joins.
 
+    Suppose that a join is removed from the application, and later added again. The join's
+    internal tables are then out of date, and must be recomputed (backfilled). See
+    `restart_stale_backfills`.
+
     Fields:
         name: the join's name.
         left, right: the joined tables.
@@ -214,11 +224,11 @@ class TableJoin(ABC):
         state: the internal table that holds the join's state for each left entry.
         parts: the names of the join's internal agents and tables, as ``agent:name`` and
             ``table:name``.
-        witnesses: pairs of an internal topic and an internal table that belong to the same
-            tasks. The topic's committed offsets reveal whether an application version without
-            this join has run. If so, the table is out of date, and its backfill must restart.
-        backfill_records: the changelog records that restart such backfills. The worker must
-            commit them when it takes over the partitions; see `restart_stale_backfills`.
+        witnesses: (internal topic, internal table) tuples, used to detect an out-of-date
+            table. The topic and the table belong to the same tasks. The topic's committed
+            offsets show whether these tasks have run without the join.
+        backfill_records: the changelog records that restart the backfill of out-of-date
+            tables. The worker must commit them when it takes over the partitions.
         sources: the known input topics whose records change the joined tables.
     """
 
@@ -438,15 +448,16 @@ that result.
 BACKFILL_ROWS_MAX: Final = 2_000
 """The maximum number of entries per table that a join backfills in one transaction.
 
-A backfill joins the entries that the tables already contain. This many take about 50 ms.
+A backfill joins the entries that the tables already contain. Joining 2,000 entries takes
+about 50 ms.
 """
 
 
 def prefix_key_with_type_hint(key: bytes, *rows: bytes | None) -> bytes:
     """Prefix an encoded key with a hint of its Python type, for `JoinKeyCodec` to decode.
 
-    JSON does not preserve every key type, so a table may store a type hint in front of the
-    key's value. ``rows`` are such stored values for ``key``. The hint is copied from the
+    JSON does not preserve every key type. A table may therefore begin a stored row with a hint
+    of the key's type. ``rows`` are the rows stored for ``key``. The hint is copied from the
     first row that is not None. If that row has no hint, the key is returned unchanged.
     """
     row = next((row for row in rows if row is not None), b"")
@@ -562,13 +573,16 @@ class JoinStatePartition(BackfillingPartition):
         """Return the keys whose join result must be recomputed, and advance the backfill.
 
         A backfill joins the entries that the tables already contain, one batch per transaction.
-        Until the backfill has passed a key, the tables do not show which result was last sent
-        for that key. A stored hash of that result is used instead.
+
+        The join sends a key's result only if it differs from the last result. Normally, the
+        last result can be derived from the tables. But until the backfill has passed a key, the
+        tables may hold changes that the join has never seen. For such a key, the join compares
+        against a stored hash of the last result.
 
         Returns:
             A pair (keys, hashes). ``keys`` is ``changed`` plus the backfill's next batch.
-            ``hashes`` has an item for each of these keys that the backfill had not passed
-            yet: the hash of the key's last result, or None if there is no such result.
+            ``hashes`` covers the keys in ``keys`` that the backfill had not passed before this
+            call. It maps each to the hash of its last result, or to None if there is none.
         """
         start = self.backfill_position
         if start is None:

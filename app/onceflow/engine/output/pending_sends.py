@@ -2,11 +2,13 @@
 
 There are two kinds of sends:
 
-- An agent sends while it processes an input record. The send returns an `AcceptedSendResult`.
-  These sends need no throttling, because the size of a transaction is limited.
-- A task, timer, command or loader sends without an input record. The send becomes a
-  `PendingSend`, which waits for a commit or in the Kafka client's queue. A loop of such sends
-  could fill the limited space and never yield to the event loop, so `SendThrottle` slows it down.
+- An agent sends while it processes an input record. The send returns an
+  `AcceptedSendResult`. These sends need no throttling, because the size of a transaction
+  is limited.
+- A task, timer, command or loader sends without an input record. The send waits in a queue
+  of limited size: either as a `PendingSend` until a commit, or in the Kafka client's
+  queue. A loop of such sends could fill the queue and never yield to the event loop, so
+  `SendThrottle` slows the loop down.
 """
 
 from __future__ import annotations
@@ -90,8 +92,8 @@ class PendingSend:
     """An uncommitted send from a timer, task or web view, which has no input record.
 
     Fields:
-        abort_flag: for a send that was caused by a value on an in-memory channel, shows
-            whether the transaction that produced the value was aborted. None for other sends.
+        abort_flag: None, unless the sender was handling a value from an in-memory channel.
+            The flag then shows whether the transaction that produced the value was aborted.
         position: the partition and offset from the latest delivery report. The transaction
             thread sets it before the commit returns.
         rejection: the broker's error if it rejected the send in the last attempt. The

@@ -86,27 +86,30 @@ _TRANSACTION_ERRORS: Final = (ProducerFull, TransactionAborted, Fenced, OutcomeU
 class OutputRecordSender(EpochListener):
     """Routes every send of the application to the transactional or the plain producer.
 
-    A *pending send* is a send without an input record, for example from a timer or a web view.
+    A *pending send* is a send without an input record, for example from a timer or a web
+    view.
 
     Fields:
         existing: the topics that are known to exist. `TopicCreator` creates the other topics.
         compacted: the compacted topics, which reject records without a key.
-        behind_max_ms: maps topics to the maximum age of a record's timestamp, if they have such a
-            limit.
-        timestamps: decides whether an event time is sent as the Kafka timestamp or in a header.
-        announce: Faust's ``on_produce_message`` signal, or None if it has no receivers. Receivers
-            may add headers.
-        on_send_waiting: is called when a send has to wait, so that even a worker without partitions
-            commits it.
+        behind_max_ms: maps topics to the maximum age of a record's timestamp, if they have
+            such a limit.
+        timestamps: decides whether an event time is sent as the Kafka timestamp or in a
+            header.
+        announce: Faust's ``on_produce_message`` signal, or None if it has no receivers.
+            Receivers may add headers.
+        on_send_waiting: wakes the worker when a pending send has to wait for a transaction.
+            The worker then commits the send, even if it has no partitions.
         on_send_lost: stops the worker if a send is lost and no caller would notice.
         transaction: the producer whose transaction is open, or None between transactions.
         waiting: the pending sends that are not in the current transaction yet, oldest first.
-        in_epoch: the pending sends in the current transaction. Invariant: an abort moves them to
-            the front of ``waiting``, in order.
+        in_epoch: the pending sends in the current transaction. Invariant: an abort moves them
+            to the front of ``waiting``, in order.
         sent: the number of records sent in the current transaction, excluding pending sends.
-        is_pending_rejected: whether the transaction rejected a pending send and must therefore end.
-        ended: the error that every send raises after the application has stopped in a process that
-            keeps running.
+        is_pending_rejected: whether the transaction rejected a pending send and must
+            therefore end.
+        ended: normally None. If the application stops while its process keeps running, every
+            later send raises this error.
     """
 
     def __init__(
@@ -247,9 +250,11 @@ class OutputRecordSender(EpochListener):
     ) -> bool:
         """Return whether every event time in ``times_ms`` can be sent as a Kafka timestamp.
 
-        False means that at least one of them has to go into an event time header instead, for
-        example because it is too old for the topic. Raise `SerializationError` if no header is to
-        be used, but the broker would reject one of the timestamps.
+        False means that at least one time has to go into an event time header instead, for
+        example because it is too old for the topic.
+
+        Some times are never moved to a header, such as most explicit ``timestamp=`` values. Raise
+        `SerializationError` if the broker would reject such a time as a timestamp.
         """
         first_ms, last_ms = min(times_ms), max(times_ms)
         if first_ms < 0:
@@ -371,8 +376,9 @@ class OutputRecordSender(EpochListener):
     ) -> TransactionalProducer:
         """Check that an agent may send for ``record``, and return the transactional producer.
 
-        Also note the send in ``record.has_effects``, which shows whether a failure of the record
-        requires an abort. See `admit_send_or_write` for ``savepoint_of`` and the errors.
+        If ``record`` fails later, the send must be undone. ``record.has_effects`` is set to True
+        if that would require a transaction abort. See `admit_send_or_write` for ``savepoint_of``
+        and the errors.
         """
         transaction = self.transaction
         if transaction is None:
@@ -619,9 +625,9 @@ class OutputRecordSender(EpochListener):
 
         Such a send has no input record. It comes from a timer, task, web view or in-memory channel.
 
-        ``is_alone`` says that no other kind of send was rejected, so a `PendingSend` must be the
-        cause of the failure. If a rejected send came from an in-memory channel, this method then
-        stops the worker, because reprocessing would repeat that send forever.
+        Pass ``is_alone=True`` if no other kind of send was rejected. In that case, a rejected send
+        from an in-memory channel also stops the worker, because every reprocessing of the input
+        would repeat the send and fail again.
         """
         rejected = [entry for entry in self.in_epoch if entry.rejection is not None]
         for entry in rejected if is_alone else ():
@@ -655,13 +661,13 @@ class OutputRecordSender(EpochListener):
             entry.resolve()
 
     def on_abort(self, ended: EpochEnded | None = None) -> None:
-        """After an abort, queue the sends that have no input record again, in their order.
+        """After an abort, requeue the sends of timers, tasks and web views, in order.
 
-        Reprocessing the input does not repeat the sends of timers, tasks and web views. They must
-        therefore be sent again in the next transaction.
+        No input record caused these sends, so reprocessing the input does not repeat them.
+        They must be sent again in the next transaction.
 
-        A send that was caused by a value on an in-memory channel is dropped instead, if
-        reprocessing will repeat that send.
+        A value on an in-memory channel can also cause a send. If reprocessing will repeat
+        such a send, the send is not requeued.
         """
         del ended
         self.sent = 0
@@ -712,7 +718,7 @@ class OutputRecordSender(EpochListener):
             entry.fail(error)
 
     def take_produced_counts(self) -> Iterable[tuple[str, int]]:
-        """Return and reset how many records were produced per topic (for metrics)."""
+        """Return the number of produced records per topic (for metrics), and reset the counts."""
         produced, self.produced = self.produced, {}
         return produced.items()
 
@@ -809,7 +815,10 @@ _QUEUED_RECORDS_MAX = 400_000
 
 
 def _normalize_headers(topic: str, headers: Any) -> list[tuple[str, bytes | None]] | None:
-    """Convert a dict or pairs of str or bytes headers to Kafka's list of (name, bytes)."""
+    """Convert record headers to Kafka's list of ``(name, bytes)`` pairs.
+
+    ``headers`` is a dict or a sequence of pairs. Each value may be str, bytes or None.
+    """
     pairs = headers.items() if isinstance(headers, Mapping) else headers
     listed: list[tuple[str, bytes | None]] = []
     for name, value in pairs:

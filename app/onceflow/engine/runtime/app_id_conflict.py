@@ -1,14 +1,14 @@
 """Detects another program that uses the same app id and writes to the same changelogs.
 
-Programs with the same app id share one consumer group. Suppose that one reads ``orders``, the other
-reads ``payments``, and both have a table ``totals``. Kafka assigns partition 3 of ``orders`` to the
-first program, and partition 3 of ``payments`` to the second. Both then write partition 3 of
-``totals``, and overwrite each other's changes. A worker therefore checks whether another program
-owns one of its tasks, even through a topic that the worker does not read.
+Programs with the same app id share one consumer group. Suppose that one reads ``orders``,
+the other reads ``payments``, and both have a table ``totals``. Kafka assigns partition 3
+of ``orders`` to the first program, and partition 3 of ``payments`` to the second. Both
+then write partition 3 of ``totals``, and overwrite each other's changes. To detect this,
+a worker also checks who owns the partitions of topics that it does not read itself.
 
-If one program is already running, the second exits before it has written anything. If the two start
-together, both exit after half a minute. Their state is then inconsistent, and the application must
-be reset with ``onceflow reset``.
+If one program is already running, the second exits before it has written anything. If the
+two start together, both exit after half a minute. Their state is then inconsistent, and
+the application must be reset with ``onceflow reset``.
 """
 
 from __future__ import annotations
@@ -149,11 +149,12 @@ class AppIdConflictDetector:
     ) -> set[Partition]:
         """Return the ``partitions`` whose last owner is another worker that writes to ``tables``.
 
-        The last owner is the worker named in the partition's commit marker. It counts if it
-        writes to at least one of the tables, or if its tables are unknown.
+        The last owner is the worker named in the partition's commit marker. One table in common
+        is enough for a match. An owner whose tables are unknown also matches.
 
-        A program that has only just started is not named in any commit marker, so it is not
-        reported. This is intended: the new program must exit, not this worker.
+        Suppose that a second program with the same app id has just started. No commit marker
+        names its workers yet, so this method does not report their partitions. That is
+        intended: the new program must exit, and this worker must keep running.
         """
         if not partitions:
             return set()

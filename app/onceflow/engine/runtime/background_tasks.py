@@ -26,10 +26,11 @@ _FRAMEWORKS: Final = ("faust.", "mode.", "onceflow.engine.")
 """The module prefixes that identify service tasks of Faust, mode and onceflow itself."""
 
 _until_active: ContextVar[Callable[[], Awaitable[None]] | None] = ContextVar("active", default=None)
-"""A context variable with the function that `wait_until_active` calls in order to wait.
+"""An async function that returns once this application version is active.
 
-In a blue/green upgrade, some background tasks keep running while their application version is
-inactive. The variable is set in those tasks.
+In a blue/green upgrade, some background tasks keep running while their version is
+inactive. Those tasks set this variable, and `wait_until_active` awaits the function.
+Everywhere else the value is None, and `wait_until_active` returns immediately.
 """
 
 
@@ -84,11 +85,11 @@ class BackgroundTaskController:
     def _wrap_with_active_wait(
         self, task: Callable[[], Awaitable[Any]]
     ) -> Callable[[], Awaitable[Any]]:
-        """Wrap a background task so that `wait_until_active` takes effect inside it.
+        """Wrap a background task so that its requests wait until this app version is active.
 
-        During a blue/green upgrade, an inactive version discards requests to agents. So before a
-        task sends a request, `wait_until_active` waits until this version is active. Outside a
-        wrapped task, that function returns immediately.
+        During a blue/green upgrade, an inactive version discards requests to agents. So
+        `wait_until_active` is called before a request is sent. That function waits only inside a
+        wrapped task. Anywhere else, it returns immediately.
         """
 
         @wraps(task)

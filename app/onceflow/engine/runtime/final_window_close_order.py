@@ -103,7 +103,10 @@ class DownstreamWatermarkLimiter:
 
 
 def _emit_delay_ms(table: Any) -> int:
-    """Return how long after a window's end the table emits the result: the grace period, or 0."""
+    """Return the delay between a window's end and the emission of the window's result.
+
+    For a table with windows, this is the grace period, or 0 if the table has none.
+    """
     if isinstance(table, WindowedAggregate):
         return table.spec.grace_ms or 0
     return table.callback_delay_ms

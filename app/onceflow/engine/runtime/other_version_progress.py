@@ -1,7 +1,9 @@
 """Reads how far the other application version has progressed in a blue/green upgrade.
 
-A version needs this information while it is draining, and while it is the standby (the version that
-is not active).
+A version needs this information in two situations:
+
+- It is the standby, which follows the active version.
+- It is draining: it finishes its work before the other version takes over.
 """
 
 from __future__ import annotations
@@ -88,7 +90,7 @@ class PeerVersionTracker:
         return self._offset_backup
 
     def load_renames(self, other_metadata: MetadataRecords) -> None:
-        """Store which tables and agents have a different name in the other application version."""
+        """Remember which tables and agents have a different name in the other app version."""
         own_id, upgrade = str(self.context.app.conf.id), self._upgrade
         upgrade.names = map_renamed_tables_and_agents(
             find_version_info(other_metadata), own_id, upgrade.version_info
@@ -97,19 +99,25 @@ class PeerVersionTracker:
     def reset_read_limits(self) -> None:
         """After a rebalance, pause the input of the standby version in a blue/green upgrade.
 
-        The standby may read each input partition only up to a limit, so that it does not get ahead
-        of the active version, or of its own copies of that version's tables. This method sets all
-        limits to offset 0. `refresh` raises them again once it has rechecked the progress.
+        The standby may read each input partition only up to a limit. The limits keep the standby
+        from overtaking the active version. They also make the standby wait until its copied
+        tables have caught up.
+
+        This method sets all limits to offset 0. `refresh` raises them again once it has rechecked
+        the progress.
         """
         self._pending = None
         self._upgrade.limits = dict.fromkeys(self._upgrade.limits, 0)
 
     async def refresh(self, role: UpgradeRole, other_metadata: MetadataRecords) -> None:
-        """Read how far the other application version of a blue/green upgrade has got.
+        """Read the progress of the other application version in a blue/green upgrade.
 
-        From that progress, update the upgrade plan and the offsets up to which this version may
-        read. ``role`` is this version's role. Call this method before that role takes effect.
-        ``other_metadata`` holds the other version's metadata records.
+        Then update the upgrade plan, and the offsets up to which this version may read. When
+        this version gets a new role, call this method before the role takes effect.
+
+        Args:
+            role: this version's role.
+            other_metadata: the other version's metadata records.
 
         Raises:
             ConfigError: this application version cannot build correct state.
@@ -156,11 +164,13 @@ class PeerVersionTracker:
         return {each: at for each, at in found.items() if each.topic in read or not read}
 
     async def _fetch_log_starts(self) -> dict[Partition, ActiveVersionPosition]:
-        """Return the log start offsets of the partitions that the standby reads after cutover.
+        """Return the log start offsets of the input partitions that the standby has deferred.
 
-        The new version in a blue/green upgrade may have input topics that the active version lacks.
-        While it is the standby, it may defer reading those topics. The offsets are fetched on every
-        call, because retention may advance them in the meantime.
+        In a blue/green upgrade, the standby version may have input topics that the active version
+        lacks. The standby may defer reading those topics until the cutover.
+
+        The offsets are fetched on every call, because they advance when Kafka deletes old
+        records.
         """
         plan = self._upgrade.plan
         topics = plan.expendable_topics - plan.skipped
@@ -171,15 +181,16 @@ class PeerVersionTracker:
         }
 
     async def _advance_read_limits(self, limits: Mapping[Partition, int]) -> None:
-        """Let the standby read its input up to ``limits``, once its copied tables catch up.
+        """Let the standby of a blue/green upgrade read its input up to ``limits``.
 
-        In a blue/green upgrade, ``limits`` are the offsets that the active version has committed.
-        The standby's agents may read tables that the standby copies from the active version. If
-        a copy lagged behind, an agent could miss an entry that the active version saw for the
-        same record.
+        ``limits`` are the input offsets that the active version has committed.
 
-        This method does not wait for the changelog copies. If they are behind, a later call
-        applies the limits.
+        The standby copies tables from the active version, and its agents may read these copies.
+        If a copy lagged behind, an agent could miss an entry that the active version had seen.
+        So the new limits take effect only once the copies have caught up.
+
+        This method does not wait for changelogs to be copied. If the copying is behind, a later
+        call applies the limits.
         """
         if self._pending is None:
             if limits == self._upgrade.limits or not self._upgrade.is_role_verified:

@@ -1,8 +1,10 @@
 """Serves interactive queries from this worker's stores, or forwards them to another worker.
 
-`decisions.query_routing` says which worker may respond, and why a strong read is consistent.
-Everything here runs on the worker's event loop, which owns the stores; reads yield every
-millisecond.
+`decisions.query_routing` decides which worker may respond. That module also explains why a
+query with strong consistency sees every earlier commit.
+
+Everything here runs on the worker's event loop, which owns the stores. A long scan yields
+to the event loop every millisecond.
 """
 
 from __future__ import annotations
@@ -132,8 +134,8 @@ class QueryService(EpochListener):
     def on_commit(self, ended: EpochEnded) -> None:
         """Clear the query caches, and wake the queries that wait for a commit.
 
-        The transaction may have written metadata records to the offset backup topic. Mark those
-        records as committed, so that they are not written again.
+        This method also notifies the offset backup that its pending metadata records are now
+        committed. Otherwise later transactions would write those records again.
         """
         self.offset_backup.mark_metadata_committed()
         self.on_abort(ended)
@@ -342,9 +344,10 @@ class QueryService(EpochListener):
         )
 
     def is_scattered(self, table: str) -> bool:
-        """Return whether a table is known to store a key outside the partition it hashes to.
+        """Return whether ``table`` is known to have a key in an unexpected partition.
 
-        A query for a key of such a table may have to search the other partitions too.
+        A key is expected in the partition that its hash selects. If the result is True, a query
+        may have to search the other partitions too.
         """
         return table in self.directory.scattered or table in self.tasks.scattered
 
@@ -475,7 +478,10 @@ class QueryService(EpochListener):
     async def _route_partitions(
         self, target: QueryTarget, query: StateQuery, numbers: list[int]
     ) -> tuple[list[int], dict[Incarnation, list[int]]]:
-        """Return the partitions to answer locally, and the partitions to forward, by owner."""
+        """Decide which worker answers the query for each partition.
+
+        Return ``(partitions to answer locally, {owner: partitions to forward to it})``.
+        """
         count = target.partition_count
         if not query.owner:
             remote = [n for n in numbers if self._get_readable_store(target, n, query.read) is None]
@@ -783,7 +789,7 @@ def _on_query_done(pending: PendingQuery, task: asyncio.Task[ResponseJson]) -> N
 
 
 def get_key_partition(shape: RowDecoder, query: StateQuery, count: int) -> int:
-    """Return the partition to which a query's key maps, out of ``count``."""
+    """Return the partition number of a query's key, given ``count`` partitions."""
     key = _get_key_bytes(query)
     return partition_for(shape.record_key(key) if query.is_encoded else key, count) or 0
 
@@ -823,11 +829,13 @@ def _build_row_filter(query: StateQuery) -> RowFilter:
 def _extend_filter_to_equal_keys(
     row_filter: RowFilter, query: StateQuery, copy: StoredTablePartition, shape: RowDecoder
 ) -> RowFilter:
-    """Return a copy of ``row_filter`` that selects the key in the query's ``equal_to=``.
+    """Return a filter like ``row_filter`` that selects the key in the query's ``equal_to=``.
 
-    Keys that are equal in Python may be stored as different bytes. So this function searches
-    the table partition ``copy`` for all encodings of the key, and the new filter matches each
-    of them. Without ``equal_to=``, ``row_filter`` is returned unchanged.
+    Keys that are equal in Python, such as ``1`` and ``1.0``, may be stored as different
+    bytes. The new filter matches every encoding of the key that occurs in ``copy``, the
+    table partition being queried.
+
+    If the query has no ``equal_to=``, return ``row_filter`` unchanged.
     """
     if not query.equal_to:
         return row_filter

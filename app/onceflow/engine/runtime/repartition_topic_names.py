@@ -1,19 +1,23 @@
 """Keeps the names of repartition topics stable, whatever flags a worker starts with.
 
-`Stream.group_by` names its topics when the agents start. By then it can use the upgrade role
-that is stored in Kafka.
+The names of `App.group_by` topics have one of two forms, depending on the application's
+first start:
 
-`App.group_by` names its topics when the application is imported, before anything is read from
-Kafka. Joins and their changelogs are named after these topics. The names have one of two forms:
-
-- The *long* form starts with ``<app id>-<app id>``. It is used if the application was first
-  started with ``after=`` or ``--into``.
+- The *long* form starts with ``<app id>-<app id>``. It is used if the application was
+  first started with ``after=`` or ``--into``.
 - The *short* form starts with ``<app id>``, and is used otherwise.
 
-A later start may have other flags, so the import may choose the wrong form. The topics that
-already exist in Kafka reveal that mistake. The CLI then restarts its process, with the correct
-form in the environment variable `FORM_VARIABLE`. An application that was not started by the
-CLI raises an error instead.
+Joins and their changelogs are named after these topics.
+
+`App.group_by` has to choose a form when the application is imported, before anything is
+read from Kafka. It goes by the current flags, so it chooses wrongly if the flags have
+changed since the first start. This module detects the mistake by checking which topics
+exist in Kafka. The CLI then restarts its process, with the correct form in the
+environment variable `FORM_VARIABLE`. An application that was not started by the CLI
+raises an error instead.
+
+`Stream.group_by` does not have this problem. It names its topics when the agents start.
+By then, the worker has read from Kafka whether this application version has a predecessor.
 """
 
 from __future__ import annotations
@@ -61,10 +65,11 @@ def get_group_by_topic_prefixes(context: WorkerContext) -> tuple[str, str]:
 
 
 def _find_required_name_form(context: WorkerContext, existing: Collection[str]) -> str:
-    """Return the form of name that this worker must use to find its repartition topics.
+    """Return the naming scheme that this worker must switch to, or "" to keep its names.
 
-    A change is needed only if no topic exists under its current name, and at least one exists
-    under its alternative name. ``existing`` lists the topics that exist in Kafka.
+    Repartition topics have either long or short names. ``existing`` lists the topics that
+    exist in Kafka. The worker must switch if none of its repartition topics exists under the
+    current scheme, but at least one exists under the other scheme.
 
     Returns:
         "long" (names contain the app id twice), "short" (names contain it once), or "" if the
@@ -132,10 +137,12 @@ def adopt_repartition_names(components: EngineComponents, command: Sequence[str]
 
 
 def may_need_other_repartition_names(context: WorkerContext) -> bool:
-    """Return whether it is worth asking Kafka which names the repartition topics have.
+    """Return whether this process may have chosen the wrong names for repartition topics.
 
-    The names depend on whether the application was first started with ``after=``. This process
-    may have been started without that option, and so have chosen the wrong names. The result
-    is True if the app's ``version`` is above 1 and no predecessor is configured.
+    If so, the caller should look up the existing names in Kafka.
+
+    The names depend on whether the application was first started as an upgrade, with
+    ``App(after=...)``. A later start may omit that option. So the result is True if the
+    app's ``version`` is above 1, and no previous version is configured.
     """
     return context.app.conf.version > 1 and not context.settings.predecessor

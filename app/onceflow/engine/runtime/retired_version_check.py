@@ -68,11 +68,11 @@ async def read_version_metadata(
 async def check_new_id_not_retired(
     context: WorkerContext, clients: KafkaClients, topic_creator: TopicCreator
 ) -> None:
-    """Check that a new-looking app id is not that of a retired application version.
+    """Check that the app id does not belong to a retired application version.
 
-    ``onceflow upgrade finish`` deletes a retired version's metadata, so its id looks unused.
-    This function therefore reads the metadata of the application's other versions, which lists
-    the retired ids.
+    Call this when the id has no metadata. Such an id looks new, but may be retired, because
+    ``onceflow upgrade finish`` deletes a retired version's metadata. The application's other
+    versions list the retired ids in their own metadata, so this function looks there.
 
     Raises:
         ConfigError: the id is retired. The exit code is 2.

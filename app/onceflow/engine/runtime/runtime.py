@@ -71,7 +71,10 @@ be shorter, or stalls would be underestimated.
 """
 
 _METRICS_FRESH_S = 1.0
-"""How many seconds measured values stay cached for metrics and status page requests."""
+"""How long measurements are cached, in seconds.
+
+Within this time, requests for the metrics or the status page reuse the last measurements.
+"""
 
 _METRICS_REFRESH_S = 60.0
 """How often, in seconds, metrics are updated even if no client requests them.
@@ -224,7 +227,12 @@ class EngineRuntime(EngineComponents):
         )
 
     def _configure_agents(self) -> None:
-        """Register each agent's failure policy, repartitioning, table waits and async calls."""
+        """Apply the options of each agent.
+
+        These are the error policy, the tables to wait for (``after=``) and async I/O
+        (``ahead=``). If the app uses event time, also remember which agents may repartition
+        records.
+        """
         policy = self.failures.policy
         policy.default = resolve_failure_options(self.context.settings)
         for name, agent in self.app.agents.items():
@@ -241,7 +249,10 @@ class EngineRuntime(EngineComponents):
                 agent.register_async_calls(self.intake.calls)
 
     def _subscribe_to_role_changes(self) -> None:
-        """Notify components of this version's blue/green upgrade role, now and on every change."""
+        """Tell the components which blue/green upgrade role this version has.
+
+        They are told now, and again whenever the role changes.
+        """
         self.background.restrict_leader_to_active_version()
         self.app.exit_stack.callback(self.call_guard.close)
         for part in (self.intake.calls, self.call_guard, self.background, self.status):
@@ -249,7 +260,7 @@ class EngineRuntime(EngineComponents):
             self.context.upgrade.on_adopted.append(part.apply_role)
 
     def _fail_pending_calls(self) -> None:
-        """Fail the sends and calls still pending after the application has stopped."""
+        """Fail all pending sends and calls, because the application has stopped."""
         error = self.context.ended or ApplicationEnded(
             f"The application {self.app.conf.id} has stopped in this process. It no longer sends "
             "records or serves queries. Call it only while it is running."
@@ -477,8 +488,9 @@ class EngineRuntime(EngineComponents):
     def _trim_repartition_topics(self) -> None:
         """Delete processed records from the repartition topics, which have unlimited retention.
 
-        This runs at most once per `TRIM_INTERVAL_S`. The first run also warns if an internal
-        topic has lost its reader, for example to a renamed agent, but still has unread records.
+        This runs at most once per `TRIM_INTERVAL_S`. The first run also warns about internal
+        topics that have unread records but no reader. Renaming an agent, for example, can leave
+        such a topic behind.
         """
         now_s = env.monotonic()
         if now_s - self._trimmed_s < TRIM_INTERVAL_S:

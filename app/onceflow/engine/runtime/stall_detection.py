@@ -1,7 +1,13 @@
 """Detects a worker that has work but makes no progress, and exits if the stall persists.
 
-A worker has work while it has unprocessed input, is taking over partitions, has uncommitted sends
-from outside agents, or is joining the consumer group. The rules are in `decisions.stall_detection`.
+A worker has work in each of these cases:
+
+- It has unprocessed input.
+- It is taking over partitions.
+- Code outside any agent has sent records that are not yet committed.
+- It is joining the consumer group.
+
+The rules for detecting a stall are in `decisions.stall_detection`.
 """
 
 from __future__ import annotations

@@ -1,17 +1,20 @@
 """Implements bounded runs: a worker processes all existing input and then exits.
 
-Bounded runs are used for backfills and tests. `decisions.event_time.end_of_input` decides when the
-input is exhausted. A record counts as processed once a worker has committed it and its rows are in
-the sinks. All remaining windows, sessions and timers are then closed.
+Bounded runs are used for backfills and tests. `decisions.event_time.end_of_input` decides
+when the input is exhausted. A record counts as processed once a worker has committed it
+and its rows are in the sinks. At the end of the input, all remaining windows, sessions
+and timers are closed.
 
-The results of these windows may go to topics that the application reads. If agents only forward the
-results, for example to sinks, all windows can close together. If a second windowed table aggregates
-the results, it has to wait for them. `DownstreamWindowFinder` finds such tables, and
+The results of these windows may go to topics that the application reads. If agents only
+forward the results, for example to sinks, all windows can close together. But a second
+windowed table may aggregate the results. Its windows must then stay open until the
+results arrive. `DownstreamWindowFinder` finds such tables, and
 `DownstreamWatermarkLimiter` holds their watermarks back.
 
-A single worker closes all windows, because windows close in event-time order across all partitions.
-Several workers would have to agree on each step. The other workers therefore exit once all input is
-read, and the first worker restores their state.
+Windows close in event-time order across all partitions, so several workers would have to
+agree on each step. To avoid that, a single worker closes all windows. The other workers
+exit once all input is read. The remaining worker takes over their partitions and restores
+their state.
 """
 
 from __future__ import annotations
@@ -73,7 +76,9 @@ The timeout is longer than a broker restart takes.
 _WATERMARK_WAIT_S = 10.0
 """How many seconds a bounded run waits for the watermarks of internal topics to catch up.
 
-They lag by a few seconds. Waiting closes the windows faster, and does not change the results.
+These watermarks lag a few seconds behind the input. Once they have caught up, the windows
+that the input has already passed close together, which is much faster than closing them
+step by step. The wait does not change the results.
 """
 
 
@@ -136,11 +141,13 @@ class DownstreamWindowFinder:
         return frozenset(found)
 
     def _is_used_by_single_agent(self, table: Any, owner: str) -> bool:
-        """Return whether the agent ``owner`` is a table's only user, and reads only one topic.
+        """Return whether ``table`` is used only by the agent ``owner``, for a single topic.
 
-        The result is False if the engine uses the table too. That is the case for an
-        aggregate, a materialized table, a side of a table join, and a table that depends on
-        the watermark or has a window callback.
+        The result is False if ``owner`` reads several topics. It is also False if the engine
+        itself uses the table, as it does in these cases:
+
+        - The table is an aggregate, a materialized table, or a side of a table join.
+        - The table depends on the watermark, or has a window callback.
         """
         if (
             table in self.state_registry.aggregates
@@ -303,9 +310,9 @@ class BoundedRunDriver:
     async def _find_pending_sinks(self) -> dict[str, int]:
         """Return the sink work that a bounded run must wait for before it exits.
 
-        The result has the form that `_wait_for_progress` logs: it maps a description, such as
-        ``"sink orders"``, to a count, which is always 1 here. It is empty once all rows are
-        written. If Kafka is unavailable, the only entry says so.
+        The result is empty once all rows are written. Each key describes some pending work,
+        such as ``"sink orders"``. Each value is 1, because `_wait_for_progress` expects
+        counts. If Kafka is unavailable, the result is ``{"Kafka is unavailable": 1}``.
         """
         appliers = self.outbox_sinks.appliers.items()
         try:

@@ -1,15 +1,18 @@
 """Chooses the partition for the test commit (probe) of a strong read.
 
-A strong read is a linearizable state query. It commits a test offset and reads it back, to
-prove that the offsets it fetched are current; see `kafka.committed_offsets`.
+A strong read is a linearizable state query. It must prove that the offsets that it has
+fetched are current. To do so, it commits a test offset and reads that offset back; see
+`kafka.committed_offsets`.
 
 The test offset must belong to some topic partition. There are two choices:
 
-1. A partition of ``__consumer_offsets``, if the ACLs allow it. Earlier onceflow releases
-   ignore Kafka's internal topics. With any other topic, their ``lag`` command would count
-   the test offset, and their ``rescale`` command might add partitions to the topic.
+1. A partition of ``__consumer_offsets``, if the ACLs allow it.
 2. Otherwise, a partition of the application's offset backup topic. This is the only topic
    that needs no additional ACL.
+
+The first choice is safer, because earlier onceflow releases mistake a test offset for the
+offset of an input topic. Their ``lag`` command counts the offset, and their ``rescale``
+command may add partitions to the topic. But those releases ignore Kafka's internal topics.
 """
 
 from __future__ import annotations
@@ -66,10 +69,11 @@ class ProbePartitionSelector:
         return witness
 
     async def repair_legacy_probe(self) -> None:
-        """Overwrite the committed test offset (probe) if its metadata is not a commit marker.
+        """Overwrite the committed test offset (probe) if older workers cannot parse it.
 
-        onceflow release c43723ae commits probes with such metadata. Workers of earlier releases
-        exit when they read it, so the application could not be downgraded to those releases.
+        Workers of older releases expect the metadata of every offset to be a commit marker, and
+        exit otherwise. Release c43723ae commits probes with other metadata. Without this repair,
+        such a probe would prevent a downgrade to the older releases.
         """
         clients, witness = self._clients, self._get_backup_probe_partition()
         if witness is not None and self._membership.assigned:  # Only a member may commit.

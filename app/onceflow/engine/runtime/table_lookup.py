@@ -74,9 +74,10 @@ async def _query_other_key_encodings(
     key: Any,
     query: StateQuery,
 ) -> dict[str, Any] | None:
-    """Repeat a query for stored keys that equal ``key`` but are encoded differently.
+    """Run ``query`` again, this time matching other encodings of ``key``.
 
-    For example, 1.5 and 1.50 are equal. Return None if the key can have no other encoding.
+    Equal keys can be stored with different encodings, such as 1.5 and 1.50. Return None if
+    ``key`` can have no other encoding.
     """
     if isinstance(create_row_decoder(source), AggregateRowDecoder):
         return None

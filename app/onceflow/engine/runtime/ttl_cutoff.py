@@ -1,4 +1,7 @@
-"""Computes a table's TTL cutoff: committed entries not written since then have expired."""
+"""Computes the TTL cutoff of a table.
+
+A committed entry has expired if its last write was at or before the cutoff.
+"""
 
 from __future__ import annotations
 

@@ -109,14 +109,15 @@ async def read_version_history(
 ) -> dict[str, AppVersionHistoryEntry]:
     """Return ``version`` and all versions that were active before it, most recent first.
 
-    The result is keyed by application id. An upgrade may rename agents, so each entry maps the
-    agent names of its version to the names in the caller's version.
+    The result is keyed by application id. An upgrade may rename agents, so one agent can have
+    different names in different versions. Each entry maps the agent names of its version to
+    the *current names*, which are the names that the caller uses.
 
     Args:
         read: Fetches the metadata records of an earlier version.
         version: The application id to start from.
         metadata: The metadata records of ``version``.
-        renamed: Maps agent names in ``version`` to agent names in the caller's version.
+        renamed: Maps agent names in ``version`` to their current names.
     """
     found = {version: AppVersionHistoryEntry(_add_unrenamed_agents(renamed, metadata), metadata)}
     waiting = [version]
@@ -205,10 +206,10 @@ class StandbySkippedRecordTracker:
         Permanent records never change, and are kept even after their version is deleted.
         """
         self._permanent_records: MetadataRecords | None = None
-        """The metadata records that were last used to compute which input records to skip.
+        """The permanent metadata records from which `UpgradeState.left_out` was computed.
 
-        Only permanent metadata records are used, which outlive their application version. The
-        result of the computation is `UpgradeState.left_out`.
+        ``left_out`` lists the input records to skip. It is computed again when these metadata
+        records change. A permanent record is kept even after its version is deleted.
         """
 
     async def refresh(self, other: str, other_metadata: MetadataRecords) -> None:
@@ -243,11 +244,15 @@ class StandbySkippedRecordTracker:
     async def _read_inactive_version_dead_letters(
         self, other: str, other_metadata: MetadataRecords
     ) -> DeadLetterReader:
-        """Load the dead letters of all formerly active versions, replacing any loaded before.
+        """Load the dead letters of all application versions that were active in the past.
 
-        ``other`` is the id of the application version that is active now. Its dead-letter
-        queue is not read here. Instead, return a new reader for that queue, which the caller
-        keeps polling.
+        They replace the dead letters that were loaded before.
+
+        ``other`` is the id of the version that is active now.
+
+        Returns:
+            A new reader for the dead-letter queue of ``other``. The reader has read nothing
+            yet, and the caller must keep polling it.
         """
         clients, upgrade = self._clients, self._upgrade
         read = partial(_read_version_metadata, clients)

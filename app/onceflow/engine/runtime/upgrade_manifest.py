@@ -108,16 +108,16 @@ def _map_table_owners(context: WorkerContext, state: StatefulOperatorRegistry) -
 
 
 def _filter_names_by_kind(kind: str, nodes: Iterable[str]) -> frozenset[str]:
-    """Return the names from the ``kind:name`` strings in ``nodes`` that have this kind."""
+    """Select the ``kind:name`` strings of the given kind, and return their ``name`` parts."""
     prefix = f"{kind}:"
     return frozenset(node.removeprefix(prefix) for node in nodes if node.startswith(prefix))
 
 
 def _get_topic_label(topic: str, context: WorkerContext) -> str:
-    """Return a name for a topic that can be compared between application versions.
+    """Return a label for ``topic`` that is the same in every application version.
 
-    This is normally the topic's own name. Repartition topics are named differently in each
-    version, so they are all called "an internal topic".
+    The label is normally the topic's name. Repartition topics are named differently in each
+    version, so they all get the label "an internal topic".
     """
     return "an internal topic" if topic in context.repartition_topics else topic
 
@@ -250,8 +250,10 @@ def _build_callback_processors(
 ) -> Iterator[DataflowProcessor]:
     """Yield a `DataflowProcessor` for each table or aggregate that acts without an agent.
 
-    A table or aggregate does so if it sends window results or late records to a topic. It
-    also does so if it has a callback that sends records or uses tables.
+    A table or aggregate acts without an agent in two cases:
+
+    - It sends window results or late records to a topic.
+    - Its callback sends records or uses tables.
     """
     for source in state.list_state_sources():
         own, used, reached = frozenset({str(source.name)}), list[Any](), list[Any]()

@@ -90,8 +90,8 @@ class StandbyPlanner:
 
         The *manifest* is a version's published description of its tables, agents and topics.
         In a blue/green upgrade, it also says whether the previous version's tables are copied
-        or rebuilt. The settings decide this only until this version first becomes active.
-        After that, the stored manifest decides.
+        or rebuilt. At first, that choice comes from the settings. Once this version has been
+        active, the choice comes from the stored manifest instead.
 
         Args:
             role: this version's upgrade role.
@@ -183,9 +183,11 @@ class StandbyPlanner:
     def _inherit_partition_counts(self, pairing: UpgradeVersionPair) -> None:
         """Give this version's internal topics the partition counts that the active version has.
 
-        The counts are taken from the active version, because a rescale may have changed them. They
-        are used when the repartition topics and changelogs are created. The changelogs of rebuilt
-        tables with known input topics do not inherit a count.
+        The counts are taken from the active version, because a rescale may have changed them.
+        They are used when the repartition topics and changelogs are created.
+
+        The exception is a table that this version rebuilds from its input. If the table's
+        input topics are known, its changelog does not inherit a count.
         """
         predecessor = pairing.active
         rebuilt = (

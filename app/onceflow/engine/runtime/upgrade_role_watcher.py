@@ -1,10 +1,11 @@
 """Watches this application version's role (active, shadow, ...) in a blue/green upgrade.
 
-`decisions.upgrade.cutover` defines the roles. The role is stored as a metadata record in the
-version's offset backup topic. A worker checks that topic's end offset once a second, and more often
-after a role change. It reads the topic only if the topic has grown.
+`decisions.upgrade.cutover` defines the roles. The role is stored as a metadata record in
+the version's offset backup topic. A worker checks that topic's end offset once a second,
+and more often after a role change. It reads the topic only if the topic has grown.
 
-An active version does not depend on the other version, whose topics may have been deleted.
+In every role except active, the worker also watches the other version's offset backup
+topic. An active version must keep running even if the other version's topics are deleted.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ _FAST_POLL_MS: Final = 100
 """How often a worker checks its upgrade role shortly after the role has changed."""
 
 _FAST_POLL_FOR_S: Final = 60.0
-"""For how long after a change of its upgrade role a worker checks the role more often.
+"""How long a worker keeps polling at the fast rate after its upgrade role has changed.
 
 This is long enough for a cutover, which takes seconds.
 """
@@ -147,8 +148,8 @@ class UpgradeRoleWatcher:
         """Read and apply this version's blue/green upgrade role when the worker starts.
 
         Raises:
-            ConfigError: this version cannot replace the version that its settings name. The exit
-                code is 2.
+            ConfigError: this version is configured to replace another version, but cannot do
+                so. The exit code is 2.
             Unreachable: Kafka does not respond.
         """
         upgrade = self._upgrade
@@ -191,8 +192,9 @@ class UpgradeRoleWatcher:
 
         The result is empty if there is no other version.
 
-        While this version is active, it must keep running without the other version. The result
-        is then also empty if the other version's offset backup topic is missing or inaccessible.
+        The records are read from the other version's offset backup topic, which may be missing
+        or inaccessible. That must not stop an active version, so an active version gets an empty
+        result instead of an error.
         """
         if not role.other:
             return {}
@@ -227,7 +229,8 @@ class UpgradeRoleWatcher:
         """Parse the ``renamed`` setting into a mapping from new names to old names.
 
         Raises:
-            ConfigError: the setting names an unknown table or agent; exit code 2.
+            ConfigError: one of the new names is not a table or agent of this application. The
+                exit code is 2.
         """
         app = self.context.app
         known = {

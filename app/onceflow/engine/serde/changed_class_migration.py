@@ -61,13 +61,14 @@ def restore_with_changed_class(
 def _iter_extra_members(
     layout: InstanceStateAccessor, known_names: Container[str], stored: dict[str, Any]
 ) -> Iterator[tuple[str, Any]]:
-    """Yield the stored attributes to restore in addition to the class's declared fields.
+    """Yield the members of ``stored`` that must be restored but are not declared fields.
 
-    These are attributes that were stored as undeclared, with the prefix `ATTRIBUTE` or `EXTRA`,
-    and that the class still does not declare.
+    The class may have changed since the object was stored. Two kinds of members are yielded:
 
-    ``stored`` may also hold a field that has since been removed from the class. That field is
-    dropped, unless the class accepts extra fields. It is then yielded with the prefix `EXTRA`.
+    - An attribute that was not a declared field when it was stored, and still is not. Its
+      name already has the prefix `ATTRIBUTE` or `EXTRA`.
+    - A field that has since been removed from the class, provided that the class accepts
+      extra fields. Its name gets the prefix `EXTRA`.
     """
     for name, member in stored.items():
         if name.startswith((ATTRIBUTE, EXTRA)):

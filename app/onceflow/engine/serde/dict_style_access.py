@@ -1,9 +1,9 @@
-"""Lets programs access objects from a table like dicts, and dicts like objects.
+"""Adds dict-style access to table values, and attribute access to dicts.
 
 After Faust restores a table, it returns dataclass and pydantic values as plain dicts. Faust
 programs therefore write ``row["cents"]`` and ``Sum(**row)``. onceflow returns instances of the
-declared class, so it adds the dict methods that such code needs to that class. Existing methods are
-not replaced.
+declared class instead. To keep such programs working, it adds dict methods to the class. Existing
+methods are not replaced.
 
 A subclass or a proxy would not work, because it would break ``type(row) is Sum`` and the equality
 checks of several libraries.
@@ -24,7 +24,8 @@ from onceflow.engine.serde.object_attribute_access import (
 class AttributeDict(dict[str, Any]):
     """A dict whose items can also be accessed as attributes.
 
-    A table returns it in place of an entry that does not fit the declared class.
+    A stored value may not fit the class that its table declares. The table then returns the
+    value as an `AttributeDict`, so that both ``value["x"]`` and ``value.x`` work.
     """
 
     __slots__ = ()

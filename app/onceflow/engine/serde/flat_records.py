@@ -17,9 +17,10 @@ from onceflow.columns.json_parsing import copy_bytes_to_free_spare_buffer, encod
 from onceflow.engine.serde.json_codec import get_faust_model_options
 
 FlatRecordEncoder: TypeAlias = Callable[[Any], bytes | None]
-"""A function that encodes a Faust record of only strings, numbers and None as JSON.
+"""A function that encodes a flat Faust record as JSON.
 
-It returns None if the record needs the general encoder.
+A record is flat if each field is a string, a number or None. The function returns None if the
+record needs the general encoder.
 """
 
 _ENCODING_ATTRIBUTES = (

@@ -115,9 +115,9 @@ def convert_unsupported_json_value(form: PlainDataConverter, value: Any) -> Any:
 def write_json(value: Any, convert: Callable[[Any], Any] = _as_external) -> bytes:
     """Encode a value as JSON.
 
-    Integers may have any size. NaN and infinity are written as Python's `json` module writes them.
-    ``convert`` is called for objects that JSON does not support. By default, it gives them the form
-    that other programs read.
+    Integers may have any size. NaN and infinity are written as Python's `json` module writes
+    them. ``convert`` is called for objects that JSON does not support. The default converts
+    them to plain data, such as dicts and lists, so that other programs can read the JSON.
 
     Raises:
         TypeError: a part of the value cannot be represented in JSON.
@@ -371,9 +371,9 @@ def is_record_without_conversions(record: type[Any]) -> bool:
 def is_direct_json_field(record: Any, name: str) -> bool:
     """Return whether the field ``name`` can be read from raw JSON, without building a model.
 
-    ``record`` is the model class. It must be a Faust `Record` that takes the field from
-    the JSON member of the same name. Anything that could change the value rules this out,
-    such as a default other than None, a coercion or a custom ``__init__``.
+    ``record`` is the model class. The result is True only for a Faust `Record` that takes the
+    field unchanged from the JSON member of the same name. For example, a coercion, a custom
+    ``__init__`` or a default other than None could change the value, so the result is False.
     """
     if not (isinstance(record, type) and issubclass(record, Record)) or has_custom_decoding(record):
         return False

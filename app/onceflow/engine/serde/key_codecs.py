@@ -72,10 +72,10 @@ The header is added only if the key cannot be restored from the record's key byt
 """
 
 _INEXACT: Final = "?"
-"""A placeholder that marks a repartitioned record's key as impossible to restore exactly.
+"""A placeholder for the class name in the ``onceflow-key`` header.
 
-It replaces the key's class name in the ``onceflow-key`` header. Decoding such a header raises
-`KeyDecodeError`.
+The sender of a repartitioned record writes the placeholder if the record's key cannot be restored
+exactly. Decoding the header then raises `KeyDecodeError`.
 """
 
 _JSON_STRING: Final = re.compile(rb'"(?:[^"\\]|\\.)*"')

@@ -77,11 +77,11 @@ class _KeyFieldEqualityRules(NamedTuple):
 
 @cache
 def _get_field_rules(cls: Any) -> _KeyFieldEqualityRules | None:
-    """Return how the fields of a key class differ between its equality and its JSON.
+    """Return the fields of a key class that only ``==`` or only the JSON takes into account.
 
-    The result lists the fields that ``==`` ignores, and the fields that ``==`` compares but the
-    JSON omits. This applies only to classes that compare their instances field by field, as a
-    dataclass does. Return None for any other class.
+    The result lists the fields that ``==`` ignores, and the fields that ``==`` compares but
+    the JSON omits. Return None unless the class compares its instances field by field, as a
+    dataclass does.
     """
     if issubclass(cls, ModelT):
         options = get_faust_model_options(cls)
@@ -231,12 +231,13 @@ _SPELLING_COUNTS: Final[Mapping[type[Any], KeyEncodingCount]] = {
 
 
 def count_equal_key_encodings(key: Any) -> KeyEncodingCount:
-    """Classify a key by whether an equal key could have different JSON.
+    """Classify a key by whether an equal key could have a different JSON encoding.
 
-    - `ONE`: no. An example is a string.
-    - `INTEGERS`: only if an equal non-integer is also used as a key, such as 1.0 for 1.
-    - `MANY`: yes. An example is a `Decimal`, because 1.5 equals 1.50. Floats count as
-      `MANY` too.
+    - `ONE`: all equal keys have the same encoding. An example is a string.
+    - `INTEGERS`: the key is or contains an integer. Another encoding occurs only if an equal
+      non-integer is also used as a key, such as 1.0 for 1.
+    - `MANY`: equal keys can have different encodings. An example is a `Decimal`, because 1.5
+      equals 1.50. Floats count as `MANY` too.
     """
     known = _SPELLING_COUNTS.get(key.__class__)
     if known is not None:
@@ -298,7 +299,7 @@ def is_compared_by_fields(key: Any) -> bool:
 
 
 IGNORED: Final[Any] = object()
-"""The placeholder for a field of a key that does not count when keys are compared."""
+"""A placeholder in a key. It replaces each field that the key's equality ignores."""
 
 
 class OrderedKeyMembers(NamedTuple):
@@ -330,10 +331,10 @@ class FixedJsonKeyPart(NamedTuple):
 
 
 def get_key_structure(key: Any) -> Any:
-    """Break a key down into parts that show which JSON encodings an equal key can have.
+    """Break a key down into parts, for a search of the store for equal keys.
 
     Equal keys may have different JSON. For example, the members of a set can be written in
-    any order. A search of the store for a key must consider all of these encodings.
+    any order. The search must consider every encoding, and the parts show which are possible.
 
     The result is one of:
 
@@ -364,8 +365,9 @@ def get_key_structure(key: Any) -> Any:
 def expand_faust_model_key(key: Any) -> Any:
     """Break a Faust model key down into the parts of its JSON. Return other keys as is.
 
-    Equal keys can have different JSON, as ``1`` and ``1.0`` do. To find all of them, a search
-    of the state store works on a key's parts. The result can be passed to `get_key_structure`.
+    Equal keys can have different JSON, as ``1`` and ``1.0`` do. So a search for a key in the
+    state store must try every encoding of each part of the key. The result of this function
+    can be passed to `get_key_structure`.
     """
     return (
         _match_key_part_to_json(key, read_json(write_json(key))) if isinstance(key, ModelT) else key
@@ -373,11 +375,11 @@ def expand_faust_model_key(key: Any) -> Any:
 
 
 def _match_key_part_to_json(key: Any, json_part: Any) -> Any:
-    """Break one component of a composite key into parts, as `get_key_structure` does for a key.
+    """Return the structure of one component of a composite key; see `get_key_structure`.
 
-    ``key`` is the component, such as one field of a model. ``json_part`` is that component's
-    place in the whole key's JSON. It is needed because a model may encode a field differently
-    than the value would be encoded on its own.
+    ``key`` is the component, such as one field of a model. ``json_part`` is the same
+    component as it appears in the JSON of the whole key. Encoding ``key`` on its own could
+    give different JSON, because a model may encode its fields in its own way.
     """
     fields, text = _get_field_rules(key.__class__), encode_key_json(json_part)
     if fields is None:

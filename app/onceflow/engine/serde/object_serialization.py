@@ -61,7 +61,7 @@ _NULL: Final[frozenset[Any]] = frozenset({type(None)})
 _SCALARS: Final[frozenset[Any]] = _NULL | {str, int, float, bool}
 """The Python classes of JSON's scalar values."""
 _CONVERSION_ERRORS: Final = (ValueError, TypeError, ArithmeticError, AttributeError, SyntaxError)
-"""The exceptions that converting stored data can raise if the data has an unexpected type."""
+"""The exceptions that a conversion can raise if the stored data has an unexpected type."""
 
 FACTORIES: Final = {each.__name__: each for each in (int, float, str, bool, list, dict, set, tuple)}
 """Maps names to the `defaultdict` factories that every onceflow release can restore."""
@@ -69,7 +69,7 @@ _ALL_FACTORIES: Final = FACTORIES | {"Decimal": Decimal, "Counter": Counter, "de
 
 
 class UnstorableError(TypeError):
-    """Raised for a value with a part that could not be restored once it was stored."""
+    """Raised when a value cannot be stored, because part of it could not be read back."""
 
     def __init__(self, value: Any) -> None:
         super().__init__(f"an object of class {type(value).__qualname__} cannot be restored")
@@ -115,7 +115,7 @@ class StateCodec:
         return data
 
     def form_for_class(self, cls: Any) -> StateCodec | None:
-        """Return the codec for a value of class ``cls``, found where another type was declared.
+        """Return the codec for a value whose class, ``cls``, differs from the declared type.
 
         For example, ``cls`` may be a subclass of the declared type. Return None if instances of
         ``cls`` cannot be restored from stored data.
@@ -150,8 +150,10 @@ class _UnresolvedTypeCodec(StateCodec):
     That happens, for example, if the type is imported only under ``if TYPE_CHECKING``.
 
     None, int and bool values are stored as they are. Any other value is stored with its class
-    name, so that it can be restored without the annotation. If the stored data has no class
-    name, reading such a value raises `UnresolvedAnnotationError`.
+    name, so that it can be restored without the annotation.
+
+    Existing data may lack the class name, for example because the annotation could still be
+    evaluated when the data was written. Reading that data raises `UnresolvedAnnotationError`.
     """
 
     keeps = _NULL | {int, bool}
@@ -218,9 +220,9 @@ def _capture_state_with_class_name(value: Any, form: StateCodec) -> Any:
 
 
 def _convert_to_plain_json_data(value: Any) -> Any:
-    """Convert an object whose class cannot be restored to plain JSON data.
+    """Convert an object to plain JSON data, because its class cannot be restored.
 
-    This is the fallback where a table declares no type for the object.
+    This fallback applies only if the table declares no type for the object.
     """
     if isinstance(value, tuple | dict):
         return tuple(value) if isinstance(value, tuple) else dict(value)
@@ -260,9 +262,11 @@ def _resolve_tagged_form(state: TypeTaggedValue, form: StateCodec) -> StateCodec
 def _wrap_inner_state(state: Any) -> Any:
     """Return the data to store for an object that wraps one value, such as an enum member.
 
-    ``state`` is the stored form of the inner value, and is usually returned unchanged. But
-    if ``state`` is a `TypeTaggedValue`, its tag describes the inner value, and a reader
-    would apply that tag to the outer object. To prevent this, an empty tag is put around it.
+    ``state`` is the stored form of the inner value, and is usually returned unchanged.
+
+    However, ``state`` may be a `TypeTaggedValue`, which can name the inner value's class. The
+    decoder would mistake that name for the class of the outer object. So ``state`` is then wrapped
+    in a second `TypeTaggedValue`, which stands for the outer object and names no class.
     """
     # Without a second tag, the inner value's class name would be mistaken for the wrapper's.
     return TypeTaggedValue("", None, state) if state.__class__ is TypeTaggedValue else state

@@ -1,8 +1,10 @@
 """Converts values that are stored as one JSON scalar, such as times, decimals and bytes.
 
-For example, a date is stored as an ISO 8601 string. The scalar usually equals what the
-table entry's plain JSON already contains. Only if the two differ does the entry need extra
-data to restore the value; see `json_type_patches`.
+For example, a date is stored as an ISO 8601 string.
+
+A table entry always has a plain JSON form, which other programs can read. Usually that
+JSON already contains the same scalar. If it does not, the entry also stores a patch, so
+that the exact value can be restored; see `json_type_patches`.
 """
 
 from __future__ import annotations

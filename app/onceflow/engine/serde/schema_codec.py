@@ -1,17 +1,17 @@
 """Serializes keys and values in Schema Registry formats, as in ``value_serializer="avro"``.
 
-A Faust codec is global, but here the schema for writing depends on the topic, and the
-schema for reading depends on the id in each value. The codec that is registered with
-Faust, `SchemaRegistryFormatMarker`, is therefore only a placeholder. Each topic that uses
-it creates one `SchemaSerde` for its keys and another for its values.
+A Faust codec is global. But here the schema for writing depends on the topic, and the
+schema for reading depends on the id in each value. So Faust is given only a placeholder
+codec, `SchemaRegistryFormatMarker`. A topic with this placeholder creates one
+`SchemaSerde` for its keys and another for its values.
 
-Some producers put the schema id in a record header. That id is prepended to the value, so
-that the value can be decoded without the header: in dead-letter records, joins and
-forwarded records.
+Some producers put the schema id in a record header. onceflow moves that id to the front
+of the value. The value can then be decoded without the header, as is necessary in
+dead-letter records, joins and forwarded records.
 
-The schema id of a key is left out when the key is stored, or hashed to choose a
-partition. Java producers hash the id together with the key. With them, a new key schema
-changes the partitioning of all keys.
+When onceflow stores a key, or hashes it to choose a partition, the schema id is left out.
+Java producers include the id in the hash, so a new key schema changes how they partition
+all keys.
 """
 
 from __future__ import annotations
@@ -319,7 +319,10 @@ class TopicSchemaSerdes(NamedTuple):
 
     @classmethod
     def from_faust_schema(cls, app: AppT, schema: Any, topic: str) -> TopicSchemaSerdes | None:
-        """Create the serdes for a Faust schema; None if neither part uses the registry."""
+        """Create the key and value serdes for a Faust schema.
+
+        Return None if neither the keys nor the values use the Schema Registry.
+        """
         keys, values = (
             get_schema_aware_codec(schema.key_serializer),
             get_schema_aware_codec(schema.value_serializer),
@@ -335,7 +338,10 @@ class TopicSchemaSerdes(NamedTuple):
         return None if found == (None, None) else found
 
     async def prepare_writers(self, key: Any, value: Any) -> None:
-        """Get the schemas for encoding this key and value from the Schema Registry, if needed."""
+        """Prepare to encode this key and value.
+
+        Schemas that are not known yet are requested from the Schema Registry.
+        """
         if self.keys is not None:
             await self.keys.prepare_writer(key)
         if self.values is not None:
@@ -392,8 +398,12 @@ def _get_record_members(record: ModelT, records: Mapping[str, str] | None) -> An
     """Return a Faust record's fields as a dict, for a Schema Registry serializer.
 
     An Avro union can allow several record types, and the serializer must know which one to
-    write. ``records`` maps Python type names to the schema's record names. If that mapping is
-    not empty, the dict also holds the type name of ``record``, under the key `UNION_TYPE`.
+    write. So the result can also hold the record's type name, under the key `UNION_TYPE`.
+
+    Args:
+        record: the Faust record.
+        records: maps Python type names to the names of the schema's record types. If this is
+            None or empty, `UNION_TYPE` is not added.
     """
     members = dict(record.to_representation())
     members.pop("__faust", None)
@@ -404,11 +414,12 @@ def _get_record_members(record: ModelT, records: Mapping[str, str] | None) -> An
 
 
 def _resolve_union_type(members: dict[Any, Any], records: Mapping[str, str]) -> dict[Any, Any]:
-    """Return a copy of a record's fields, with its type name translated for Avro.
+    """Return a copy of the dict ``members``, with its `UNION_TYPE` entry translated.
 
-    To select one type of an Avro union, a dict names that type under the key `UNION_TYPE`.
-    ``records`` maps such names to the schema's record names, as in ``Order`` to
-    ``shop.Order``. If the name is not in ``records``, the copy has no `UNION_TYPE` key.
+    An Avro union can allow several record types. A dict selects one of them by naming it
+    under the key `UNION_TYPE`. ``records`` translates that name to the name in the schema,
+    for example ``Order`` to ``shop.Order``. If ``records`` lacks the name, the copy has no
+    `UNION_TYPE` key.
     """
     known = records.get(members[UNION_TYPE])
     own = {name: each for name, each in members.items() if name != UNION_TYPE}

@@ -29,10 +29,11 @@ def register_class_name(cls: Any) -> str:
 
 
 def find_class_by_name(name: str, declared: list[Any]) -> Any:
-    """Return the loaded class that has a stored class name, or None.
+    """Find a class by the name that was stored for it. Return None if no loaded class fits.
 
-    The class may have moved since the name was stored. A class with the same short name is then
-    accepted if it is the only plausible candidate.
+    The class may have moved since its name was stored, so the full name may no longer match.
+    In that case, a class with the same ``__name__`` is accepted if it is the only plausible
+    candidate.
 
     Args:
         name: a name from `register_class_name`, possibly from an earlier version of the program.

@@ -176,8 +176,8 @@ class TopicValueEncoder:
         """Encode a record value.
 
         Raises:
-            SerializationError: the application reads this topic, and would decode a different
-                value.
+            SerializationError: the application itself reads this topic, and decoding the
+                record would not restore ``value``.
             TypeError: a part of the value cannot be encoded.
         """
         if value is None or isinstance(value, (bytes, ModelT)):
@@ -351,7 +351,7 @@ def _to_comparable_json(value: Any) -> bytes:
 
 @lru_cache(CLASSES_CACHED_MAX)
 def _get_fields_lost_in_round_trip(cls: Any) -> frozenset[str]:
-    """Return the fields of a pydantic model whose values serialization may lose.
+    """Return the fields of a pydantic model that may lose their values when serialized.
 
     Such a field is excluded from the output, or is written under one alias and read under
     another. After decoding, the field may hold its default value. The caller must report that
@@ -391,9 +391,11 @@ def _find_lost_private_attr(sent: Any, got: Any, place: str) -> str | None:
 def _get_json_typed_fields(cls: Any) -> frozenset[str]:
     """Return the names of the fields that are declared with JSON types, such as ``str``.
 
-    Such a field may still hold another object, such as a UUID, which then arrives as plain
-    JSON. The round-trip check accepts that difference. The result is empty for pydantic
-    models, because they validate their fields.
+    Python does not enforce such a declaration. For example, a ``str`` field may hold a UUID,
+    which becomes a string after encoding and decoding. `_find_round_trip_difference` accepts
+    that change in these fields.
+
+    The result is empty for pydantic models, because they validate their fields.
     """
     if not has_fields(cls) or is_pydantic_model(cls) or is_pydantic_v1(cls):
         return frozenset()
@@ -412,8 +414,9 @@ def _is_json_type(kind: Any) -> bool:
 def _pair_sent_and_received_parts(sent: Any, got: Any) -> list[tuple[Any, Any, Any]] | None:
     """Pair each field or item of ``sent`` with the same part of ``got``, its decoded copy.
 
-    Return a list of (field name, key or index; part of ``sent``; part of ``got``). Return None
-    if the parts cannot be paired, for example for scalars or for lists of different lengths.
+    Return a list of ``(name, sent_part, got_part)`` tuples. ``name`` is a field name, a dict
+    key or a list index. Return None if the parts cannot be paired, for example for scalars or
+    for lists of different lengths.
     """
     if isinstance(sent, list | tuple | deque) and isinstance(got, list | tuple | deque):
         sent, got = (dict(enumerate(cast("list[Any]", each))) for each in (sent, got))

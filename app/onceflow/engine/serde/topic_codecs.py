@@ -104,8 +104,8 @@ def _decodes_as_model(model: type[Any], metadata: Any) -> bool:
     """Return whether Faust would decode a JSON value as an instance of ``model``.
 
     ``metadata`` is the value's ``__faust`` field, which names the model that wrote the value.
-    If that is a different model, and it has the option ``allow_blessed_key`` or
-    ``polymorphic_fields``, Faust uses it in place of ``model``.
+    Faust normally decodes with ``model`` anyway. But Faust prefers the named model if that
+    model has the option ``allow_blessed_key`` or ``polymorphic_fields``.
     """
     if metadata.__class__ is not dict:
         return False

@@ -1,22 +1,30 @@
 """Encodes table values as JSON, in a way that preserves their Python types.
 
-JSON has no dates, sets, tuples, or numeric dict keys. After a restart, stock Faust therefore
-returns such values as plain JSON. With this module, a value is the same before and after a restart.
+JSON has no dates, sets, tuples, or numeric dict keys. After a restart, stock Faust
+therefore returns such values as plain JSON. With this module, a value is the same before
+and after a restart.
 
-A stored value (a *row*) is Faust's JSON, followed by a *type hint*. The hint is a small JSON text
-that names the lost types. It is encoded as whitespace, which every JSON reader skips. Stock Faust
-can therefore read the changelog, and onceflow can read Faust's values, which have no hints. Most
-values need no hint, and cost one extra comparison.
+A stored value (a *row*) consists of Faust's JSON and up to two hints. The hints are
+encoded as whitespace, which every JSON reader skips. Stock Faust can therefore read the
+changelog. onceflow can also read Faust's values, which have no hints. Most values need no
+hint, and detecting this costs one extra comparison.
 
-Faust models need no hint, because Faust stores their class name. Other classes are restored as
-plain JSON, unless this module lists them or the table declares a type. For example, enum members
-become their values, and dataclasses become dicts.
+**Type hint.** This hint follows the JSON, and names the types that the JSON has lost.
+Faust models need no type hint, because Faust stores their class name. Any other class is
+preserved only if this module lists it, or if the table declares a type. Otherwise the
+value is restored as plain JSON: an enum member becomes its value, and a dataclass becomes
+a dict.
 
-Earlier releases fail on an unknown name in a type hint, so no names can be added. Further details,
-such as a time zone or a private attribute, go into a *state hint*. A state hint is a patch that
-turns the JSON into the value's full state (see `json_type_patches`). It is placed where no earlier
-release reads. In an object or array, it follows the opening bracket. For a scalar, it is whitespace
-at the end of the type hint's JSON text.
+Earlier onceflow releases fail on a type name that they do not know. To stay compatible
+with them, never add a new name to type hints.
+
+**State hint.** This hint holds further details, such as a time zone or a private
+attribute. It is a patch that turns the JSON into the value's full state; see
+`json_type_patches`. Earlier releases ignore the state hint because of its position:
+
+- In an object or array, it follows the opening bracket.
+- For a scalar, it is inside the type hint. A type hint decodes to a small JSON text, and
+  the state hint is trailing whitespace in that text.
 """
 
 from __future__ import annotations
@@ -81,9 +89,9 @@ _STRICT = (
     | orjson.OPT_PASSTHROUGH_DATETIME
     | orjson.OPT_PASSTHROUGH_DATACLASS
 )
-"""The orjson options that make encoding raise instead of silently losing a Python type.
+"""Options that make orjson raise an error for values whose Python type JSON would lose.
 
-They catch most such values, for example datetimes and dataclasses.
+The options cover most of these values, including datetimes and dataclasses.
 """
 
 _BUILT_IN = frozenset({dict, list, str, int, float, bool, type(None)})
@@ -106,16 +114,17 @@ _READ = {blanks.encode(): byte for byte, blanks in _SPELLED.items()}
 """Maps each group of four whitespace characters to the byte that it encodes."""
 
 BY_TYPE = b"\r\t"
-"""A two-byte prefix that means "decode this state hint with the table's declared type".
+"""A two-byte prefix that means "decode what follows with the table's declared type".
 
-A state hint holds the parts of a stored value that its JSON omits. The hint is encoded as
-whitespace inside that JSON.
+A table value is stored as JSON, which loses details such as a time zone. These details are kept
+in a *state hint*, which is encoded as whitespace in the JSON. The prefix starts such a hint.
 """
 _BY_ROW = b"\r "
-"""A prefix that means "decode this state hint without the table's declared type".
+"""The prefix of a state hint that is decoded without the table's declared type.
 
-A state hint holds the parts of a stored value that its JSON omits. This prefix is used for Faust
-models, and in tables that declare no type. Its counterpart is `BY_TYPE`.
+Plain JSON loses some details of a value, such as a time zone. A *state hint* stores those
+details as whitespace in the JSON. This prefix is used for Faust models, and in tables
+that declare no type. Its counterpart is `BY_TYPE`.
 """
 _BLANKS_AT = re.compile(rb"\s*").match
 _HINTS_CACHED = 256
@@ -125,10 +134,10 @@ A state hint holds the parts of a stored value that its JSON omits. The values o
 share a few hints.
 """
 _CACHED_BYTES_MAX = 2_000
-"""The size limit in bytes for caching a decoded state hint.
+"""The size in bytes of the largest state hint that is cached after decoding.
 
-A state hint holds the parts of a stored value that its JSON omits. Larger hints are decoded each
-time.
+A state hint is stored with a value's JSON. It holds the details that JSON would lose,
+such as a time zone. Hints above this size are decoded on every read.
 """
 
 _LEAVES: dict[type[Any], tuple[str, Callable[[Any], Any]]] = {
@@ -214,10 +223,10 @@ def encode_typed_value(value: Any, given: type[Any] | None = None) -> tuple[byte
 
 @lru_cache(CLASSES_CACHED_MAX)
 def _get_flat_record_encoder(cls: type[Any]) -> FlatRecordEncoder | None:
-    """Return the `FlatRecordEncoder` of a Faust record class, or None if it is unsuitable.
+    """Return the `FlatRecordEncoder` of a Faust record class, or None if it cannot have one.
 
-    A class is unsuitable if it customizes its JSON, for example. It is also unsuitable if
-    Faust's decoder might change its values, as happens when the class coerces its fields.
+    Typical reasons for None are that the class customizes its JSON, or that Faust might change
+    the values when it decodes them. For example, the class may coerce its fields.
     """
     encode = build_flat_record_encoder(cls)
     return None if encode is None or _get_defaulted_fields(cls) is None else encode
@@ -429,9 +438,11 @@ def _get_defaulted_fields(model: Any) -> tuple[str, ...] | None:
 def add_state_hint(row: bytes, state: Any, kind: bytes) -> bytes:
     """Return the JSON in ``row`` with a state hint added.
 
-    JSON loses details of a value, such as a time zone. ``state`` is the value's complete data, and
-    the hint is a patch that turns the JSON into ``state``. The hint begins with the prefix
-    ``kind``. It is encoded as whitespace, so other JSON readers skip it.
+    JSON loses details of a value, such as a time zone. A *state hint* preserves these details. It
+    is a patch that turns the JSON into ``state``, the value's complete data. The hint is encoded
+    as whitespace, so other JSON readers skip it.
+
+    ``kind`` is the hint's prefix, such as `BY_TYPE`, which says how to decode the hint.
     """
     hint = kind + _encode_patch(_compute_row_patch(row, state))
     if row[:1] in b"{[":
@@ -440,9 +451,10 @@ def add_state_hint(row: bytes, state: Any, kind: bytes) -> bytes:
 
 
 def _compute_row_patch(row: bytes, state: Any) -> Any:
-    """Return the patch that adds to the JSON in ``row`` the details that JSON has lost.
+    """Return the patch that turns the JSON in ``row`` into ``state``.
 
-    Applying the patch gives ``state``, the data from which the value can be restored exactly.
+    ``row`` is a value's plain JSON, which may lack details such as types. ``state`` includes
+    those details, so the value can be restored from it exactly.
     """
     if state.__class__ is TypeTaggedValue:
         return ["t", state.name, state.detail, _compute_row_patch(row, state.data)]
@@ -493,10 +505,11 @@ def apply_stored_state_hint(row: bytes, kind: bytes) -> tuple[Any] | None:
 
 
 def count_state_hints(row: bytes) -> int:
-    """Return how many state hints the stored bytes ``row`` contain.
+    """Return the number of state hints in the stored bytes ``row``.
 
-    A state hint is whitespace in a value's JSON that encodes details which JSON would lose,
-    such as a time zone. ``row`` may contain several values, each with its own hint.
+    JSON loses some details of a value, such as its time zone. A *state hint* preserves those
+    details by encoding them as whitespace in the JSON. ``row`` may contain several values,
+    each with its own hint.
     """
     kinds = (BY_TYPE, _BY_ROW)
     starts = (
@@ -561,10 +574,10 @@ def read_trailing_hint(row: bytes) -> Any:
 
 
 def read_leading_hint(row: bytes) -> Any:
-    """Return the hint that records a table key's Python type, or None.
+    """Return the type hint of a table key, or None if the key has no hint.
 
-    ``row`` is the value that is stored for the key. The hint is encoded as whitespace in front of
-    that value.
+    A type hint names the Python type that the key loses as JSON. The hint is stored with the
+    key's value, ``row``, where it is encoded as leading whitespace.
     """
     return None if not row or row[:1] > b" " else _decode_hint(row[: len(row) - len(row.lstrip())])
 

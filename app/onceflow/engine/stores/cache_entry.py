@@ -25,9 +25,9 @@ class TableCacheEntry:
     Fields:
         store_key: the encoded key in the state store.
         row: the encoded value. None if the key is absent, or if ``value`` is not encoded yet.
-        value: the decoded value, or ABSENT for a missing key. If the value is immutable, every
-            read returns this same object. If it is mutable, only the first read after a write
-            does. Later reads decode a new object from ``row``.
+        value: the decoded value, or ABSENT for a missing key. An immutable value is shared by
+            all reads. A mutable value is handed out only once, to the first read after a write.
+            Later reads decode a new object from ``row``.
         fresh: whether a read may return ``value`` without decoding ``row``.
         dirty: whether the current transaction changed the entry.
         mark: a hint about the key's Python type, usually empty. It is stored in front of the

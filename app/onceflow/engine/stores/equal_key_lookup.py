@@ -209,11 +209,13 @@ def _encode_in_all_time_zones(instant: datetime) -> tuple[bytes, ...]:
 
 
 def _iter_json_values_after_prefix(head: bytes, seek: Seek) -> Iterator[bytes]:
-    """Yield ``head`` plus each distinct JSON value that follows ``head`` in a store key.
+    """Extend the prefix ``head`` by one JSON value, in every way that occurs in the store.
 
-    For example, with the store keys ``[1,"a"]``, ``[1,"b"]`` and ``[2,"a"]``, the head ``[``
-    yields ``[1`` and ``[2``. This serves as a wildcard for a field that is ignored when keys
-    are compared.
+    For example, suppose that the store keys are ``[1,"a"]``, ``[1,"b"]`` and ``[2,"a"]``. If
+    ``head`` is ``[``, the function yields ``[1`` and ``[2``.
+
+    Some fields of a key are ignored when keys are compared. Any stored value matches such a
+    field, so a lookup uses this function to try them all.
     """
     found = seek(head, head + END)
     while found is not None:
@@ -249,9 +251,10 @@ def iter_equal_set_prefixes(key: Any, bounds: bytes, seek: Seek) -> Iterator[byt
 def has_same_quote_count(text: bytes, other: bytes) -> bool:
     """Return whether two JSON-encoded keys contain the same number of quote characters.
 
-    This is a cheap test for two keys that look equal but are encoded differently. If one key
-    has more quotes, only decoding can show whether the keys are equal. For example, the JSON
-    ``"1"`` equals ``1`` if it encodes a ``Decimal``, but not if it encodes a string.
+    Use this as a cheap test on two keys that look equal but are encoded differently. With the
+    same number of quotes, the keys can be treated as equal. Otherwise only decoding can tell.
+    For example, the JSON ``"1"`` equals ``1`` if it encodes a ``Decimal``, but not if it
+    encodes a string.
     """
     return text.count(b'"') == other.count(b'"')
 
@@ -284,18 +287,22 @@ class SortedKeyView:
         """
         self._is_mixed = False
         self._survey_position: bytes | None = b""
-        """The store key at which the gradual scan for float and decimal keys continues.
+        """The store key at which the scan continues, or None if the scan is complete.
 
-        Such keys may equal an integer key, as ``1.0`` does. None means that the scan is complete.
+        The scan looks for floats and decimals that may equal an integer key, such as ``1.0``.
+        Each lookup of an integer key advances the scan by a few keys.
         """
 
     def may_have_other_key_encoding(self, variety: KeyEncodingCount) -> bool:
         """Return whether a key may be stored under a different JSON encoding.
 
-        For example, the key ``1`` may be stored as ``1.0``, because the two are equal in
-        Python. ``variety`` says how many encodings the key being looked up can have. For an
-        integer key, the result is True until a scan of the store has ruled out such encodings.
-        Each call scans a few more keys.
+        For example, the key ``1`` may be stored as ``1.0``, because the two are equal in Python.
+        The result depends on ``variety``, which classifies the key:
+
+        - ``ONE`` (a single encoding) gives False.
+        - ``MANY`` (several encodings) gives True.
+        - ``INTEGERS`` gives True as long as the partition may have keys such as ``1.0``. To rule
+          those out, each call scans a few more of the stored keys.
         """
         if variety is not KeyEncodingCount.INTEGERS:
             self._is_mixed |= variety is KeyEncodingCount.MANY

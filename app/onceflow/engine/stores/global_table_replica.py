@@ -1,17 +1,17 @@
 """Keeps a local replica of each GlobalTable by reading the table's changelog.
 
-One read_committed consumer reads all partitions of these changelogs. Each table has a store with
-one column family per partition, so each partition has its own offset. Before an existing store is
-reused, it is checked like a task's store. The checks cover its application, cluster, topic id, age
-and offset.
+One read_committed consumer reads all partitions of these changelogs. Each replica is a store
+with one column family and one changelog offset per partition. Before an existing store is
+reused, it is checked like a task's store. The checks cover its application, cluster, topic
+id, age and offset.
 
-The replica also covers the partitions assigned to this worker. The worker writes each committed
-transaction both to the task's store and to the replica. While such a partition is open on this
-worker, reads use the task's store and skip the replica. If the partition moves to another worker,
-the replica is already up to date, so reads never go back to older values.
+A partition that is assigned to this worker is stored twice: in the store of its task, and in
+the replica. The worker writes each committed transaction to both. While the task is open,
+reads use the task's store. If the partition moves to another worker, reads switch to the
+replica. The replica is already up to date, so reads never go back to older values.
 
-INV-STATE-1 holds because the replica receives only committed data. Polling the consumer is a
-blocking call, so it runs on a thread. The stores are used only on the event loop.
+The replica receives only committed data (INV-STATE-1). Polling the consumer is a blocking
+call, so it runs on a thread. The stores are used only on the event loop.
 """
 
 from __future__ import annotations
@@ -152,9 +152,9 @@ class GlobalTableReplica:
     ) -> None:
         """Apply this worker's own commit to the replica, without waiting for the changelog.
 
-        ``before`` is the offset of the changelog partition ``number`` before the commit. A
-        replica that has not reached ``before`` is left unchanged, and reads the changes from
-        the changelog later.
+        ``number`` is the changelog partition, and ``before`` is the changelog offset that the
+        table had reached prior to the commit. If the replica is still behind that offset, this
+        method does nothing. The replica then gets the changes later, from the changelog.
         """
         position = change.position
         invariant(
@@ -167,7 +167,11 @@ class GlobalTableReplica:
             self.clear_read_cache()
 
     def clear_read_cache(self) -> None:
-        """Clear the read cache. Call this when entries or this worker's partitions change."""
+        """Clear the read cache.
+
+        Call this method when the replica's entries change, and when this worker gains or loses
+        partitions.
+        """
         self._read_cache.clear()
 
 

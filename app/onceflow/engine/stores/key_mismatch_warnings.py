@@ -156,17 +156,19 @@ def warn_if_keys_in_wrong_partition(run: RecordRun, count: int) -> None:
 
 
 _SEARCHES_MAX: Final = 64
-"""The approximate limit on store reads for checking whether missing keys are elsewhere.
+"""The approximate limit on store reads when searching other partitions for missing keys.
 
-If a lookup does not find a key, other partitions are searched in order to warn the user. The limit
-applies per table and transaction. Each read takes a few microseconds.
+If a lookup does not find a key, the key may be stored in another partition. The worker searches
+for the key in order to warn the user. The limit applies per table and transaction. Each read
+takes a few microseconds.
 """
 
 _CELLS_MAX: Final = 8
-"""How many cache entries per partition are checked for failed lookups after each commit.
+"""The maximum number of cache entries to check per partition after each commit.
 
-A lookup that does not find its key leaves a cache entry, and the newest entries are checked. The
-user is warned if such a key is stored in another partition.
+A lookup that does not find its key leaves an entry in the cache. The check looks for such
+keys among the newest cache entries. It warns the user if one of the keys is stored in
+another partition.
 """
 
 _ROWS_COMPARED: Final = 16
@@ -182,11 +184,14 @@ _LOOKUP_ADVICE: Final = (
 
 
 class MisroutedReadDetector:
-    """Warns if an agent's read of a table misses entries that are in another partition.
+    """Warns if an agent misses table entries because they are in another partition.
 
-    An agent sees only the table partition of its current record. So a key lookup may fail although
-    the key exists, and an iteration covers only a part of the table. Each of these two warnings is
-    logged once per table.
+    An agent sees only the table partition of its current record. This causes two problems:
+
+    - A lookup may not find a key, although the key exists.
+    - An iteration covers only a part of the table.
+
+    Each problem is logged once per table.
     """
 
     def __init__(self) -> None:
@@ -200,9 +205,9 @@ class MisroutedReadDetector:
         """The number of cache entries that each partition had at the last check."""
 
     def warn_partial_scan(self, part: TablePartition, count: int) -> None:
-        """Warn once that an agent that iterates over this table sees only part of it.
+        """Warn once that iterating over this table in an agent covers only one partition.
 
-        The agent sees only the partition of its current record. ``count`` is the table's
+        An agent sees only the partition of its current record. ``count`` is the table's
         partition count. If it is 1, the agent sees everything, and no warning is logged.
         """
         if self._has_warned_scan or count == 1:
@@ -228,16 +233,18 @@ class MisroutedReadDetector:
     ) -> None:
         """Warn if a lookup missed a key only because it searched the wrong partition.
 
-        A lookup searches only the current record's partition. This method looks in the table's
-        other partitions for keys that the last committed transaction did not find. It checks a
-        limited number of keys, and warns only once.
+        A lookup searches only the current record's partition. This method takes keys that
+        lookups missed, and searches the table's other partitions for them. It checks a limited
+        number of keys, and warns only once.
+
+        Call this method after a transaction commits, but before the table's partitions mark
+        their changes as committed.
 
         Args:
-            parts: the table's partitions on this worker. Call this method before their changes
-                are marked as committed.
+            parts: the table's partitions on this worker.
             count: the table's partition count.
-            missed: a function that takes a table partition, and returns the store keys that were
-                not found there. With None, these keys are taken from the partition's cache.
+            missed: a function that takes a table partition, and returns the store keys that
+                lookups missed there. By default, the keys are taken from the partition's cache.
         """
         if self._has_warned_lookup:
             return
@@ -277,8 +284,9 @@ class MisroutedReadDetector:
     ) -> None:
         """Warn if a key was not found here, and hashes to another worker's partition.
 
-        A table's keys need not be the record keys, and their hash then means nothing. So the
-        warning is logged only if a sample of the keys in ``part`` all hash to that partition.
+        The hash says where a key belongs only if the table is keyed by the keys of its input
+        records. To test that, a sample of the keys in ``part`` is hashed. The warning is logged
+        only if every sampled key hashes to ``part``.
         """
         key = _extract_record_key(part, store_key)
         chosen = partition_for(key, count)

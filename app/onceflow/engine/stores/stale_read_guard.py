@@ -2,10 +2,11 @@
 
 A ``time=`` function must not read any table.
 
-An ``ahead=`` function runs before the agent has processed the preceding records, and sees
-only committed state. It may read a table that is filled from other topics, such as reference
-data. It must not read a table that the records of its own topic update. It would miss the
-updates of preceding records, so its result would depend on the timing of commits.
+An ``ahead=`` function runs for a record before the agent has processed the preceding
+records, and sees only committed state. If those records update a table, the function may
+miss their updates, depending on the timing of commits. So the function must not read a table
+that is updated from the function's own topic. It may read a table that is filled from other
+topics, such as reference data.
 """
 
 from __future__ import annotations
@@ -64,11 +65,11 @@ class AsyncCallTableReadGuard:
             )
 
     def check_write(self, topic: str) -> None:
-        """Remember that a record of ``topic`` writes to this table.
+        """Remember that this table is written while a record of ``topic`` is processed.
 
-        Raise `ConfigError` if an async I/O (``ahead=``) function also reads the table for that
-        topic's records. The function sees only committed state, so it would miss the writes of
-        preceding records.
+        An async I/O (``ahead=``) function for the same topic must not read this table. The
+        function sees only committed state, so it would miss the writes of preceding records.
+        Raise `ConfigError` if such a function has read the table.
         """
         self._writing.add(topic)
         if topic in self._reading:

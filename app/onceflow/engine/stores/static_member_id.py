@@ -1,16 +1,20 @@
 """Stores a worker's static member id (``group.instance.id``) in its data directory.
 
 When a static member leaves, the consumer group reserves its partitions for a while. The next
-process with the same id gets these partitions without a rebalance. The id is therefore stored next
-to the state of the partitions, in a file that the worker locks. Workers that share a directory each
-have their own id.
+process with the same id gets these partitions without a rebalance. That process should also
+have the state of the partitions, so the id is stored next to the state.
 
-Two live members must not share an id, because Kafka would fence the older member. The file
-therefore records its host and inode, and a worker in a copied directory generates a new id.
+Two live members must not share an id, because Kafka would fence the older member. There are
+two safeguards:
 
-A returning member gets its previous assignment, even if its topics or their partition counts have
-changed. To detect such a change, the file also records the topics and their partition counts. This
-is also done for an id from the settings.
+- A worker locks the file that holds its id. Workers that share a directory each have their
+  own file and id.
+- The file records its host and inode. In a copied directory these no longer match, and the
+  worker generates a new id.
+
+A returning member gets its previous assignment, even if its topics or their partition counts
+have changed. To detect such a change, the file also records the topics and their partition
+counts. An id that is configured in the settings gets a file too, for this purpose.
 """
 
 from __future__ import annotations
@@ -33,9 +37,9 @@ class _MemberIdFile(Struct):
     """The contents of the file that stores a worker's static member id.
 
     Attributes:
-        made: the application id, the host name and the file's inode at the time when the
-            member id was generated. If they no longer match, for example because the file
-            was copied, the id is not used. It is "" for an id from the settings.
+        made: where the member id was generated: the application id, the host name and the
+            file's inode. A worker uses the member id only if all three still match, so a copied
+            file is ignored. ``made`` is "" if the member id comes from the settings.
         topics: maps each subscribed topic to its partition count. Empty before the member
             first joins the group, and None while the subscription is changing.
     """

@@ -1,20 +1,22 @@
 """Opens the state stores of an application on this machine, within one memory budget.
 
-A store is reused only if it was filled from the current changelog topics. The ids of the cluster
-and the topics are therefore read first.
+A store is reused only if it was filled from the current changelog topics. To check this,
+the worker first reads the ids of the cluster and the topics.
 
-A changelog that another program created may be configured in a way that loses state. It may delete
-records by age, or compact the operations of a set table. For example, stock Faust creates the
-changelogs of windowed tables with ``compact,delete``. A restore cannot detect the missing records,
-so the changelog configurations are checked before any state is used. A topic that is certain to
-lose state is rejected. If a topic may lose state later, the command that fixes it is logged.
+**Changelog settings.** If another program created a changelog topic, the topic's settings
+may lose state. Retention may delete old records. For example, stock Faust creates the
+changelogs of windowed tables with ``compact,delete``. Compaction is harmful for a set
+table, which needs every record in its changelog. A restore cannot detect missing records,
+so the worker checks the settings before it uses any state. It rejects a topic that is
+certain to lose state. For a topic that may lose state later, it logs a command that fixes
+the settings.
 
-A worker that dies may leave a transaction open. Its successor normally identifies the dead worker
-from the metadata of the committed offsets. But a worker that is killed in its first transaction has
-committed nothing, so its successor would wait half a minute for Kafka to end that transaction.
-*Liveness files* next to the stores avoid this wait. Each worker creates such a file before its
-first transaction, and locks the file until its process ends. An unlocked file therefore identifies
-a dead worker.
+**Liveness files.** A worker that dies may leave a transaction open. Its successor normally
+identifies the dead worker from the metadata of the committed offsets. But a worker that
+is killed in its first transaction has committed nothing, so its successor would wait half
+a minute for Kafka to end that transaction. To avoid this wait, each worker creates a
+*liveness file* next to the stores, before its first transaction. The file stays locked
+until the worker's process ends. An unlocked file therefore identifies a dead worker.
 """
 
 from __future__ import annotations
@@ -70,7 +72,7 @@ class ChangelogBackedState(Protocol):
 
     @property
     def changelog_topic_name(self) -> str:
-        """The name of its changelog topic."""
+        """The name of the changelog topic."""
         ...
 
 
@@ -313,10 +315,10 @@ def _format_alter_command(bootstrap: str, topic: str, config: str) -> str:
 
 
 _TEMP_PREFIX = "."
-"""The temporary name prefix of a worker's lock file, used until the file is locked.
+"""The prefix of a lock file's temporary name.
 
-A running worker keeps its file locked, so an unlocked file indicates a dead worker. This prefix
-keeps a new file from being misread that way.
+A running worker keeps its lock file locked, so an unlocked file indicates a dead worker. But a
+new file is briefly unlocked too. It therefore has a temporary name until it is locked.
 """
 
 
@@ -356,8 +358,9 @@ class WorkerLivenessFiles:
     def unregister(self) -> None:
         """Delete this worker's lock file, so that the worker is not mistaken for a crashed one.
 
-        A later worker that finds a leftover file fences the file's owner. Call this method only
-        when that is unnecessary: this worker has no open transaction, and will not start another.
+        If the file is left behind, a later worker finds it and fences this worker. So call
+        this method only if no fencing is needed: this worker has no open transaction, and
+        will not start another.
         """
         if self._own is not None:
             self.remove_files([Incarnation(self._own[0].name)])
@@ -400,7 +403,11 @@ class WorkerLivenessFiles:
             os.close(file)
 
     def remove_files(self, incarnations: Iterable[Incarnation]) -> None:
-        """Remove the lock files of these workers, which no longer need to be fenced."""
+        """Remove the lock files of these worker instances.
+
+        A leftover lock file makes a later worker fence the file's owner. So pass only instances
+        that no longer need to be fenced.
+        """
         for incarnation in incarnations:
             with suppress(OSError):
                 (self._directory / incarnation).unlink(missing_ok=True)

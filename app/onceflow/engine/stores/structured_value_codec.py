@@ -130,9 +130,9 @@ class TypedValueCodec:
     def _encode_via_library(self, value: Any, error: Exception) -> bytes:
         """Encode a value as ordinary JSON, and check that decoding gives the same value back.
 
-        A table normally stores an object's internal state too. This method is the fallback for
-        objects whose state cannot be stored, and ``error`` says why it cannot. Decoding then
-        relies on the value's own library, such as pydantic.
+        A table normally stores both an object's JSON and its internal state, such as private
+        attributes. This method is the fallback if the internal state cannot be stored. ``error``
+        gives the reason. Decoding must then rely on the value's own library, such as pydantic.
 
         Raise `TypeError` if the value does not survive the round trip unchanged.
         """
@@ -221,8 +221,10 @@ class TypedValueCodec:
     def _count_differences_from_row(self, value: Any, row: bytes) -> float:
         """Count the places in which a decoded ``value`` differs from the stored JSON ``row``.
 
-        The value is encoded as JSON again for the comparison. Return infinity if the value cannot
-        be encoded, or if decoding mistook a field's alias for an extra field.
+        The value is encoded as JSON again for the comparison. Return infinity if that fails.
+
+        Also return infinity if the value has an extra (undeclared) field with the name or alias
+        of a declared field. This means that the declared field was not recognized in ``row``.
         """
         form = self.form
         has_extras = isinstance(form, ModelStateCodec) and form.layout.has_extras
@@ -258,12 +260,13 @@ class TypedValueCodec:
             return data
 
     def parse_user_entered_json(self, text: bytes) -> Any:
-        """Parse JSON that a user entered into a value of the table's declared type.
+        """Parse user-supplied JSON, and return a value of the table's declared type.
 
         The JSON has the same format as the results of state queries.
 
         Raises:
-            ValueError: the JSON does not fit the type, or contains asterisks in place of a secret.
+            ValueError: the JSON does not fit the type, or contains asterisks in place of a
+                secret.
         """
         if _MASK in text:
             message = "it contains a masked secret; enter the secret itself"
@@ -356,9 +359,11 @@ def _attach_unknown_json_fields(value: Any, data: Any) -> Any:
 def _has_all_json_keys(presented: Any, typed: Any) -> bool:
     """Return whether ``presented`` has every JSON object key that ``typed`` has, at any depth.
 
-    ``typed`` is the JSON that the user entered. ``presented`` is the same value after it was
-    decoded and encoded again. A missing key means that this encoding does not use the field
-    names that the user entered.
+    A model may be encoded with its field names or with their aliases. This check helps to find
+    out which names a user chose when entering a table value as JSON.
+
+    ``typed`` is the user's JSON. ``presented`` is the same value, decoded and then encoded
+    again in one of the two ways. If a key is missing, the user chose different names.
     """
     if presented.__class__ is dict and typed.__class__ is dict:
         return all(

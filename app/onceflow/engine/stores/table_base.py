@@ -1,15 +1,16 @@
-"""The base classes of all tables, whose writes are committed in Kafka transactions.
+"""The base classes of all tables. Table writes are committed in Kafka transactions.
 
-A table can be written only while a record is being processed. That record determines the partition
-to write, and shows whether the write belongs to a transaction that was already aborted. When no
-record is being processed, reads return only committed state.
+A table can be written only while a record is being processed. That record determines
+which partition of the table is written. If the record's transaction was already aborted,
+the write is dropped. When no record is being processed, reads return only committed
+state.
 
-Changelog topic names, keys and values use Faust's format. Programs can therefore move from Faust to
-onceflow and back, and keep their state.
+Changelogs use Faust's format for topic names, keys and values. Programs can therefore
+move from Faust to onceflow and back, and keep their state.
 
-A `TableKindBehavior` defines what each kind of table stores, and when its entries expire or trigger
-a callback. Each kind has a separate module, which imports this module. Users choose a kind with the
-methods of `table.Table`.
+A `TableKindBehavior` defines what each kind of table stores, and when its entries expire
+or trigger a callback. Each kind has a separate module, which imports this module. Users
+choose a kind with the methods of `table.Table`.
 """
 
 from __future__ import annotations
@@ -75,7 +76,7 @@ class TableMapping(FaustTable[K, V]):
 
     @abstractmethod
     def part_for_write(self) -> TablePartition:
-        """Return the table partition for the record being processed, in order to write it.
+        """Return the table partition to write to while the current record is being processed.
 
         Raise an error if writing is not allowed now.
         """
@@ -291,7 +292,10 @@ class WindowClosingPolicy(Protocol):
 
     @property
     def grace_ms(self) -> int:
-        """How long after its end, in event time, a window still accepts records."""
+        """The grace period: how long a window still accepts records after it has ended.
+
+        The period is measured in event time.
+        """
         ...
 
 
@@ -337,8 +341,8 @@ class StoredTable(TableMapping[K, V]):
         late: the topic that receives late records; None if late records are only counted.
         callback: the name of the window or timer callback, for error messages.
         alike: the topics that are created with the same partition count as the table.
-        rows: the topic that carries the rows that the callback yields for sinks; None without
-            sinks.
+        rows: the callback may yield rows for sinks. They reach the sinks through this
+            topic. None if there are no sinks.
         firing_rank: orders callbacks that are due at the same time. Lower ranks fire first.
         materialized_topics: the topics from which the table is materialized.
         follower: the name of the agent that materializes the table. No other agent may write the
@@ -350,7 +354,8 @@ class StoredTable(TableMapping[K, V]):
             must then be in the partition that its key hashes to.
         fed_by: the topics whose records change the table. With None, the topics are found by
             analyzing the agents' code.
-        unmatched_join: if this table holds the timers of an outer join, that join's buffer table.
+        unmatched_join: the buffer table of an outer join. It is set only on the table that
+            holds the join's timers.
     """
 
     kind = TableKindBehavior()
@@ -608,10 +613,10 @@ class StoredTable(TableMapping[K, V]):
         """Return the table partition for the record being processed; None without a record.
 
         Raises:
-            ConfigError: an async I/O (``ahead=``) or timestamp (``time=``) function may not read
-                this table.
-            WrongThreadError: a record is being processed, but the caller is not on the event loop's
-                thread.
+            ConfigError: the caller is an async I/O (``ahead=``) or timestamp (``time=``)
+                function that is not allowed to read this table.
+            WrongThreadError: a record is being processed, but the caller is not on the event
+                loop's thread.
         """
         reference = get_current_ref(None)
         record: Any = reference() if reference is not None else None
@@ -729,7 +734,7 @@ class StoredTable(TableMapping[K, V]):
 
     @property
     def callback_delay_ms(self) -> int:
-        """How long after a window's end its callback runs, in milliseconds of event time.
+        """The delay between a window's end and its callback, in milliseconds of event time.
 
         This is the grace period, or 0 if the table has none.
         """
@@ -737,9 +742,10 @@ class StoredTable(TableMapping[K, V]):
 
     @property
     def follows_clock(self) -> bool:
-        """Whether the task's watermark decides when the table's entries expire or fire.
+        """Whether the table uses the task's watermark as its clock.
 
-        Other tables use the wall clock, or the newest record written to the table partition.
+        A table's clock decides when entries expire and when timers fire. The other possible
+        clocks are the wall clock, and the highest event time written to the table partition.
         """
         return self.kind.time_source is ExpiryTimeSource.TASK
 
@@ -758,10 +764,10 @@ class StoredTable(TableMapping[K, V]):
         self.callback, self._on_window_close = name, function
 
     def route_callback_rows(self, rows: TopicT, send: Any) -> None:
-        """Send the sink rows that the table's window or timer callback yields through a topic.
+        """Use the topic ``rows`` to carry the rows that the table's callback yields for sinks.
 
-        ``rows`` is that topic. ``send`` is a wrapper that runs the callback and sends the rows.
-        The table calls ``send`` in place of the callback from now on.
+        ``send`` is a wrapper that runs the window or timer callback, and sends the yielded rows
+        to that topic. From now on, the table calls ``send`` in place of the callback.
         """
         self.rows = rows
         update_wrapper(send, self.callback_function)

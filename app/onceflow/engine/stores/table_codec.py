@@ -224,8 +224,10 @@ class UnwindowedTableCodec:
         """Return the old encoding of a ``bytes`` key that is part of a larger store key.
 
         The store keys of windows and sets contain the table key. Earlier onceflow versions
-        inserted a ``bytes`` key there unchanged. Return None if ``key`` is not bytes, or if
-        the table's keys are not JSON with a ``key_type`` of None or ``str``.
+        embedded a ``bytes`` key unchanged, so the old encoding is ``key`` itself.
+
+        This applies only to tables with JSON keys and a ``key_type`` of None or ``str``. Return
+        None for other tables, and for keys of other types.
         """
         return key if key.__class__ is bytes and self._takes_bytes else None
 

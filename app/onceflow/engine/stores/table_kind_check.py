@@ -3,14 +3,15 @@
 For example, a new deployment may change a windowed table to a plain table. Changelogs use
 Faust's format, which does not record a table's kind. The check therefore infers the kind
 from the store keys: a windowed table's keys contain the window bounds, and a set table's
-keys contain a length field. Checking the first and the last entry is enough.
+keys contain a length field. The check reads only a few entries, mainly the first and the
+last.
 
 Earlier onceflow versions had no such check, so a store may contain entries of two kinds.
 Such a store is accepted if it has entries of the table's current kind.
 
 One case cannot be detected: a plain table that is restored from the changelog of a
-windowed table. Its keys then look like ordinary keys that happen to contain a window,
-which a program may legitimately use.
+windowed table. Each restored key then includes a window. But an application may put a
+window into the key of a plain table on purpose, and the two kinds of key look the same.
 """
 
 from __future__ import annotations
@@ -46,14 +47,15 @@ _WINDOW_METADATA_KEYS: Final = (
 _GRACE: Final = re.compile(rb"\[\d+,(\d+|null)\]")
 """Matches the metadata value in which a session aggregate records its closed windows.
 
-Finding this value reveals which kind of table wrote a store. Its store key alone does not, because
-another kind of table may use that key too.
+A match shows that an aggregate wrote the store. Finding an entry under the metadata key
+is not enough, because another kind of table may use the same key for its own data.
 """
 
 _ROWS_FROM_RESTORED: Final = to_changelog_key(ROWS_FROM)[1:]
-"""A store key suffix that shows that the entries were written by a table of timers.
+"""The changelog key suffix of the rows that hold timers or session windows.
 
-Such keys arise when a plain table is restored from the changelog of a timer table.
+A plain table uses its changelog keys as store keys. So if a store key has this suffix, a plain
+table was restored from the changelog of a timer or session table.
 """
 
 _LENGTH: Final = b"\0\0"
@@ -63,9 +65,10 @@ In such a key, the window bounds are followed by a length field, which begins wi
 """
 
 _SHORT_S, _LONG_S = 1e-3, 1e20
-"""The range of absolute values, in seconds, that are plausible for a nonzero window bound.
+"""The smallest and the largest plausible start or end time of a window, in seconds.
 
-`_SHORT_S` is the smallest such value, and `_LONG_S` is the largest.
+They are used to guess whether a store key begins with window bounds. The sign of a time is
+ignored, and zero is plausible too.
 """
 
 _DATES_S = 1e12

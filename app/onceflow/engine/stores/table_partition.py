@@ -66,8 +66,9 @@ _CELL_BYTES = 350
 _PREFETCH_MIN, _PREFETCH_MAX = 64, 1_024
 """The initial and the maximum batch size for prefetching table entries, in records.
 
-The entries for upcoming records are read from the store in one batch. The size doubles while the
-agent uses all of them, because larger batches cost less per entry.
+A prefetch reads the table entries for upcoming records from the store in one batch. If
+the agent uses every prefetched entry, the next batch is twice as large. Larger batches
+cost less per entry.
 """
 
 _PREFETCH_SLOW_S = 0.003
@@ -85,17 +86,17 @@ An integer ``n`` can be encoded if ``_INT64_MIN <= n < _UINT64_END``.
 _IMMUTABLE: frozenset[type[Any]] = frozenset({int, float, bool, str, bytes})
 """Classes whose values may be shared between reads."""
 _IMMUTABLE_MEMBERS: frozenset[type[Any]] = _IMMUTABLE | {type(None)}
-"""The classes that a tuple's members may have for the tuple to count as immutable.
+"""A tuple counts as immutable if all of its members have one of these classes.
 
-Every read of such a tuple from a table can return the one cached object.
+A table can then return the same cached tuple for every read.
 """
 _JSON_NATIVE_TYPES: frozenset[type[Any]] = frozenset({int, str})
 """Key classes that can be decoded from their bytes without a type hint."""
 _QUOTES = {0: b"", 2: b'"'}
-"""Maps the extra length of a JSON-encoded record key to its quote character.
+"""Maps a length difference between two forms of a key to the quote that explains it.
 
-A string key is 2 bytes longer as JSON, because of its quotes. A key that is 0 bytes longer has no
-quotes.
+The two forms are a record's raw key and the same key as JSON. For example, ``abc`` becomes
+``"abc"``, which is 2 bytes longer. ``42`` stays ``42``, so the difference is 0.
 """
 _WITHOUT_NAN: frozenset[type[Any]] = frozenset({str, bytes})
 """Classes whose values are always equal to their copies after encoding and decoding.
@@ -125,10 +126,10 @@ class TableCodec(Protocol):
         ...
 
     def variety(self, key: Any, /) -> KeyEncodingCount:
-        """Return whether the keys that equal ``key`` have one encoding or several.
+        """Return whether ``key`` has one possible encoding or several.
 
-        For example, 1 and 1.0 are equal in Python, but their JSON differs. In a windowed table,
-        the key's window plays no part.
+        Keys that are equal in Python can have different JSON, like 1 and 1.0. In a windowed
+        table, the result does not depend on the window.
         """
         ...
 
@@ -141,7 +142,10 @@ class TableCodec(Protocol):
         ...
 
     def key_type_hint(self, key: Any) -> bytes:
-        """Return the bytes that record a key's Python type, to store in front of its value."""
+        """Return the key's type hint: the bytes that identify its Python type.
+
+        The hint is stored in front of the entry's value.
+        """
         ...
 
     def changelog_key(self, store_key: bytes) -> bytes:
@@ -186,29 +190,33 @@ class TablePartition(ExpiringPartition):
     """One partition of a table: a write-back cache in front of the state store.
 
     Fields:
-        prefetched: the encoded values read in advance, grouped by key prefix. They are discarded
-            when the transaction ends.
-        prefetch_size: the number of records in the next prefetch, if the current prefetch is used
-            up.
+        prefetched: the encoded values read in advance, grouped by key prefix. They are
+            discarded when the transaction ends.
+        prefetch_size: how many input records the next prefetch covers. If some prefetched
+            values are still unused, the minimum size applies instead.
         changed_bytes: the approximate size of the uncommitted keys and encoded values.
-        cells: maps the keys that the agent passed to their cache entries. Several keys may share an
+        cells: the cache entries, by the key that the agent used. Several keys may share an
             entry (see `cell_to_write`).
-        panes: the cache entries of recent windows, by time slice and key. `WindowSet` uses them.
-        by_store_key: maps store keys to cache entries. Each store key has one entry, so that no key
-            has two values in a transaction.
+        panes: the cache entries of recent windows, by time slice and key. `WindowSet` uses
+            them.
+        by_store_key: maps store keys to cache entries. Each store key has one entry, so that
+            no key has two values in a transaction.
         store_keys: a sorted view of the stored and cached keys.
         dirty: the cache entries that the current transaction changed.
-        row_bytes: the size of the encoded values read or written since the cache was last cleared.
-        saved: the previous contents of the cache entries changed since the savepoint; None without
-            a savepoint.
-        stream_time: the largest event time written so far, in seconds; -inf before the first write.
+        row_bytes: the size of the encoded values read or written since the cache was last
+            cleared.
+        saved: the previous contents of the cache entries changed since the savepoint; None
+            without a savepoint.
+        stream_time: the largest event time written so far, in seconds; -inf before the first
+            write.
         settled_time: the value of ``stream_time`` at the last commit.
         expiry: finds expired windows.
         expired: the keys of the expired windows that the current transaction deletes.
         head_bytes: the length of the prefix that precedes the table key in a store key.
-        grace: decides which entries have expired at a watermark; None if entries never expire.
-        closed: persists the time up to which windows are permanently closed; None if windows never
-            close.
+        grace: decides which entries have expired at a watermark; None if entries never
+            expire.
+        closed: persists the time up to which windows are permanently closed; None if windows
+            never close.
     """
 
     rows_from: bytes | None = None
@@ -226,8 +234,10 @@ class TablePartition(ExpiringPartition):
     index_entry_value: bytes | None = None
     """A constant that is stored as the value of each due-time index entry, such as ``b"timer"``.
 
-    Only timer and session tables have this index; other tables have None. The constant shows which
-    kind of table wrote the data. For that reason, every table entry needs an index entry.
+    Only timer and session tables have this index; for other tables, the constant is None.
+
+    `is_written_by_other_table_kind` reads an index entry to find out which kind of table wrote the
+    stored data. Every table entry must therefore be indexed, or that check could find no index.
     """
     overwritten: deque[Any]
     """The pending ``on_expire`` calls, each given by its arguments.
@@ -241,9 +251,10 @@ class TablePartition(ExpiringPartition):
     `StoredTable` uses fast paths for such partitions.
     """
     is_undoable = True
-    """Whether savepoints are supported. Subclasses must opt in.
+    """Whether this class supports savepoints.
 
-    A savepoint can undo only changes to cache entries and to ``stream_time``.
+    A savepoint can undo only changes to cache entries and to ``stream_time``. So subclasses
+    do not inherit the value True. They opt in with the class argument ``is_undoable=True``.
     """
 
     __slots__ = (
@@ -343,9 +354,9 @@ class TablePartition(ExpiringPartition):
     def _find_cache_entry(self, key: Any) -> tuple[TableCacheEntry, bytes | None]:
         """Find or create a key's cache entry, and return ``(entry, hint)``.
 
-        Keys of different types can have the same JSON, and then share one entry. If the entry
-        belongs to a key of another type, ``hint`` holds the bytes that record the type of
-        ``key`` (see `TableCodec.key_type_hint`). Otherwise ``hint`` is None.
+        Keys of different types can have the same JSON, and then map to the same entry. So the
+        entry may have been written under a key of another type. In that case, ``hint`` is the
+        encoded type of ``key`` (see `TableCodec.key_type_hint`). Otherwise ``hint`` is None.
         """
         codec = self.codec
         store_key, inner = codec.store_key(key), key[0] if codec.windowed else key
@@ -466,8 +477,9 @@ class TablePartition(ExpiringPartition):
     def find_committed_key(self, key: Any) -> bytes:
         """Return the store key under which to look up ``key`` in the committed state.
 
-        Keys that are equal in Python, such as 1 and 1.0, can have different encodings. If only an
-        equal key is stored, return that key's encoding. Otherwise return the encoding of ``key``.
+        This is normally the encoding of ``key``. But keys that are equal in Python can have
+        different encodings. For example, if ``key`` is 1.0 and the store has 1 but not 1.0, the
+        result is the encoding of 1.
         """
         store_key, name = self.codec.store_key(key), self.codec.name
         if key.__class__ is str or self.store.get(name, store_key) is not None:
@@ -717,7 +729,10 @@ class TablePartition(ExpiringPartition):
         return self.row_bytes + _CELL_BYTES * len(self.by_store_key)
 
     def evict_cache(self) -> None:
-        """Empty the cache, including a subclass's state. Call this only between transactions."""
+        """Empty the cache, and clear any per-transaction state of a subclass.
+
+        Call this only between transactions.
+        """
         self.clear_cache_entries()
         self.clear_epoch_state()
 
@@ -749,16 +764,16 @@ class TablePartition(ExpiringPartition):
     def lateness_watermark_ms(self, watermark_ms: int | None) -> int | None:
         """Return the watermark to use when deciding whether a record is late.
 
-        This is normally ``watermark_ms``. But that watermark could reopen a closed window, for
-        example after the grace period was extended. The result is then a later watermark, at which
-        the window stays closed.
+        This is normally ``watermark_ms``. But a window that is already closed could look open at
+        that watermark, for example after the grace period was extended. The result is then just
+        high enough to keep the window closed.
         """
         return (
             watermark_ms if self.closed is None else self.closed.lateness_watermark_ms(watermark_ms)
         )
 
     def record_closed(self, watermark_ms: int) -> None:
-        """Store that windows have closed up to this watermark, so that they never reopen."""
+        """Mark the windows that are due at ``watermark_ms`` as closed, so they never reopen."""
         if self.closed is not None:
             self.closed.record_closed(watermark_ms)
 
@@ -839,15 +854,18 @@ class TablePartition(ExpiringPartition):
 
 
 def extract_type_hint(row: bytes) -> bytes:
-    """Return the prefix of a stored value that records its key's type, or empty bytes."""
+    """Return the encoded type hint at the start of a stored value, or ``b""``.
+
+    The hint names the Python type of the entry's key.
+    """
     return b"" if read_leading_hint(row) is None else row[: len(row) - len(row.lstrip())]
 
 
 NO_TYPE_HINT: Final = b" "
-"""An explicit type hint that means "this table key needs no hint about its Python type".
+"""The type hint for a table key that is known to need no hint about its Python type.
 
-An empty hint cannot mean that. It only means "unknown", because all entries written by Faust have
-empty hints.
+This differs from an empty hint, which means that the key's type is unknown. For example,
+all entries written by Faust have empty hints, whatever the type of their key.
 """
 
 
@@ -881,7 +899,7 @@ def find_equal_store_key(
 
 
 def create_savepoint(part: TablePartition) -> Savepoint | None:
-    """Return a savepoint of a partition, or None if its kind does not support savepoints."""
+    """Create a savepoint of ``part``. Return None if ``part`` does not support savepoints."""
     if not part.is_undoable:
         return None
     saved = part.saved = {}

@@ -33,14 +33,14 @@ class Task:
             in the open transaction.
         checkpointed: the table watermarks last recorded in a checkpoint for
             ``onceflow replay``; see `commit.replay_checkpointer`.
-        read: the watermarks as they are before a bounded run pushes them further. At the
-            end of its input, such a run advances ``pending`` to close the remaining
-            windows.
-        has_due_left: whether some windows were ready to close in the last transaction,
-            but were left for the next transaction.
-        has_marked_due: the value of ``has_due_left`` that was last committed, in the
-            offset metadata. Downstream tables wait while that value is True. So the task
-            must commit again to clear it, even if no window turns out to be ready to close.
+        read: the watermarks that the task has reached by reading its input. In a commit,
+            they normally equal ``pending``. At the end of a bounded run, ``pending`` is
+            advanced further to close the remaining windows.
+        has_due_left: whether the last transaction left some due windows for the next
+            transaction to close.
+        has_marked_due: the value of ``has_due_left`` in the last committed offset metadata.
+            Downstream tables wait as long as this flag is True. So the task must commit
+            again to clear the flag, even if it finds no window to close.
     """
 
     id: TaskId

@@ -36,9 +36,10 @@ class ValueCodec:
     """Encodes and decodes the values of a table.
 
     Attributes:
-        annotation: the table's declared value type.
-        value_type: the declared type if it is a scalar or a class with fields; otherwise None.
-        declared: the codec for a declared type that Faust cannot decode; None for other tables.
+        annotation: the value type that the table was declared with.
+        value_type: the same type, if it is a scalar or a class with fields; otherwise None.
+        declared: a `TypedValueCodec` that is used if Faust cannot decode the value type.
+            None if the table needs no such codec.
         stable: the classes whose values are unchanged by encoding and decoding.
     """
 

@@ -120,8 +120,10 @@ class EventTimeTable(Protocol):
 
 
 _RANGE_ROWS_MIN = 16
-"""The minimum number of rows for a range delete. Fewer rows are deleted one by one, because a range
-delete slows reads a little until it is compacted.
+"""The minimum number of rows for a range delete. Fewer rows are deleted one by one.
+
+A range delete leaves a tombstone in RocksDB, which slows reads a little until compaction
+removes it.
 """
 
 
@@ -146,7 +148,10 @@ class ExpiredRows:
         self.stop = b""
 
     def add_to(self, rows: PartitionRowChanges, changelog_key: Callable[[bytes], bytes]) -> None:
-        """Add changelog tombstones and store deletes for the expired keys to ``rows``."""
+        """Add the deletion of the expired keys to ``rows``.
+
+        The keys get tombstones in the changelog, and are deleted from the state store.
+        """
         produced = rows.get_changelog_values()
         rows.changelog_values = [*produced, *([None] * len(self.keys))]
         rows.changelog_keys = [*rows.changelog_keys, *map(changelog_key, self.keys)]
@@ -195,15 +200,15 @@ class ExpiryScanner:
         return rows
 
     def scan_ttl_index(self, horizon: bytes, extra: int) -> tuple[list[bytes], list[bytes]]:
-        """Return the oldest entries of the TTL index, up to the key ``horizon`` (exclusive).
+        """Read the oldest part of the TTL index, up to the key ``horizon`` (exclusive).
 
-        An *index key* is the write time and store key of one table entry. One entry of the index
-        can pack several index keys. The scan stops once it has collected
-        `EXPIRED_ROWS_PER_EPOCH` plus ``extra`` index keys.
+        The index has an *index key* for each table entry: the entry's write time and store
+        key. To save writes, several index keys can be packed into one RocksDB key-value pair.
+        The scan stops once it has `EXPIRED_ROWS_PER_EPOCH` plus ``extra`` index keys.
 
         Returns:
-            Two lists: the store keys of the scanned index entries, and all the index keys that
-            these entries contain.
+            Two lists: the RocksDB keys of the scanned pairs, and the index keys that were
+            unpacked from these pairs.
         """
         stored: list[bytes] = []
         keys: list[bytes] = []
@@ -335,7 +340,7 @@ class WindowCloseTimeStore:
 
     @property
     def is_new(self) -> bool:
-        """Whether the time up to which windows are closed may differ from the stored time."""
+        """Whether the stored time may be out of date, because more windows were closed."""
         return self._closed_ms is not None and not self._is_stored
 
     def on_abort(self) -> None:
@@ -344,7 +349,7 @@ class WindowCloseTimeStore:
         vars(self).pop("_closed_before_ms", None)  # It is read from the store again.
 
     def add_to(self, rows: PartitionRowChanges, changelog_key: bytes) -> None:
-        """Add a row to ``rows`` that stores the time up to which windows are closed.
+        """Save the time up to which windows are closed, by adding a row to ``rows``.
 
         ``rows`` holds the current transaction's changes. Nothing is added if the stored row is
         already up to date.

@@ -1,4 +1,4 @@
-"""Describes each type of window, such as sliding or session, to code that reads state.
+"""Defines `WindowType`, which describes a type of window, such as sliding or session.
 
 Interactive queries, state inspection, upgrades, replay and the dead-letter tools use a table's
 `WindowType`, and never test for a particular type. To add a type, subclass `WindowType`, set an
@@ -41,9 +41,12 @@ class WindowType:
 
     The defaults apply to tumbling and hopping windows, and to tables without windows.
 
+    Some attributes concern the upgrade manifest, which is the stored description of an
+    application version.
+
     Attributes:
-        name: The type's name in the upgrade manifest, the stored description of an application
-            version. If the name is empty, the kind of table is derived from its key layout.
+        name: The kind of table, as recorded in the manifest. If this is empty, the kind is
+            derived from the layout of the table's store keys.
         row_format: The format of the stored entries.
         lookback_trait: The manifest field that stores `lookback_ms`; empty if it is not stored.
     """
@@ -59,10 +62,10 @@ class WindowType:
 
     @property
     def lookback_ms(self) -> int:
-        """How far back in time a read of the table needs entries, in milliseconds.
+        """How far a read of the table looks back in event time, in milliseconds.
 
-        This is 0 by default, and the window size for a sliding window. It is added to the
-        time for which entries are retained.
+        A read at time ``t`` needs the entries from ``t - lookback_ms`` to ``t``, so entries are
+        kept that much longer. The value is the window size for sliding windows, and otherwise 0.
         """
         return 0
 

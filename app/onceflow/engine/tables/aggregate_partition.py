@@ -404,9 +404,10 @@ class SessionAggregatePartition(AggregatePartition):
         )
 
     def horizon_key(self, watermark_ms: int | None) -> bytes:
-        """Return the index key below which all sessions are due to close at ``watermark_ms``.
+        """Return the store key at which a scan for due sessions stops.
 
-        The index lists the sessions in the order of their closing times.
+        The scan reads an index that is sorted by closing time. Every index entry with a lower
+        key is due at ``watermark_ms``.
         """
         return b"" if watermark_ms is None else encode_window_key_prefix(watermark_ms + 1)
 
@@ -426,10 +427,11 @@ class SessionAggregatePartition(AggregatePartition):
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
         """Return the earliest and latest due time of the timers that close stored sessions.
 
-        A timer may be due before its sessions close, because it is not moved when a session grows.
+        A timer is not moved when a session grows, so it may be due before the session closes.
 
-        Timers that are due after ``timestamp_ms`` plus the close delay are ignored, because they
-        stem from records later than ``timestamp_ms``. Return None if no timer is left.
+        ``timestamp_ms`` is the latest record timestamp to consider. A session closes
+        ``close_delay_ms`` after its last record, so timers that are due after
+        ``timestamp_ms + close_delay_ms`` are ignored. Return None if no timer is left.
         """
         timestamp_ms += self._windows.close_delay_ms
         first_ms = self._first_index_time_ms()

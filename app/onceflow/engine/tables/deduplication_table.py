@@ -1,13 +1,15 @@
 """The internal table in which ``Stream.deduplicate`` remembers the ids that it has seen.
 
-An entry's key consists of the record key, a tab, and the id as canonical JSON. The JSON is left out
-if the record key is the id. A rescale uses the record key to find the entry's partition.
+An entry's key has three parts: the record key, a tab, and the id as canonical JSON. The last part
+is empty if the record key itself serves as the id, as it does after repartitioning by id. A rescale
+uses the record key to find the entry's partition.
 
 An entry's value is the timestamp of the record that was passed on to the agent.
 
-In a table with a TTL, an entry expires at its stored write time plus the TTL. This table has a TTL
-of zero, and stores each entry's expiry time in place of the write time. Tools can therefore expire
-entries without knowing the ``within`` argument of ``deduplicate``.
+Entries expire through the table's TTL. Normally, an entry expires at its stored write time plus
+the TTL. This table sets the TTL to zero, and stores each entry's expiry time as the write time. So
+an entry alone shows when it expires, and tools need not know the ``within`` argument of
+``deduplicate``.
 """
 
 from __future__ import annotations
@@ -79,7 +81,7 @@ class DeduplicationTopics(NamedTuple):
 
 
 def extract_record_keys(entry_keys: Iterable[bytes]) -> list[bytes]:
-    """Return the Kafka record key that each key of a deduplication table begins with.
+    """Extract the Kafka record keys from the keys of a deduplication table.
 
     A table key consists of the record key, a separator and the deduplication id.
     """
@@ -115,9 +117,10 @@ class DeduplicationTable(Table[bytes, int]):
     ) -> Verdict:
         """Return whether a record is new, a duplicate, or late. The record must have a key.
 
-        The id of a new record is stored, so that later duplicates are detected. The id of a late
-        record is stored only if the record will reach the agent (there is no late topic), and the
-        id has not already expired.
+        The id of a new record is stored, so that later duplicates are detected.
+
+        If there is no topic for late records, a late record reaches the agent too. Its id is
+        then stored as well, unless the id has already expired.
         """
         part, run = cast("TtlPartition", self.parts[event.batch.number]), event.batch.run
         key = b"%b%b%b" % (run.keys[event.index], _SEPARATOR, id_json)

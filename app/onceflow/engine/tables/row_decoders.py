@@ -4,9 +4,9 @@ By default, the decoders run no application code; set `TableRowDecoder.decode` t
 is shown as JSON. Any other value, including a pickled one, is shown as text, or as hexadecimal
 digits if it is not UTF-8.
 
-The decoders also build the store keys needed to look up a key that a user has entered. The user's
-key is always a string, and the stored key's encoding may be unknown. So each possible encoding is
-tried: a JSON string, a JSON value, and raw text.
+The decoders also help with lookups. A user enters a table key as a string, but the
+table's key encoding may be unknown. So a decoder builds one store key for each possible
+encoding: a JSON string, raw text, Faust's notation for bytes, and a JSON value.
 """
 
 from __future__ import annotations
@@ -104,9 +104,9 @@ class TableRowDecoder:
     Attributes:
         layout: The layout of the store keys.
         json_keys, json_values: Whether keys and values are JSON.
-        open_ms: A window's stored end minus the last timestamp that the window contains. For
-            example, Faust stores a window as ``[10.0,19.9]`` although it contains times up to
-            19.999, so the default is -99.
+        open_ms: A correction for stored window ends: the last timestamp in a window is
+            ``end_ms - open_ms``. For example, Faust stores the end 19,900 ms for a window whose
+            last timestamp is 19,999 ms. The default is therefore -99.
         size_ms: The length of the longest window; None if it is not known.
         decode: A function that decodes values and set members. With None, `decode_for_display` is
             used.
@@ -149,7 +149,7 @@ class TableRowDecoder:
         return build_set_key_prefix(quote_raw_bytes(form)) if self.has_members else form
 
     def bounds_prefix(self, start_ms: int) -> bytes:
-        """Return the store key prefix at which the windows that start at ``start_ms`` begin.
+        """Encode the window start time ``start_ms`` as a store key prefix.
 
         Windows are sorted by their start, so a scan from this prefix skips all earlier windows.
         """
@@ -348,7 +348,10 @@ class AggregateRowDecoder:
         return self.rows_from + form
 
     def bounds_prefix(self, start_ms: int) -> bytes:
-        """Return the store key prefix to seek to for windows from ``start_ms`` onwards."""
+        """Return the store key prefix of the windows that start at ``start_ms``.
+
+        A scan from this prefix finds those windows and all later windows.
+        """
         return self.rows_from + encode_window_key_prefix(start_ms)
 
     def split_key(self, store_key: bytes) -> RowKeyParts:
@@ -449,8 +452,9 @@ class RowFilter:
     def matches_key(self, key: RowKeyParts, open_ms: int = 0) -> bool:
         """Return whether an entry's key and window pass the filter.
 
-        Kinds of table differ in how they store the end of a window. The row decoder's
-        ``open_ms`` corrects for that: a window's last timestamp is ``end_ms - open_ms``.
+        ``open_ms`` comes from the table's row decoder, and says how the table stores the end of a
+        window. The window's last timestamp is ``end_ms - open_ms``. For example, ``open_ms`` is 1
+        if the stored end is exclusive.
         """
         if self.keys is not None and key.inner not in self.keys:
             return False
@@ -486,7 +490,7 @@ def iter_key_encodings(text: str) -> Iterator[bytes]:
 
 
 def prefix_encodings(text: str) -> tuple[bytes, ...]:
-    """Return the bytes that a stored key may begin with, if the key begins with ``text``.
+    """Return the possible stored forms of the key prefix ``text``.
 
     A key may be stored as raw bytes, as a JSON string, or as a JSON string in Faust's
     notation for bytes. So ``an`` gives three prefixes: ``an``, ``"an`` and ``"b'an``.

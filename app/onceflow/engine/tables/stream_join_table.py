@@ -191,8 +191,9 @@ class StreamJoinBufferTable(Table):
     def join_records(self, event: RecordEvent, stop: int) -> tuple[int, StreamJoinResults]:
         """Match new records against the join buffer, and then buffer them for later matches.
 
-        The records are those of ``event``'s batch, from ``event`` up to, but not including, the
-        index ``stop``. The call ends earlier if it reaches its limit on records or on results.
+        The call works through the batch that contains ``event``. It starts at ``event`` and ends
+        before the index ``stop``. It ends earlier if it reaches its limit on records or on
+        results.
 
         Late records are not joined, and go to the late topic if there is one. Tombstones are
         ignored.
@@ -280,12 +281,19 @@ class StreamJoinBufferTable(Table):
     ) -> int:
         """Join new records with the buffered records, and add the new records to the buffer.
 
-        The join buffer is divided into time spans (segments). ``searches`` says which segments
-        to use, so the same segments must apply to all the new records. These records start at
-        ``index`` in the batch ``run``, and ``texts`` holds their encoded keys.
+        The join buffer is divided into time spans (segments). The method stops early if there
+        are many matches.
 
-        The matches are added to ``results``. The method stops early if there are many matches.
-        Return the index in ``run`` of the first record that was not processed.
+        Args:
+            searches: the segments to search, and the segment that stores the new records. Pass
+                only records that all need the same segments.
+            run: the batch that contains the new records.
+            index: the index of the first new record in ``run``.
+            texts: the encoded keys of the new records.
+            results: receives the matches.
+
+        Returns:
+            The index in ``run`` of the first record that was not processed.
         """
         # In a self-join, each record must also match the earlier records of the same run.
         step = len(texts) if len(searches) == 1 else 1
@@ -315,14 +323,15 @@ class StreamJoinBufferTable(Table):
     ) -> list[str]:
         """Match new records against buffered records, and add the pairs to ``results``.
 
-        The new records are those of the batch ``run`` from index ``start`` on, and ``texts``
-        holds their encoded keys. Once ``results`` has `_PAIRS_PER_STEP` pairs, the remaining
-        records are left unprocessed.
+        The new records begin at index ``start`` of the batch ``run``, and ``texts`` holds their
+        encoded keys. Once ``results`` has `_PAIRS_PER_STEP` pairs, the remaining records are left
+        unprocessed.
+
+        In an outer join, a record without a match may get a timer. The timer emits the record if
+        no match arrives in time.
 
         Returns:
-            A list with one item for each record that was processed. An outer join sets a
-            timer to emit a record that stays unmatched. The item is the name of that timer,
-            or "" if the record has no timer.
+            The timer name of each processed record, or "" for a record without a timer.
         """
         role, timers, times_ms = search.role, self.unmatched_timers, run.event_times
         segments = [segment for segment in search.others if segment.rows]

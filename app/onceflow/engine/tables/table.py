@@ -44,17 +44,20 @@ Tools use this when they have only a table's stored description, not the applica
 class Table(LookupMixin[K, V], StoredTable[K, V]):
     """Partitioned key-value state with the interface of a dict. `App.Table` returns it.
 
-    Use `table[key]`, `table[key] = value`, `del table[key]`, `key in table` and `len(table)`. An
-    agent reads and writes only the partition of the record that it is processing, and its updates
-    are committed with that record. A value that is changed in place is stored only when it is
-    assigned again. In `Table[K, V]`, `K` is the type of the keys and `V` is the type of the values.
+    Use `table[key]`, `table[key] = value`, `del table[key]`, `key in table` and `len(table)`.
+    An agent reads and writes only the partition of the record that it is processing, and its
+    updates are committed with that record. If you change a value in place, assign it again to
+    store the change. In `Table[K, V]`, `K` is the type of the keys and `V` is the type of the
+    values.
 
-    Tasks, web views and `@app.timer` functions can read the committed entries of their own worker,
-    or use `lookup` to query any worker. A write outside an agent or a window, `on_due` or
-    `on_expire` callback raises `OutsideRecord`.
+    Only agents, window callbacks, and `on_due` and `on_expire` callbacks may write to a
+    table. A write from anywhere else raises `OutsideRecord`. Tasks, web views and
+    `@app.timer` functions can read the committed entries of their own worker, or use `lookup`
+    to query any worker.
 
     Internal:
-        windowed: the kind of tables whose windows do not close permanently.
+        windowed: the `TableKindBehavior` that the table gets if it is given windows without a
+            grace period.
     """
 
     WindowWrapper = WindowWrapper
@@ -173,8 +176,8 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
             step: The distance between the starts of two windows, in whole seconds or as a
                 `timedelta`.
             expires: How long a window is kept after its end, as in Faust. The window is deleted
-                when its partition is written at an event time that far past the end. A late record
-                creates the window again. Prefer `grace`.
+                when the event time of a write to the same partition reaches the window's end
+                plus `expires`. A late record creates the window again. Prefer `grace`.
             key_index: Whether to maintain an index of the keys that are written from now on.
                 Iterating over the keys of a windowed table requires the index.
             grace: The grace period, in seconds or as a `timedelta`. A window closes permanently
@@ -234,11 +237,11 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
 
         Args:
             gap: The inactivity gap, in seconds or as a `timedelta`.
-            merge: A function that combines the values of an earlier and a later session when a
-                record connects the two, such as `operator.add`.
+            merge: A function that combines the values of two sessions, such as `operator.add`.
+                It is called when a record connects an earlier session with a later session.
             grace: The grace period, in seconds or as a `timedelta`. A session closes permanently
-                when stream time reaches its end plus `grace`, and the table's `on_window_close` is
-                called once.
+                when stream time reaches the session's end plus `grace`. The table's
+                `on_window_close` is then called once.
 
         Returns:
             A windowed table that is used like a `WindowWrapper`.

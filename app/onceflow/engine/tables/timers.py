@@ -57,7 +57,7 @@ class TimerPartition(TimerOrSessionPartition):
     def has_pending_rows(self, timestamp_ms: int) -> bool:
         """Return whether any timer is stored.
 
-        ``timestamp_ms`` is ignored, so a timer counts however far in the future it is due.
+        ``timestamp_ms`` is ignored: even a timer that is due far in the future counts.
         """
         del timestamp_ms
         return self.first_index_time_ms() is not None
@@ -88,7 +88,8 @@ class Timers(Table[K, Timer[V]]):
     `items`, `lookup` or `key in timers`, as on a `Table`. The values are `Timer` objects.
 
     Internal:
-        ahead_ms: how far after its record's timestamp a timer may be set. Outer joins use it.
+        ahead_ms: used by outer joins, which set a timer for each unmatched record. The timer's
+            time is at most `ahead_ms` after the record's timestamp.
     """
 
     callback = "on_due"
@@ -122,10 +123,11 @@ class Timers(Table[K, Timer[V]]):
     def callback_delay_ms(self) -> int:
         """How long a timer's callback may be delayed, in milliseconds of event time.
 
-        For ordinary timers this is ``grace``, counted from the time for which the timer is set.
+        An ordinary timer fires ``grace`` after the time for which it is set.
 
-        An outer join sets a timer up to ``ahead_ms`` after a record's timestamp. Its delay is
-        ``ahead_ms`` plus ``grace``, counted from that timestamp.
+        An outer join sets a timer for a record, up to ``ahead_ms`` after the record's
+        timestamp. The delay is then measured from the record's timestamp, so it is
+        ``ahead_ms`` plus ``grace``.
         """
         return self._ahead_ms + self._grace_ms
 

@@ -69,7 +69,8 @@ _TIMESTAMP_S_MAX: Final = 253_402_300_800.0
 _INEXACT_S: Final = 5e-7
 """The tolerance for floating-point error when a time is rounded down to milliseconds.
 
-No clock is precise enough for such a small difference to be real.
+A time that is at most this many seconds short of a whole millisecond is rounded up
+instead. No clock is that precise, so the difference must be a floating-point error.
 """
 
 _HEADS = split_window_key(HEADS_FROM)[1:]
@@ -235,9 +236,9 @@ class VersionedPartition(GraceWindowPartition):
     def purge_deleted_key(self, text: bytes, end_ms: int) -> None:
         """Remove a deleted key from the store, if all its versions ended by ``end_ms``.
 
-        A deleted key keeps a tombstone in the head of its version tree, so that its past values
-        can still be looked up. This method deletes that head. ``text`` is the key, encoded as
-        JSON.
+        The versions of a key are stored as a tree. When the key is deleted, the tree's root
+        (`VersionTreeHead`) stays in the store, so that past values can still be looked up. This
+        method deletes that root. ``text`` is the key, encoded as JSON.
         """
         head: VersionTreeHead | None = self._read_decoded_row(HEADS_FROM + text)
         if head is not None and head.is_expired(end_ms):
@@ -291,7 +292,11 @@ def write_versions(table: StoredTable, part: Any, batch: RecordBatch, codecs: To
     encode = part.codec.row_of
     by_key: dict[bytes, tuple[Any, list[ValueVersion]]] = {}
     forms: dict[bytes | None, list[ValueVersion]] = {}
-    """The same lists by encoded key: a key may come in several forms, such as JSON with spaces."""
+    """Maps the raw key bytes of a record to the key's list of versions in ``by_key``.
+
+    Different bytes can decode to the same key, such as JSON with and without spaces. They
+    then share one list.
+    """
     for sent, row, at_ms in zip(batch.keys, batch.values, batch.timestamps, strict=True):
         versions = forms.get(sent)
         if versions is None:

@@ -115,9 +115,10 @@ class Sessions:
 class WindowedAggregate(LookupMixin):
     """A columnar windowed aggregation: count, sum, minimum, maximum or mean per key and window.
 
-    Declare it with `App.windowed_aggregate`, or call this constructor for a `faust.App`. Then pass
-    each batch of an agent to `update`. Give the aggregate a new name when you change its window
-    size, `key`, `value` or `aggregates`, because the stored state depends on them.
+    Declare it with `App.windowed_aggregate`, or call this constructor for a `faust.App`. Then,
+    in an agent, pass each batch from `stream.batches()` to `update`. Give the aggregate a new
+    name when you change its window size, `key`, `value` or `aggregates`, because the stored
+    state depends on them.
 
     Args:
         app: The application.
@@ -157,8 +158,8 @@ class WindowedAggregate(LookupMixin):
         ```
 
     Internal:
-        outputs: the `Output` for changes and that for final results.
-        windows_closed: number of windows that the last sealed epoch deletes.
+        outputs: the `Output` for changes and the `Output` for final results.
+        windows_closed: the number of windows that the last call of `emit` closed.
         alike: topics that are created with the aggregate's partition count.
     """
 

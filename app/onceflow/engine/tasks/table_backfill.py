@@ -55,7 +55,10 @@ _UNREADABLE: Final = (DecodeError, DeserializationError, SerializationError, Typ
 
 
 class BackfillRange(NamedTuple):
-    """The offsets ``[since, until)`` of an input partition, whose records ``tables`` missed."""
+    """A range of input records that some tables have missed.
+
+    The range covers the offsets ``[since, until)`` of one input partition.
+    """
 
     tables: list[Any]
     since: int
@@ -114,7 +117,7 @@ class TableBackfill(EpochListener):
         self._inputs = inputs
 
     async def read_missed_records(self, missed: Mapping[Partition, BackfillRange]) -> None:
-        """Read the records that new tables need for their backfill into memory.
+        """Read into memory the records that new tables need for their backfill.
 
         `write_to_tables` later writes the records to the tables.
         """
@@ -179,7 +182,7 @@ class TableBackfill(EpochListener):
 async def _backfill_table(
     table: Any, partition: Partition, pieces: Iterable[BackfillChunk]
 ) -> None:
-    """Write the records that a new table has missed in one partition into that table.
+    """Fill a new table with the records of ``partition`` that the table has missed.
 
     Records that cannot be deserialized are skipped, and a warning reports their number.
     """

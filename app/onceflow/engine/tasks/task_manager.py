@@ -69,14 +69,15 @@ class _TablePartitionBeingRestored(NamedTuple):
 class TaskManager:
     """Opens, restores and closes this worker's tasks, and applies commits to their stores.
 
-    A task covers one partition number of co-partitioned topics and tables.
+    A task handles one partition, such as partition 3, of all the topics and tables that are
+    co-partitioned.
 
     Fields:
         open: Maps the id of each open task to the task.
         watermarks: Tracks how far event time has advanced in each task.
         backfill: Fills a new materialized table with the earlier records of its source topic.
-        scattered: The names of the tables that store a key in a different partition than the key
-            hashes to.
+        scattered: The names of the tables in which a misplaced key was found. A key is
+            misplaced if it is stored in one partition, but hashes to another.
     """
 
     def __init__(
@@ -184,13 +185,13 @@ class TaskManager:
     def find_tables_to_backfill(
         self, partition: Partition, complete: Collection[str] | None
     ) -> list[Any]:
-        """Return the tables that are filled from this partition, but have missed records of it.
+        """Return the tables that are materialized from ``partition`` but have missed records.
 
-        A table has missed records in two cases:
+        ``complete`` names the tables that are known to be complete. A table has missed records
+        in two cases:
 
         - Its changelog is empty, because the table is new or the changelog was deleted.
-        - Its name is not in ``complete``, which lists the tables that are known to have missed
-          nothing. If there is no such list, ``complete`` is None and this case does not apply.
+        - Its name is missing from ``complete``. This check is skipped if ``complete`` is None.
         """
         count = self._context.partition_counts[partition.topic]
         store = self.get_store(TaskId(count, partition.number))
@@ -415,10 +416,10 @@ class TaskManager:
                     self._replicas.apply_local_commit(name, task_id.number, before[name], change)
 
     def heartbeat(self) -> None:
-        """Write the current time to one state store that has had no recent writes, if any.
+        """Write the current time to at most one state store that has had no recent writes.
 
-        A store whose last write is too old is rebuilt from its changelog. The heartbeat spares
-        idle stores that rebuild (see `STORE_HEARTBEAT_S`).
+        A store whose last write is too old is rebuilt from its changelog. The heartbeat prevents
+        this for stores that are merely idle (see `STORE_HEARTBEAT_S`).
         """
         for task, store in self._list_open_stores():
             quiet_s = env.monotonic() - task.applied_s

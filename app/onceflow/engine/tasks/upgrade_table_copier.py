@@ -75,10 +75,10 @@ amount.
 """
 
 _RECORD_INTERVAL_S: Final = 10.0
-"""How often a blue/green upgrade saves a table copy's progress, except during a cutover.
+"""How often a blue/green upgrade normally saves its progress in copying a table.
 
-Each save writes a Kafka record that every worker reads, so the interval is long. A global table's
-progress is saved whenever it changes.
+Each save writes a Kafka record that every worker reads, so the interval is long. During a cutover,
+progress is saved whenever it changes. For a global table, that is always the case.
 """
 
 _MEASURE_S: Final = 5.0
@@ -100,19 +100,19 @@ class _ChangelogPartitionCopy:
             It is None until the start offset is determined.
         recorded: The last position that was saved in Kafka.
         recorded_s: When this worker saved ``recorded``.
-        requested: The `UpgradeRole.number` of the last request that was answered, and the
-            time of the first save that answered it.
+        requested: The `UpgradeRole.number` at the last save, and the time of the first save
+            with that number.
         clearing_from: The next store key to delete while the target table is being cleared;
             otherwise None.
         is_outdated: Whether the target table must be cleared and copied again.
-        runs: The batches of source records that were read, but not yet committed to the
+        runs: The batches that were read from the source, but are not yet committed to the
             target.
         read_to: The next source offset to read. It lies after the records in ``runs``, and
             after any transaction markers that follow them.
         end: A recent end offset of the source, and the Unix time at which that offset was
             fetched.
-        trusted_ms: How far the copy can safely lag behind the source. Beyond that, Kafka
-            could remove tombstones that were not copied yet.
+        trusted_ms: The longest time by which the copy can safely lag behind the source. If
+            the copy lags more, Kafka could remove tombstones before they are copied.
     """
 
     task: Task
@@ -241,7 +241,7 @@ class UpgradeTableCopier(EpochListener):
         self._has_space = asyncio.Event()
 
     def sync_with_tasks(self) -> None:
-        """Make the set of changelog partitions being copied match the running tasks.
+        """Start and stop copying changelog partitions, to match the running tasks.
 
         Copying starts for tasks that have begun to run, and stops for tasks that no longer run.
         Call this method between two transactions.
@@ -438,8 +438,11 @@ class UpgradeTableCopier(EpochListener):
     def has_backlog(self) -> bool:
         """Return whether the copier needs a commit now, before the commit interval ends.
 
-        Normally that is the case once the buffered records would fill a whole transaction. When
-        the standby is ready for the cutover, any uncommitted record or progress is enough.
+        Normally that is the case once the buffered records would fill a whole transaction.
+
+        Just before the blue/green cutover, this version is in the stage READY. The copier then
+        needs a commit as soon as it has anything to commit: a copied record, or a new read
+        position in a changelog.
         """
         if self.context.upgrade.role.stage is UpgradeStage.READY:
             return self.has_effects()
@@ -521,9 +524,9 @@ class UpgradeTableCopier(EpochListener):
         return keys
 
     def on_commit(self, ended: EpochEnded) -> None:
-        """Drop the copied changelog records that this transaction committed from the buffers.
+        """Advance each table copy past the changelog records that this transaction copied.
 
-        Each copy's offset in its source changelog advances past these records.
+        These records are now committed, so they are removed from the copy's buffer.
         """
         del ended
         for copy, runs, position, is_recorded, clearing_from in self._sealed:

@@ -58,9 +58,10 @@ Functions, classes and other values all count.
 """
 
 _VALUES_MAX: Final = 100_000
-"""The largest collection, in items, that code inspection searches for tables and topics.
+"""The maximum number of items in a collection that is searched for tables and topics.
 
-Searching this many items takes tens of milliseconds. An application's cache may have millions.
+Searching this many items takes tens of milliseconds. An agent's code may refer to a much
+larger collection, such as a cache with millions of items.
 """
 
 _COLLECTIONS = (dict, list, tuple, set, frozenset)
@@ -69,10 +70,10 @@ _LEAF_TYPES = (
     *(str, bytes, int, float, complex, Decimal, date, time, timedelta, tzinfo, UUID, Enum),
     *(type(None), Logger, re.Pattern, BuiltinFunctionType, ModuleType, FieldDescriptorT),
 )
-"""The types that code inspection does not look inside when it seeks tables and topics.
+"""The types whose contents are skipped in the search for an agent's tables and topics.
 
-Most of them, such as ``str``, cannot refer to a table or topic. A module can, but its attributes
-are inspected only if the agent's code loads them.
+Most of these types, such as ``str``, cannot refer to a table or topic. Modules can, so the
+search does inspect the module attributes that the agent's code loads.
 """
 
 _LIBRARIES: Final = sys.stdlib_module_names | {
@@ -395,9 +396,12 @@ def get_static_attributes(value: object) -> dict[str, Any]:
 class AgentTopicsAndTables:
     """The topics and tables that one agent uses, in the order in which its code mentions them.
 
-    ``reads`` lists the agent's input topics, and ``sends`` lists its output topics. Merely
-    mentioning one of its own input topics does not make that topic an output. The topic counts
-    as an output only if the code refers to an agent that reads the topic.
+    ``reads`` lists the agent's input topics. ``sends`` lists its output topics, which are
+    found in two ways:
+
+    - The code mentions a topic that is not in ``reads``.
+    - The code mentions an agent. Sending to an agent writes to that agent's input topic, so
+      the topic counts as an output even if it is also in ``reads``.
     """
 
     reads: tuple[str, ...]
@@ -495,7 +499,7 @@ def _get_referenced_values(value: Any) -> list[Any] | None:
 
 
 def _get_class_members(value: type) -> list[Any]:
-    """Return the methods and attributes that a class defines, and its base classes."""
+    """Return a class's own methods and attributes, followed by its base classes."""
     if _is_known_library_module(value.__module__):
         return []
     is_model = issubclass(value, ModelT)  # its other attributes belong to Faust

@@ -7,9 +7,9 @@ edges, such as the topic of a ``group_by``, are only discovered at run time.
 The code is inspected in two ways (see `agent_inspection`):
 
 - For display, it is enough to find the tables and topics that the code mentions by name.
-  This search can miss some.
-- Decisions that must not miss any use `find_reachable_objects`. It finds every table and
-  topic that the code could access, or reports that it cannot tell.
+  The result may be incomplete.
+- Decisions that need a complete result use `find_reachable_objects`. That function finds every
+  table and topic that the code could access, or reports that it cannot tell.
 """
 
 from __future__ import annotations
@@ -76,9 +76,9 @@ class DeclaredTable(Protocol):
 
     @property
     def callback_delay_ms(self) -> int:
-        """How long after a window's end or a timer's time the callback runs, in event time.
+        """The delay of the table's callback, in event time.
 
-        For windows, this is the grace period.
+        The delay counts from a window's end or a timer's time. For windows, it is the grace period.
         """
         ...
 
@@ -112,11 +112,11 @@ class DataflowGraph:
         origins: Maps the target topic of each ``group_by`` or ``through`` to the topics whose
             records are forwarded there.
         caused: The topics that the application writes and then reads into event-time tables.
-            A record that is sent there without a timestamp inherits the event time of its
-            input record. The set is shared with the sender for that purpose, and
-            `find_internal_topic_sources` updates it in place.
-        groupings: Each `App.group_by` declares an agent that repartitions the topic. This
-            dict maps that agent's name to the call's ``(key, partitions)`` arguments.
+            If a record is sent there without a timestamp, it inherits the event time of its
+            input record. `OutputRecordSender` applies this rule, and uses the same set
+            object. So `find_internal_topic_sources` updates the set in place.
+        groupings: The ``(key, partitions)`` arguments of each `App.group_by` call. Each call
+            declares an agent that does the repartitioning. The agent's name is the dict key.
     """
 
     def __init__(
@@ -223,9 +223,10 @@ class DataflowGraph:
 
     @cached_property
     def reachable_by_callbacks(self) -> list[Any] | None:
-        """All tables, topics and agents that window-close and timer callbacks could access.
+        """The tables, topics and agents that a window or timer callback could access.
 
-        The value is None if inspecting their code cannot give a complete list.
+        The list covers all callbacks of the application, and is found by inspecting their code.
+        The value is None if the list might be incomplete.
         """
         callbacks = [each.callback_function for each in self._state.list_tables()]
         return self._find_objects_reachable_from(
@@ -363,10 +364,11 @@ class DataflowGraph:
         return known
 
     def find_internal_topic_sources(self) -> Mapping[str, UpstreamTopicSources]:
-        """Map each intermediate topic to the topics whose records cause writes to it.
+        """Map each intermediate topic to its source topics.
 
-        An intermediate topic is a topic that the application both writes and reads. It is
-        included only if its records reach a table that uses event time.
+        An intermediate topic is a topic that the application both writes and reads. For
+        example, if an agent reads A and writes to the intermediate topic B, then A is a source
+        of B. B is included only if its records reach a table that uses event time.
         """
         self._invalidate_if_stale()
         if self._causes is None:
@@ -397,13 +399,16 @@ class DataflowGraph:
         return self._causes
 
     def _collect_internal_sends(self) -> dict[str, set[tuple[str, int]]]:
-        """Map each topic that the application both writes and reads to the topics that feed it.
+        """Find the topics that the application both writes and reads, and what feeds them.
 
-        Topics that ``group_by`` or ``through`` forwards to are left out.
+        The result maps each such topic to a set of ``(source topic, delay in ms)`` pairs. A
+        record in the source topic can cause a send to the mapped topic:
 
-        Each value is a set of (feeding topic, delay in ms) pairs. The delay says how much later,
-        in event time, the send can happen. It is 0 if an agent sends, and the table's
-        ``callback_delay_ms`` if a window or timer callback sends.
+        - If an agent sends, the delay is 0.
+        - If a window or timer callback sends, the delay is the table's ``callback_delay_ms``,
+          in event time.
+
+        The intermediate topics of ``group_by`` and ``through`` are not keys of the result.
         """
         found: dict[str, set[tuple[str, int]]] = {}
 

@@ -147,9 +147,10 @@ _SKEW_WARNING_S = 2.0
 A larger difference makes record ages and log timestamps misleading.
 """
 _SKEW_FAILURE_S = 1_800.0
-"""``onceflow check`` fails if the local clock and a broker's differ by more than this.
+"""The maximum clock skew that ``onceflow check`` accepts between this host and a broker.
 
-By default, Kafka accepts timestamps up to one hour in the future. This limit is half of that.
+By default, Kafka accepts timestamps up to one hour in the future. This limit is half of
+that.
 """
 
 INTERNAL_TOPICS = ("__transaction_state", CONSUMER_OFFSETS_TOPIC)

@@ -217,9 +217,10 @@ class RedriveVersionRouter:
 
     @cached_property
     def is_shared(self) -> bool:
-        """Whether the application has or had several versions, so that replays need routing.
+        """Whether blue/green upgrades have given the application more than one version.
 
-        A replayed record could then also be read by a version that it is not meant for.
+        Former versions count too. With several versions, a replayed record must be addressed to
+        one of them. Otherwise the wrong version could process it.
         """
         family = self.family
         return len({self.owner, *family.former, *family.list_standbys()}) > 1
@@ -250,11 +251,11 @@ class RedriveVersionRouter:
         )
 
     def get_recipient_header_id(self, dead_letter: DeadLetter) -> str:
-        """Return the recipient's id for the header of a replayed dead letter.
+        """Return the id that addresses a replayed dead letter to one application version.
 
-        This is normally the id of the application version that must process the record. A
-        dead letter that is marked as written in shadow mode gets a special id instead; see
-        `get_shadow_replay_id`.
+        The id goes into a header of the replayed record. It is normally the id of the version
+        that must process the record. But if the dead letter's own headers say that it was
+        written in shadow mode, the id comes from `get_shadow_replay_id`.
         """
         if _is_marked_as_shadow_failure(dead_letter):
             return get_shadow_replay_id(self.owner, self.family.notes[self.owner])
@@ -294,14 +295,17 @@ class RedriveVersionRouter:
 
     @cached_property
     def _repartition_topic_map(self) -> dict[str, str]:
-        """Maps each repartition topic of ``owner`` to its counterpart in the active version.
+        """Maps the old version's repartition topics to those of the active version.
 
-        ``owner`` is the version of a blue/green upgrade in which the records failed. The map is
-        used to replay those records in the version that replaced ``owner``.
+        A record may fail in the old version (``owner``), and be replayed after a blue/green
+        upgrade has replaced that version. If the record came from a repartition topic, this map
+        gives the topic in which to replay it.
 
-        The map is empty if the active version is not the direct successor of ``owner``. It is
-        also empty if the active version rebuilt a table from the input, because that version
-        has then already processed the failed records.
+        The map is empty in two cases:
+
+        - The active version is not the direct successor of ``owner``.
+        - The active version rebuilt a table from the input. In doing so, it has already processed
+          the failed records.
         """
         active, metadata = self.family.active, self.family.notes
         plan = find_standby_plan(metadata[active])

@@ -55,7 +55,10 @@ from onceflow.operate.lag import read_offset_backup_topic
 from onceflow.operate.upgrade_version_history import AppVersionFamily
 
 REPLAY_HEADER = "onceflow-replay-of"
-"""Header of a replayed record that identifies its dead letter: ``topic/partition/offset``."""
+"""The header that links a replayed record to its dead letter.
+
+The value is the dead letter's position: ``topic/partition/offset``.
+"""
 
 
 class RedriveStatus(StrEnum):
@@ -71,17 +74,17 @@ class RedriveStatus(StrEnum):
     NO_READER = "no_reader"
     """The record came from an internal topic that no agent reads any more.
 
-    This happens after a rename in the application changes the name of the topic.
+    The names of internal topics derive from names in the application, so a rename can cause this.
     """
     RECORD_GONE = "record_gone"
     """The record was too large to copy to the DLQ, and its original topic no longer has it."""
     REPROCESSED = "reprocessed"
     """The dead letter is obsolete: an application reset has reprocessed the original record."""
     SHADOW_MODE = "shadow_mode"
-    """The record needs no replay: the other version in a blue/green upgrade emitted its output.
+    """The record failed during a blue/green upgrade, and needs no replay.
 
-    The record failed in a version that was then in shadow mode (output suppressed) and is now
-    active.
+    It failed in a version that was in shadow mode (output suppressed), and that has since
+    become active. The other version was active at the time, and emitted the record's output.
     """
 
 

@@ -18,9 +18,11 @@ _NULLS: Final = ("null", "NULL")
 """The strings that the console consumer and ``kcat -Z`` print for a null key or value."""
 
 _KEY_CHARACTERS_MAX: Final = 1024
-"""How many characters after a line's first separator are searched for more separators.
+"""The length limit of the search for further separators in an input line.
 
-Another separator can make it unclear where the key ends. The limit keeps the search cheap.
+A line is split into key and value at its first separator. Another separator can make it
+unclear where the key ends. To stay cheap, the search covers only this many characters of
+the value.
 """
 
 _NO_HEADERS: Final = "NO_HEADERS"
@@ -140,8 +142,10 @@ class ConsoleLineSplitter:
     ) -> None:
         """Reject a line that could be split into key and value in more than one way.
 
-        ``key`` and ``value`` are the result of `_split_key_and_value`. If ``value`` contains
-        another separator, ``key`` may really be the headers, or only the start of the key.
+        A line may have the columns headers, key and value, with the same separator between them.
+        `_split_key_and_value` has split the line at the first separator, into ``key`` and
+        ``value``. If ``value`` contains another separator, that split may be wrong: ``key`` may
+        hold the headers column, or only the first part of the real key.
         """
         if self._separator not in value or is_json_text(value):
             return

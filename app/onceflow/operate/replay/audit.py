@@ -32,10 +32,10 @@ class AuditResult:
         from_ms, until_ms: the period that was audited.
         rows: the number of changed entries per table.
         differences: the entries whose stored value differs from the recomputed value.
-        unsteady: the tables whose differences are left out, because these tables cannot be
-            recomputed reliably. For example, their entries differ between runs, or depend on the
-            order of several inputs. Other causes are a compacted input topic, a wall-clock TTL, and
-            a callback that was due but had not yet run.
+        unsteady: the tables that cannot be recomputed reliably. They are left out of
+            ``differences``. Such a table may be nondeterministic, for example because it
+            depends on the order of several inputs. Or it may have a compacted input topic, a
+            wall-clock TTL, or a due callback that the workers had not run yet.
     """
 
     from_ms: int

@@ -97,12 +97,15 @@ def _decode_row(
 class TableComparisonResult(NamedTuple):
     """The result of comparing the replayed tables with the stored tables.
 
+    A difference may be harmless in two cases:
+
+    - A window or timer callback was due. The replay runs it immediately, but the workers may
+      not have run it yet.
+    - A table has a wall-clock TTL. The replay knows only the wall-clock time of each commit, so
+      entries may expire at different times than in the original run.
+
     Attributes:
-        unfinished: the names of the tables in which a difference may be harmless. There are
-            two causes. A window or timer callback may have been due: the replay runs it
-            immediately, but the workers may not have run it yet. Or a table may have a
-            wall-clock TTL: the replay knows only the wall-clock time of each commit, so
-            entries may expire at other moments.
+        unfinished: the names of the tables that either case may have affected.
     """
 
     differences: list[EntryDifference]
@@ -209,11 +212,12 @@ def _find_unequal_rows(
 def _compute_entry_expiry_cutoff_ms(
     runtime: EngineRuntime, table: Any, number: int, until_ms: int
 ) -> int | None:
-    """Return the time up to which a table partition's windows have closed or timers have fired.
+    """Return the expiry cutoff of a table partition at the end of the replay.
 
-    The result applies at the end of the replay, whose time is ``until_ms``. ``number`` is
-    the partition number. Return None if the partition has no such time, for example because
-    it has no watermark.
+    Up to the cutoff time, windows have closed and timers have fired. Return None if the
+    partition has no cutoff, for example because it has no watermark.
+
+    ``number`` is the partition number, and ``until_ms`` is the time at which the replay ends.
     """
     task = runtime.tasks.open.get(TaskId(table.partition_count, number))
     time_source = table.kind.time_source if isinstance(table, StoredTable) else None
@@ -235,7 +239,9 @@ def _compute_entry_expiry_cutoff_ms(
 def _is_same_value(decoder: RowDecoder, stored: Any, replayed: Any) -> bool:
     """Return whether a stored table value equals the value that the replay computed.
 
-    Old releases stored no hints about a value's Python types. That difference is ignored.
+    An encoded value can include hints about its Python types, but old releases stored no
+    hints. So if ``stored`` has fewer hints than ``replayed``, the decoded values are compared
+    instead of the bytes.
     """
     if stored == replayed or not (isinstance(stored, bytes) and isinstance(replayed, bytes)):
         return stored == replayed
@@ -247,11 +253,13 @@ def _is_same_value(decoder: RowDecoder, stored: Any, replayed: Any) -> bool:
 
 
 def find_duplicates_in_wrong_partition(app: Any, replay: ReplayRunner) -> Iterator[EntryDifference]:
-    """Yield stray copies of table entries, in partitions that their keys do not hash to.
+    """Yield stray copies of table entries: copies that are stored in the wrong partition.
 
-    Only keys that the replay changed are checked. The audit's usual comparison of stored and
-    replayed values cannot find a stray copy, because the replay has the same copy. This call
-    does blocking I/O.
+    An audit compares the stored tables with the tables that a replay produces. A stray copy
+    is the same in both, so the comparison misses it. This function takes each key that the
+    replay changed, and looks for that key in the table's other partitions.
+
+    This call does blocking I/O.
     """
     runtime = get_runtime(app)
     for table in runtime.state_registry.list_state_sources():

@@ -78,14 +78,14 @@ class HistoryStartLimit(NamedTuple):
 
 
 class StateHistory(NamedTuple):
-    """The checkpoints for replaying an application's past, and how far back they are usable.
+    """An application's replay checkpoints, and the limits on how far back a replay can start.
 
     Attributes:
-        notes: the replay checkpoints, oldest first. Each checkpoint records a worker's offsets at
-            one time. Checkpoints from before the last change of the code or the topics are left
-            out.
-        noted: the offset up to which the checkpoint topic was read. Two replays with the same value
-            process the same records.
+        notes: the replay checkpoints, oldest first. Each checkpoint records a worker's
+            offsets at one time. If the code or the topics have changed, only the checkpoints
+            since the last change are included.
+        noted: the offset up to which the checkpoint topic was read. If two replays read up to
+            the same offset, they process the same records.
         limits: the times before which the history is unusable, each with a reason. The usable
             history starts at the latest of these times.
         configs: the configuration of each changelog topic.

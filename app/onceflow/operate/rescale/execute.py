@@ -1,18 +1,19 @@
 """Inspects an application for ``onceflow rescale``, and executes the rescale plan.
 
 The inspection is read-only. The rescale itself adds partitions, and then moves table
-entries to their new partitions. The move has the same steps as an ``onceflow reset`` that
-keeps the tables:
+entries to their new partitions. Like an ``onceflow reset`` that keeps the tables, the
+move has three steps:
 
 1. Lock out the workers, by committing offset metadata that no worker accepts.
 2. Move the entries in transactions. Each transaction also stores the progress, so a
    killed command resumes when it is run again.
 3. Remove the lockout metadata.
 
-The internal topics of `group_by()` and joins may still have unread records. If a single
-run of the command both adds the partitions and moves the entries, it also resends these
-records to their new partitions. The records stay in order, because no other producer
-writes to these topics.
+The internal topics of `group_by()` and joins may still have unread records. If a key's
+entries move, its unread records must move too, so the command resends them to the new
+partition. That keeps the records in order only if no worker has run since the partitions
+were added. The command therefore resends records only if it adds the partitions and moves
+the entries in a single run.
 
 To undo a move, the command copies the entries back, and then deletes them from the new
 partitions. It appends any resent records to their old partitions again. Workers then
@@ -303,9 +304,11 @@ def _compute_producer_refresh_deadline_ms(
 ) -> float:
     """Return the time by which all input producers should know the new partition count.
 
-    An unread record that would be in the wrong partition blocks the rescale only if its timestamp
-    is before this deadline. Workers forward later records to the right partition. The deadline is
-    infinite if the rescale has not begun, or if the producers are stopped.
+    Until a producer learns the new count, it may write records to the wrong partition. Such
+    a record blocks the rescale while it is unread, but only if its timestamp is before this
+    deadline. Workers forward later records to the right partition.
+
+    The deadline is infinite if the rescale has not begun, or if the producers are stopped.
     """
     if rescale is None or request.producers is InputProducerRunState.STOPPED:
         return inf
@@ -315,14 +318,18 @@ def _compute_producer_refresh_deadline_ms(
 def _determine_rescale_stage(
     last: RescaleState, state: StoppedAppState, direction: RescaleDirection
 ) -> RescaleStage:
-    """Return the stage at which to continue a rescale, which may not be the stored stage.
+    """Return the stage at which to continue a rescale, or to undo it.
 
-    A rescale locks the workers out before it stores a new stage, and lifts the lockout after
-    it has stored DONE. A crash in between leaves the lockout in the offset metadata.
+    This is normally the stored stage, ``last.stage``. But a rescale also keeps workers from
+    starting, with a *lockout* in the offset metadata. It sets the lockout before it stores
+    MOVING or RETURNING, and lifts the lockout after it stores DONE. A crash can therefore
+    leave a lockout that does not match the stored stage.
 
-    - DONE counts as MOVING if the lockout is still in place, or if the rescale is being
-      undone.
-    - SETTLING counts as RETURNING if the lockout is in place and the rescale is being undone.
+    The result differs from the stored stage in these cases:
+
+    - DONE becomes MOVING if the lockout is still in place.
+    - DONE also becomes MOVING if ``direction`` is BACK (an undo).
+    - SETTLING becomes RETURNING if the lockout is in place and ``direction`` is BACK.
     """
     if last.stage is RescaleStage.DONE and (
         is_rescale_in_progress(state.committed) or direction is RescaleDirection.BACK
@@ -357,10 +364,16 @@ def _collect_table_facts(
     report: PrintLine,
     is_moving: bool,  # noqa: FBT001 - a fact
 ) -> RescaleTableFacts:
-    """Check whether a rescale can move a table's entries, and how its keys are partitioned.
+    """Collect what a rescale needs to know about the table ``source``.
 
-    Pass ``is_moving=True`` if the rescale has already begun to move entries. Both checks are
-    then skipped, and the result only says whether producers must be stopped.
+    The result answers three questions:
+
+    - Must the producers of the table's input be stopped during the rescale?
+    - Can the table's entries be moved?
+    - How are the table's keys partitioned?
+
+    Pass ``is_moving=True`` if the rescale has already begun to move entries. Only the first
+    question is then answered.
 
     This call does blocking I/O.
     """
@@ -484,8 +497,8 @@ class _RescaleExecutor:
     def add_input_partitions(self) -> None:
         """Add partitions to the input and internal topics that are being rescaled.
 
-        The rescale is first recorded in Kafka. Workers therefore keep reading only the old
-        partitions until the state has been moved.
+        First, write a record to Kafka that announces the rescale. This record tells the workers
+        to ignore the new partitions until the state has been moved.
         """
         asyncio.run(self._add_partitions({self.backup_topic: RESCALE_PARTITION + 1}))
         with self._create_transactional_writer() as writer:

@@ -69,10 +69,10 @@ class RescaleRequest:
         count: The new partition count.
         settle_s: How long producers may keep using the old partition count after partitions are
             added.
-        record_keys: Says, by table name, how a table key relates to the key of its Kafka
-            record. The value is either a ``module:function`` that converts the table key to the
-            record key, or `SAME_AS_RECORD_KEY`. A table must be listed if it has too few keys
-            for the rescale to verify how they are partitioned.
+        record_keys: Maps a table name to the conversion from table keys to Kafka record
+            keys. A conversion is either a ``module:function`` or `SAME_AS_RECORD_KEY`. The
+            rescale uses a table's entries to verify how the table is partitioned. A table
+            with too few entries for this check must be listed here.
     """
 
     topic: str

@@ -42,13 +42,14 @@ def is_outer_join_timer_table(runtime: EngineRuntime, source: Any) -> bool:
 
 
 def explain_why_producers_must_stop(runtime: EngineRuntime, source: Any, settle_s: float) -> str:
-    """Return why a table cannot be rescaled while its input is being produced, or "" if it can.
+    """Return why producers must stop while the table ``source`` is rescaled, or "".
 
     After partitions are added, producers may take ``settle_s`` seconds to learn the new
-    partition count. During that time, records wait unprocessed in the new partitions. This
-    delay gives wrong results for some tables, for example if a window expires meanwhile.
+    partition count. The table's entries are moved only after that time. Until then, records
+    in the new partitions wait unprocessed. For some tables, this delay gives wrong results.
 
-    The reason is the rest of a sentence whose subject is the table ``source``.
+    The caller puts the table's name in front of the result. An example result is "has
+    windows that would expire while their records wait in the new partitions".
     """
     if is_outer_join_timer_table(runtime, source):
         return "would still hold unmatched records of an outer join when the state is moved"
@@ -124,8 +125,9 @@ def find_misplaced_record(
 ) -> str:
     """Describe a record that is in the wrong partition for its key, or return "" if none is.
 
-    A topic may have had several partition counts. A record counts as misplaced only if neither an
-    earlier count nor the current count explains its partition. This call does blocking I/O.
+    A key's partition depends on the topic's partition count, which may have changed over
+    time. A record is correctly placed if its key hashes to its partition under the current
+    count or under an earlier count. This call does blocking I/O.
 
     Args:
         config: The Kafka client configuration.

@@ -1,19 +1,21 @@
 """Moves table rows to their new changelog partitions during a rescale.
 
 A row belongs in the same partition as the input record that wrote it. So the move needs that
-record's key, but the changelog has only the table key. The two keys are usually equal, though the
-table key may be stored as JSON or as the record's raw bytes. To find the encoding,
-`KeyPartitioningChecker` tries each one and checks whether the keys hash to the rows' current
-partitions. This test also shows whether the table is keyed by record keys at all.
+record's key, but the changelog has only the table key. The two keys are usually equal, but may
+be encoded differently: the table key may be stored as JSON or as the record's raw bytes.
+`KeyPartitioningChecker` tries each possible encoding. With the right encoding, every key hashes
+to the partition that currently holds its row. This test also shows whether the table is keyed
+by record keys at all.
 
-All rows are copied first, chunk by chunk in changelog order. Only then are they deleted from their
-old partition. An earlier deletion could let Kafka compact away rows that are not yet copied. Memory
-use is limited to one chunk and a bounded cache of the keys to delete.
+All rows are copied first, chunk by chunk in changelog order. Only then are they deleted from
+their old partition. An earlier deletion could let Kafka compact away rows that are not yet
+copied. Memory use is limited to one chunk and a bounded cache of the keys to delete.
 
-If the copy of a partition was interrupted, the new partitions are emptied and the copy restarts.
-Resuming would be unsafe, because Kafka drops tombstones after ``delete.retention.ms``. If a row was
-already copied and its later tombstone was dropped, the deleted row would survive in the new
-partition.
+If the copy of a partition was interrupted, the new partitions are emptied and the copy
+restarts. Resuming could bring back a deleted row. Suppose that the copy stops after a row's
+value, but before the tombstone that deletes the row. Kafka drops that tombstone after
+``delete.retention.ms``. A resumed copy would never see the tombstone, so the row would survive
+in the new partition.
 """
 
 from __future__ import annotations
@@ -91,10 +93,10 @@ _WINDOWED_KEY_FORMS: Final[Mapping[str, KeyForm]] = {
     "json": _keep_json_keys,
 }
 _TEXT_ONLY_KEY_FORMS: Final[Mapping[str, KeyForm]] = {"only text": _unquote_text_keys}
-"""A conversion from table keys to Kafka record keys that treats every key as text.
+"""Converts table keys to Kafka record keys, treating every key as text.
 
-A set table needs this. It stores the string ``"b'3'"`` and the bytes ``b'3'`` in the same form, so
-a key that looks like bytes may be a string.
+Set tables need this conversion. A set table stores the string ``"b'3'"`` and the bytes
+``b'3'`` in the same form, so a stored key that looks like bytes may really be a string.
 """
 
 

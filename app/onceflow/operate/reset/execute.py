@@ -1,23 +1,25 @@
 """Executes ``onceflow reset``, and collects the facts that are needed to plan it.
 
-Collecting the facts changes nothing. The reset's steps are ordered so that the command can be
-killed at any time:
+Collecting the facts changes nothing. The reset's steps are ordered so that the command
+can be killed at any time:
 
-1. Fence the worker instances that did not release their partitions. A suspended worker then cannot
-   write when it resumes.
-2. Lock out workers by committing a *guard*, which is offset metadata that no worker accepts. Kafka
-   allows this commit only while the group has no members. From now on, starting workers exit with
-   code 4. The guard is also written to the offset backup, because Kafka deletes offsets after a
-   week.
-3. Empty the tables. Write a tombstone to the changelogs for each row, and a discard operation for
-   each member of a set.
-4. Write the new offsets to the offset backup, and delete the backup's metadata records about
-   topics. Remove this machine's local stores and the saved topic ids (``topics.json``).
+1. Fence the worker instances that did not release their partitions. A suspended worker
+   then cannot write when it resumes.
+2. Lock out workers by committing a *guard*, which is offset metadata that no worker
+   accepts. Kafka allows this commit only while the group has no members. From now on, a
+   worker that starts exits with code 4. The guard is also written to the offset backup,
+   because Kafka deletes offsets after a week.
+3. Empty the tables, unless the reset keeps them. Each entry gets a tombstone in its
+   changelog. In a table of sets, each member gets a "discard" record.
+4. Write the new offsets to the offset backup, and delete the topic metadata that is
+   stored there. Remove this machine's local stores and the saved topic ids
+   (``topics.json``).
 5. Replace the guard with the new offsets, in one request.
 
-All steps are idempotent, so an interrupted reset is simply run again. Each reset puts a unique id
-in its guard. A reset makes no further changes once it finds its guard replaced or removed, for
-example after being suspended.
+All steps are idempotent, so an interrupted reset is simply run again.
+
+A reset may be suspended while a second reset starts. To detect this, each reset puts a
+unique id in its guard. A reset stops as soon as it finds that its own guard is gone.
 """
 
 from __future__ import annotations
@@ -231,9 +233,11 @@ def execute_reset(app: Any, plan: ResetPlan, report: PrintLine) -> dict[str, int
 class WorkerLockoutGuard:
     """Keeps workers from starting while a reset or rescale is in progress.
 
-    Workers read the metadata of their committed offsets before they process a partition. The
-    guard commits metadata that they reject. That metadata begins with ``text``, by which the
-    command later recognizes its own guard.
+    Before a worker processes a partition, it reads the metadata of the committed offset. The
+    guard commits metadata that every worker rejects.
+
+    The metadata begins with ``text``. The reset or rescale later looks for this prefix, to
+    check that no other command has replaced the metadata.
     """
 
     config: ClientConfig
@@ -347,10 +351,13 @@ def build_offset_backup_records(
 def take_over_reset_transactional_id(
     writer: CliTransactionWriter, guard: WorkerLockoutGuard
 ) -> None:
-    """Fence earlier resets and rescales, by taking over the transactional id that they share.
+    """Fence earlier reset and rescale commands, so that they can no longer write.
 
-    ``guard`` stands for the offset metadata that this command committed to lock out workers.
-    Raise `DataAtRisk` if a newer reset or rescale has overwritten that metadata.
+    All resets and rescales of an application use the same transactional id, so taking over
+    the id fences the earlier commands.
+
+    This command has already locked out workers by committing special offset metadata, the
+    ``guard``. Raise `DataAtRisk` if a newer reset or rescale has overwritten the guard.
     """
     # If another reset has set its guard, end here without fencing that reset.
     guard.check_still_held()

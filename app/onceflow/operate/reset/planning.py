@@ -1,15 +1,16 @@
-"""Plans ``onceflow reset``: what the reset will change, and which reasons block it.
+"""Plans ``onceflow reset``: what the reset will change, and whether anything prevents it.
 
 A reset lets an application start over. It empties the tables and sets the committed offsets.
 Offsets, changelogs and local stores must change together, and no worker may see a half-done reset.
+
 So the reset first commits a *guard*, which is offset metadata that no worker accepts. A worker that
 finds the guard exits with code 4, and shows the guard in its error. The last step replaces the
 guard with the new offsets, in one request. If the reset is interrupted, the guard stays. Running
 the reset again then repeats all steps.
 
-The reset empties changelogs by writing tombstones, not by deleting records. A store on another
-machine later reads the tombstones, and becomes empty too. That store would not notice if the
-changelog had been truncated or recreated.
+The reset empties a changelog by writing tombstones. State stores on other machines later read the
+tombstones, and become empty too. Truncating or recreating the changelog would not work, because
+those stores would not notice.
 
 Earlier results stay in the output topics and sinks, so reprocessing writes these results a second
 time. The plan lists the affected topics and sinks.
@@ -78,9 +79,10 @@ See `RESET_GUARD` for the format.
 """
 
 EMPTYING_SUFFIX = "emptying tables"
-"""A suffix in offset metadata that shows that an unfinished reset empties the tables.
+"""The suffix that marks a reset as one that empties the tables.
 
-The reset commits this metadata to lock out workers; see `RESET_GUARD`.
+While a reset runs, it locks out workers by committing special offset metadata. The
+suffix is the last part of that metadata; see `RESET_GUARD`.
 """
 
 _OPEN_TRANSACTION_ADVICE = (
@@ -161,21 +163,22 @@ class StoppedAppState:
     """The current state of a stopped application, from which a reset is planned.
 
     Attributes:
-        committed: The committed offset and metadata of each partition that the consumer group reads
-            or has an offset for.
+        committed: The consumer group's committed offsets and their metadata. Input
+            partitions are included even if they have no offset.
         bounds: The start and end offsets of the partitions that still exist.
         open_on: The changelog partitions that have an open transaction.
         is_pending: Whether an open transaction includes offsets of the consumer group.
         directories: The directories on this machine that contain state stores.
         kept: The backup of each partition's committed offset, from the offset backup topic.
-        topic_ids: The current Kafka id of each topic. Empty if the application has no offset backup
-            topic.
+        topic_ids: The current Kafka id of each topic. Empty if the application has no offset
+            backup topic.
         followed: The topics that are materialized into tables.
-        between: The internal repartition topics that are known when the application is imported.
+        between: The internal repartition topics that can be found without running the
+            application.
         of_followers: The internal topics of joins that involve a materialized table.
-        made_again: The partitions whose saved offset is obsolete, because their topic was deleted
-            and recreated.
-        known_topics: The topics about which workers have written a metadata record to the offset
+        made_again: The partitions whose saved offset is obsolete, because their topic was
+            deleted and recreated.
+        known_topics: The topics that the application has used, according to the offset
             backup topic.
         has_past: Whether the application has a state history, that is, a topic of replay
             checkpoints.
@@ -218,7 +221,7 @@ class PreservedOffsetMetadata(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ResetPlan:
-    """Describes what a reset will change, and why it cannot run, if it is blocked.
+    """The changes that a reset will make, and any reasons that block the reset.
 
     Attributes:
         moves: The changes of committed offsets, sorted by partition.
@@ -424,9 +427,11 @@ def _get_preserved_metadata(
 
     Two things are preserved:
 
-    - The commit marker of the partition's last offset, without its retry count and its
-      two-phase sinks. The marker holds the watermark, which keeps closed windows closed.
-    - The names of the tables that need no backfill, from the offset backup.
+    - The commit marker of the partition's last offset. The marker holds the watermark, which
+      keeps closed windows closed. Its attempt count and its fields about two-phase sinks are
+      cleared.
+    - The names of the materialized tables that have received all of the partition's records
+      so far, and so need no backfill. The names come from the offset backup.
     """
     committed, backup = state.committed[partition], state.kept.get(partition)
     last = committed if committed.offset is not None or backup is None else backup

@@ -22,7 +22,7 @@ from onceflow.operate.simulation.sandbox_messages import (
 )
 
 SUSPECTS_MAX: Final = 12
-"""How many possible causes of nondeterminism are tested one by one, at most.
+"""The maximum number of possible causes of nondeterminism to test individually.
 
 The limit applies separately to variables, clock reads and random draws.
 """

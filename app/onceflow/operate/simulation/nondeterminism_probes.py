@@ -1,10 +1,11 @@
-"""Records a simulated application's clock reads and random draws, and can alter them.
+"""Records when a simulated application reads the clock or draws a random number.
 
-Altering a value shows whether the application's results depend on it.
+The module can also alter the times and numbers that the application receives. Altering a
+value shows whether the application's results depend on it.
 
-This module patches functions of the standard library. The patches are never undone, because each
-process performs only one simulated run. Calls that do not come from the application are not
-recorded or varied.
+This module patches functions of the standard library. The patches are never undone,
+because each process performs only one simulated run. Calls that do not come from the
+application are not recorded or altered.
 """
 
 from __future__ import annotations

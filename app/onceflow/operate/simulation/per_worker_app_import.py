@@ -60,11 +60,13 @@ class AppModuleIsolator:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, _: ModuleType | None = None, /
     ) -> ModuleSpec | None:
-        """Note the name of a module that Python is about to import.
+        """Remember the name of a module that Python is about to import.
 
         The names are used later to find the application's modules in `sys.modules`. The method
-        normally returns None, so that the import continues as usual. For a library that must be
-        patched, it returns a spec that applies the patch, and does not note the name.
+        normally returns None, so that the import continues as usual.
+
+        Some libraries must be patched. For these, the method returns a spec that applies the
+        patch, and does not remember the name.
         """
         if name in self._patches and (
             spec := find_import_spec_with_patch(name, path, self._patches[name])

@@ -51,9 +51,10 @@ from onceflow.simulation.scheduler import Scheduler, SimulationError
 from onceflow.simulation.simulation import Simulation
 
 _HARMLESS_CALLERS: Final = frozenset({"platform", "ctypes", "uuid"})
-"""Standard library modules whose blocked operations are not reported as mistakes.
+"""Standard library modules whose forbidden operations are not reported as findings.
 
-These modules run programs only to inspect the system, and they tolerate failure.
+These modules run external programs only to inspect the system. The sandbox blocks those
+programs too, but the modules tolerate the failure.
 """
 
 _KAFKA_CLIENTS: Final = frozenset({"Producer", "Consumer", "AdminClient"})

@@ -75,7 +75,7 @@ class RunSchedule(StrEnum):
 
 
 class Inspect(Struct, tag=True):
-    """A task for the sandboxed process that prepares a simulation.
+    """Asks the sandboxed process to prepare the input of a simulation.
 
     The process finds the application's input topics, and encodes the input lines as records.
     """

@@ -47,9 +47,10 @@ code as a larger input.
 
 _YEAR_S: Final = 365 * 86_400
 _DEFAULT_RECORD_AGE_S: Final = 86_400
-"""Simulated input records without a timestamp are dated this many seconds in the past.
+"""The age, in seconds, that a simulated input record gets if it has no timestamp.
 
-With such old records, the watermark does not advance with the wall clock. So a simulated outage
+A partition's idle timeout grows with the age of its records. At this age, the timeout is
+far longer than a simulated outage. So an outage does not advance the watermark, and
 closes no windows.
 """
 
@@ -86,10 +87,12 @@ def simulate(
 
     Args:
         app: The application as `MODULE:APP`. It is imported afresh for every simulated worker.
-        inputs: By topic, the path of a file with one value per line, or an iterable of values that
-            can be encoded as JSON. The limit is 10,000 records in total.
-        key: The field of a value that contains the record's key, or such a field by topic.
-        time: The field of a value that contains the record's timestamp.
+        inputs: Maps each topic name to its input. An input is either the path of a file with
+            one value per line, or an iterable of values that can be encoded as JSON. The
+            limit is 10,000 records in total.
+        key: The name of the field that holds each record's key. To use a different field for
+            each topic, pass a dict that maps topic names to field names.
+        time: The name of the field that holds each record's timestamp.
         seeds: The number of runs with faults, or the seeds of these runs.
         workers: The number of simulated workers.
         jobs: How many seeds run in parallel. The default is the number of processors.
@@ -187,8 +190,9 @@ def run_simulation(
 def raise_if_task_failed(outcome: SandboxTaskOutcome) -> SandboxTaskOutcome:
     """Raise the error of a failed simulation task, or else return the task's outcome.
 
-    The error is not raised if the outcome has findings, because the report shows those
-    instead. For example, the sandbox may have blocked an operation of the application.
+    A task may fail because of a mistake in the application, such as an operation that the
+    sandbox blocks. The outcome then lists the mistake in ``findings``. Such an outcome is
+    returned despite its error, so that the report can show the findings.
     """
     if outcome.error is not None and not outcome.findings:
         is_usage = outcome.exit_code == ConfigError.exit_code

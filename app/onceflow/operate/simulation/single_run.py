@@ -1,8 +1,11 @@
 """Simulates the application once: feeds the input, injects faults and collects the results.
 
-The input is fed in groups of records, called steps. Each step is committed before the next step
-begins. So the order of records can differ between simulated runs only within a step. Between steps,
-no record is in flight, so the application's variables can be reset.
+The input is fed in groups of records, called steps. Each step is committed before the
+next step begins. So the order of records can differ between simulated runs only within a
+step.
+
+Some runs test whether the results depend on the application's Python variables. These
+runs reset the variables between steps, when no record is in flight.
 """
 
 from __future__ import annotations
@@ -197,9 +200,12 @@ class SimulationScenario:
     def _watch_variables(self) -> VariableChangeTracer:
         """Return a tracer that finds where the application changes its variables.
 
-        In a reference run (one worker, no faults), this method also takes a snapshot of the
-        started application's variables. The tracer is started only if that run tests whether the
-        results depend on variables. In all other runs, the tracer does nothing.
+        What else happens depends on the kind of run:
+
+        - In every reference run (one worker, no faults), this method takes a snapshot of the
+          application's variables.
+        - Some reference runs test whether the results depend on variables. In those runs, this
+          method also starts the tracer. In all other runs, the tracer does nothing.
         """
         run, worker, code = self._run, self._simulation.workers[0], self._origins.code
         # Only a reference run (one worker, no faults) takes a snapshot.

@@ -52,11 +52,16 @@ class UserCodeDetector:
         return path.startswith(self._installed_app) or not path.startswith(self._libraries)
 
     def find_calling_frame(self, ignored: frozenset[str] = frozenset()) -> FrameType | None:
-        """Return the innermost stack frame that belongs to the application's own code.
+        """Return the stack frame of the application code that made the current call, or None.
 
-        The search goes outward from the current call. It returns None if it first meets a
-        framework or a module that is being imported, because the application did not make that
-        call itself. It also returns None if the stack has no application code.
+        The search goes outward through the stack, and returns the first frame of the
+        application's own code. It stops early and returns None at either of these frames:
+
+        - A frame of a framework.
+        - The top-level code of a library module, which runs during an import.
+
+        In both cases, the application did not make the call itself. The result is also None if
+        the stack has no application code.
 
         Args:
             ignored: Further packages to treat as frameworks.

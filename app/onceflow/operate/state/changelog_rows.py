@@ -33,7 +33,8 @@ from onceflow.state.window_key_codec import from_changelog_key, to_changelog_key
 ChangedRows = Mapping[bytes, bytes | None]
 """Maps the changelog key of each changed row to its new value, or to None if deleted.
 
-A set table has one row per member, identified by its state store key instead.
+Set tables are an exception. They have one row per member, and the mapping uses each row's
+state store key in place of a changelog key.
 """
 
 
@@ -51,9 +52,9 @@ class ChangelogRowAccessor:
     """Reads the changelog of a table or aggregate, and builds records to write to it.
 
     Fields:
-        forms: The candidate functions, by name, that convert a table key to the key of the
-            input record that wrote the entry. A rescale tests them against the changelog to
-            find out how the table is partitioned.
+        forms: The candidate key conversions, by name. Each one converts the key of a table
+            entry to the key of the input record that wrote the entry. A rescale tests the
+            candidates against the changelog, to find out how the table is partitioned.
         seen: A progress callback. It receives the number of records read and the number of
             offsets left.
     """

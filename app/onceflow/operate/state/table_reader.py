@@ -1,14 +1,16 @@
-"""Reads the committed state of a table from the workers or its changelog, for ``onceflow state``.
+"""Reads the committed state of a table, for ``onceflow state``.
 
-A key's current value is its last committed changelog record. Reading stops at the end offsets that
-the changelog had when the command began to read. This works on any machine, and while workers run.
+The state comes either from a query to the workers, or from the table's changelog. The
+changelog can be read on any machine, even while workers run. A key's current value is
+its last committed changelog record. Records that arrive after reading began are ignored.
 
-Local state stores are not used. A worker locks them, they may be one transaction behind, and they
-have only this machine's partitions.
+The state stores on the local disk are not opened, for three reasons. A running worker
+locks its stores. A store may be one transaction behind. And the local stores hold only
+this machine's partitions.
 
-A lookup searches all partitions, because the partition of a table key cannot be computed. An entry
-is in the partition of the input record that wrote it. That record's key may differ from the table
-key, or may be encoded differently.
+A lookup searches all partitions, because the partition of a table key cannot be computed.
+An entry is in the partition of the input record that wrote it. That record's key may
+differ from the table key, or may be encoded differently.
 """
 
 from __future__ import annotations

@@ -1,13 +1,14 @@
 """Performs the cutover of a blue/green upgrade, which makes the standby version active.
 
-The standby takes over at exact input offsets. `decisions.upgrade.cutover` describes the steps. Each
-step is a transaction that changes the roles of the two versions.
+The standby takes over at exact input offsets. `decisions.upgrade.cutover` describes the
+steps. Each step is a transaction that changes the roles of the two versions.
 
-Only one command at a time can perform steps, because each command takes over the active version's
-transactional id.
+All cutover commands write with the same transactional id, which belongs to the active
+version. A new command therefore fences any earlier command, so only one command at a time
+can perform steps.
 
-A command that finds an interrupted cutover cancels it and starts over. Cancelling resumes the
-output immediately, and starting over ensures that no check is skipped.
+A command that finds an interrupted cutover cancels it and starts over. Cancelling resumes
+the output immediately, and starting over ensures that no check is skipped.
 """
 
 from __future__ import annotations
@@ -75,10 +76,11 @@ _POLL_S: Final = 0.2
 
 _CAUGHT_UP_S: Final = 2.0
 _CAUGHT_UP_COMMITS: Final = 3
-"""A blue/green cutover may start if a version clears its backlog within this many commits.
+"""How many commits the two versions get to clear their backlog before a blue/green cutover.
 
-Clearing it within `_CAUGHT_UP_S` seconds also suffices. One commit is too few, because a record
-needs a commit for each topic that it passes through.
+The cutover may start if both versions clear their backlog within this many commits, or
+within `_CAUGHT_UP_S` seconds. Several commits are allowed, because a record needs one commit
+for each topic that it passes through.
 """
 
 _ROUND_S_MAX: Final = 10.0
@@ -88,9 +90,10 @@ _REPORT_INTERVAL_S: Final = 5.0
 """Interval at which a waiting cutover reports why it is waiting."""
 
 _WATERMARK_STALL_S: Final = 12.0
-"""A blue/green cutover fails if it waits for the watermark, and that stalls for this long.
+"""How long a blue/green cutover tolerates a stalled watermark.
 
-The cutover waits for the watermark to reach a window boundary that both versions share.
+The cutover may have to wait for the watermark to reach a window boundary that both versions
+share. If the watermark stands still for this long during that wait, the cutover fails.
 """
 
 _TRANSIENT_ERRORS: Final = (Unreachable, OffsetsPending, OutcomeUnknown, TransactionAborted)
@@ -515,12 +518,13 @@ class CutoverExecutor:
     async def _build_handover_records(self, progress: Progress) -> dict[str, list[MetadataRecord]]:
         """Return the metadata records to write when the active version and the standby swap roles.
 
-        The result maps each version's application id to its records:
+        A *carried* table is a table that the standby has copied from the active version. The
+        result maps the application id of each version to a list of metadata records:
 
-        - The version that becomes inactive gets a record of its deactivation. It also gets the end
-          offsets of the other version's carried changelogs, from which a rollback copies the tables
-          back.
-        - The version that becomes active inherits the records of manual edits to carried tables.
+        - For the old active version, the list marks that version as inactive. It also holds the
+          end offsets of the standby's changelogs for the carried tables. A later rollback copies
+          the tables back, starting at these offsets.
+        - For the standby, the list holds the history of manual edits to the carried tables.
         """
         admin, period = self._versions.runtime.clients.admin, self._role_number + 1
         plan = progress.standby.plan or StandbyPlan()
@@ -558,11 +562,11 @@ def _describe_unacked_workers(version: VersionSnapshot) -> Iterator[str]:
 def _clip_ranges_to_end_offsets(
     targets: Mapping[tuple[str, Partition], int], ranges: list[BacklogRange]
 ) -> list[BacklogRange]:
-    """Cut off each backlog range at the end offset that ``targets`` has for it.
+    """Cut off each backlog range, so that new records do not prolong a cutover's wait.
 
-    ``targets`` holds the end offsets from when the cutover began to wait for the backlog, keyed
-    by (subject, partition). Records that arrived since then do not prolong the wait. A range
-    without a target becomes empty.
+    When the cutover begins to wait for the backlog, it saves the end offset of each range.
+    ``targets`` holds these offsets, keyed by the range's ``subject`` and ``partition``. Each
+    range is cut off at its saved offset. A range without a saved offset becomes empty.
     """
     return [
         each._replace(end=min(each.end, targets.get((each.subject, each.partition), 0)))

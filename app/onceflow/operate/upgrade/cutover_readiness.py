@@ -67,30 +67,37 @@ class BacklogKind(Enum):
     """The kind of work that remains to be done before an upgrade's cutover."""
 
     PROCESS = auto()
-    """The upgrade's inactive version must process input that the active one has committed."""
+    """The standby version must process input that the active version has committed."""
     SKIP = auto()
-    """The upgrade's inactive version must jump to the active one's offset, fetching nothing."""
+    """The standby version must commit the active version's offset for an input topic.
+
+    The standby does not fetch this topic's records.
+    """
     OVERTAKE = auto()
-    """The upgrade's inactive version has read further, so the active one must catch up."""
+    """The inactive version is ahead of the active version in an input partition.
+
+    The active version must catch up before the cutover.
+    """
     DRAIN = auto()
     """A version must process the remaining records of one of its internal topics."""
     BEGIN_COPY = auto()
-    """The upgrade's inactive version must save the changelog offset where a table copy starts.
+    """The upgrade's inactive version must record where it will start copying a table.
 
-    It copies the table from the active version. The offset is required even if the changelog is
-    empty.
+    The table is copied from the active version's changelog. The start offset must be saved
+    even if that changelog is empty.
     """
     COPY = auto()
-    """The upgrade's inactive version must copy more of a table from the active one.
+    """The upgrade's inactive version has not finished copying a table.
 
-    It reads the active version's changelog. This applies to tables that are carried over instead of
-    being rebuilt.
+    The table is carried over instead of being rebuilt, so the inactive version copies it from the
+    active version's changelog.
     """
     UNASSIGNED_COPY = auto()
-    """The upgrade's inactive version needs to copy a table, but none of its workers can.
+    """The upgrade's inactive version needs to copy a table, but no worker can do so.
 
-    The reason is that none of its input topics has the same partition count as the table. The
-    cutover can proceed only if the active version's table is empty or unchanged.
+    To copy a table, the version needs an input topic with the same partition count as the
+    table. It has no such topic. The cutover can proceed only if the active version's table
+    is empty or unchanged.
     """
 
 
@@ -114,11 +121,9 @@ class BacklogRange(NamedTuple):
     ``end`` is exclusive.
 
     Attributes:
-        subject: A name whose meaning depends on ``work``:
-
-            - To copy a table: the table's name.
-            - To drain an internal topic: the application version that reads the topic.
-            - Otherwise: "".
+        subject: The name of a table if ``work`` is one of the copy kinds. If ``work`` is
+            ``DRAIN``, the name of the application version that reads the internal topic.
+            Otherwise "".
     """
 
     work: BacklogKind
@@ -195,8 +200,8 @@ class CutoverBacklogReader:
         once a read has shown that it has no committed record. A range that overlaps an open
         transaction is kept, because that transaction may still commit.
 
-        ``SKIP`` and ``BEGIN_COPY`` ranges are not read: their work is needed even without
-        records.
+        Ranges of the kinds ``SKIP`` and ``BEGIN_COPY`` are kept without being read. For these
+        kinds, the standby version must save an offset even if there are no records.
         """
         ranges = [each for each in ranges if each.start < each.end and each not in self._empty]
         # These are settled by an exact offset or a metadata record, whether or not there are

@@ -1,10 +1,11 @@
 """Finds the dead-letter records that affect a reset or a blue/green upgrade.
 
-- A reset may process a failed record again. If the record was also replayed from the DLQ, it
-  would be processed twice.
-- If the standby version failed on a record, its state lacks that record at the cutover.
-- When a version is removed, the list of its failed records must be kept. A later version
-  that rebuilds a table from the input has to skip those records.
+- Reset: the application may read a failed record again. If that record was also replayed
+  from the DLQ, the application would process it twice.
+- Cutover: if the standby version failed on a record, the standby's state lacks that
+  record.
+- Removal of a version: the list of the version's failed records must be kept. A later
+  version may rebuild a table from the input, and needs the list to skip those records.
 """
 
 from __future__ import annotations
@@ -57,7 +58,10 @@ if TYPE_CHECKING:
     from onceflow.engine.runtime.runtime import EngineRuntime
 
 _REPAIR_S_MAX: Final = 5.0
-"""How long to wait for an upgrade's inactive version to process records from a DLQ replay."""
+"""How long to wait for the standby of a blue/green upgrade to process replayed dead letters.
+
+Any that are still unprocessed after the wait count as missing from the standby's state.
+"""
 
 _REPAIR_POLL_S: Final = 0.1
 
@@ -180,13 +184,16 @@ async def add_version_effects_to_reset_plan(
 def _build_lineage_reset_records(
     metadata: MetadataRecords, tables: TableResetMode
 ) -> Iterator[tuple[bytes, bytes | None]]:
-    """Yield tombstones for the metadata records that a reset makes obsolete.
+    """Yield the changes that a reset makes to the metadata records, as (key, value) pairs.
 
-    - Every reset deletes the offsets at which the application first began to read its input.
+    Most changes are tombstones for records that have become obsolete:
+
+    - Every reset deletes the records that say where the application began to read its input.
     - A reset that empties the tables also deletes the records of manual table edits.
-    - If those tables belong to the standby version of a blue/green upgrade, the standby's
-      plan and progress are deleted too. In this case, the function also yields one record
-      that is not a tombstone. That record increments the standby's reset count.
+    - If the emptied tables belong to the standby version of a blue/green upgrade, the
+      standby's plan and progress are deleted too.
+
+    In the last case, one more record increments the standby's reset count.
     """
     outdated = [*iter_first_offset_keys(metadata)]
     if tables is TableResetMode.EMPTIED:
@@ -201,7 +208,10 @@ def _build_lineage_reset_records(
 def _find_reprocessed_failures(
     failures: Iterable[DeadLetterLocation], plan: ResetPlan, state: StoppedAppState
 ) -> list[DeadLetterLocation]:
-    """Return the dead-letter records whose original records a reset would process again."""
+    """Return the ``failures`` that a reset would process again.
+
+    Each failure is the original location of a dead-lettered record.
+    """
     starts = {p: after for p, _, after in plan.moves if p not in state.made_again}
     # A dead-letter record does not say which input produced an original in a repartition topic. Any
     # rewind may therefore produce that original again.

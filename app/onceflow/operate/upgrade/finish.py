@@ -1,14 +1,16 @@
 """Finishes an upgrade: deletes old versions' topics, consumer groups and sink bookkeeping.
 
-Each application version keeps its metadata in its offset backup topic.
+There are two steps:
 
-First, one transaction marks the old versions as *retired*, both in their own metadata and in the
-active version's metadata. From then on, workers of a retired version do not start, and no cutover
-can activate that version. Later versions still need some metadata of the old versions, so the
-transaction copies it to the active version.
+1. One transaction marks the old application versions as *retired*. From then on, their
+   workers do not start, and no cutover can activate them. The mark is written to the
+   metadata of each old version and of the active version. The transaction also copies
+   some of the old metadata to the active version, because later versions still need it.
+2. The resources of the old versions are deleted.
 
-All further steps only delete resources. A version's offset backup topic is deleted last, because it
-lists the version's other topics. So a killed command can always be run again.
+Each version keeps its metadata, including the list of its topics, in its offset backup
+topic. That topic is deleted last. If the command is killed, it can therefore be run again
+and still finds the remaining topics.
 """
 
 from __future__ import annotations
@@ -537,9 +539,10 @@ async def _build_retirement_records(
 async def _build_skip_list_records(
     runtime: EngineRuntime, family: AppVersionFamily, version: str
 ) -> list[MetadataRecord]:
-    """Return metadata records that list the input records on which a version failed.
+    """Return metadata records that list the input records on which ``version`` failed.
 
-    A later version that rebuilds a table from the input must skip those records.
+    A later version may rebuild a table from the same input. It must then skip the listed
+    input records.
     """
     obsolete = ObsoleteDeadLetters(family.inherited_metadata)
     failures = await read_agent_failures(runtime, family, version)

@@ -35,10 +35,11 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
 
 _SKEW_MS: Final = 250
-"""The tolerated difference between worker and broker clocks when finding manual table edits.
+"""The tolerated difference between the clocks of workers and brokers.
 
-An edit is recognized by a timestamp at which all workers were stopped. Stopping the workers and
-making an edit takes longer than this tolerance.
+A changelog record counts as a manual edit if its timestamp falls into a downtime, when all
+workers were stopped. To allow for clock skew, each downtime is shortened by this much at
+both ends. No edit is missed, because stopping the workers and making an edit takes longer.
 """
 
 
@@ -52,12 +53,12 @@ class AppDowntime(NamedTuple):
 def find_downtimes(clients: KafkaClients, app_id: str) -> list[AppDowntime]:
     """Return the periods in which all workers of an application were stopped.
 
-    Earlier onceflow releases did not record manual table edits. Such an edit can still be
-    recognized, because its changelog record was written while no worker was running.
+    These periods reveal manual table edits, which earlier onceflow releases did not record.
+    If a changelog record was written while no worker was running, it is a manual edit.
 
-    Only the time during which the application ran on those releases is covered. A period with
-    a reset or a rescale is left out, because these commands write to changelogs too. This
-    call does blocking I/O.
+    The search covers only the time when the application ran on those earlier releases. It
+    skips periods that contain a reset or a rescale, because both also write to changelogs.
+    This call does blocking I/O.
     """
     found, held, since_ms = list[AppDowntime](), set[bytes](), None
     for key, metadata, at_ms in _read_backed_up_markers(clients, app_id):

@@ -43,9 +43,10 @@ _UNBOUNDED: Final = frozenset({"table", "set", "timers", "wall-clock timers", "v
 
 
 def has_windows(table: StandbyTablePlan) -> bool:
-    """Return whether a table is windowed, so that an input record matters only for a while.
+    """Return whether a table is windowed.
 
-    In other tables, any past input record can still affect an entry.
+    In a windowed table, an input record affects the entries only for a limited time. In
+    other tables, any past input record can still affect an entry.
     """
     return table.definition.traits["kind"] not in _UNBOUNDED
 
@@ -69,10 +70,10 @@ class RebuildInputChecker:
         self._is_compacted: dict[str, bool] = {}
         self._first_times_ms: dict[Partition, int] = {}
         self._covered: set[str] = set()
-        """The tables that can be rebuilt correctly although input records are missing.
+        """The changelog names of the tables that can be rebuilt despite missing input.
 
-        All open windows of such a table began after the missing records. Each table is identified
-        by its changelog's name.
+        Some input records may be missing, for example because retention deleted them. A
+        windowed table does not need those records if they are older than all its open windows.
         """
 
     async def refresh(
@@ -83,11 +84,13 @@ class RebuildInputChecker:
         *,
         is_paused: bool,
     ) -> None:
-        """Fetch the input topics' log start offsets, and find out which topics are compacted.
+        """Fetch the input topics' log start offsets, and check the topics for compaction.
 
-        A topic with ``cleanup.policy=compact`` may not have lost any records yet, so this
-        method reads it to look for gaps in the offsets. While a cutover has paused the output
-        (``is_paused``), it skips that read and assumes that records were removed.
+        ``cleanup.policy=compact`` alone does not show that Kafka has removed any records. So this
+        method reads each topic with that policy, and looks for gaps in the offsets.
+
+        ``is_paused`` means that a cutover has paused the output. The method then skips the read,
+        and assumes that records were removed.
         """
         self._active, self._standby, admin = active, standby, self._clients.admin
         partitions = sorted(each for each in active.committed if each.topic in topics)
@@ -117,11 +120,11 @@ class RebuildInputChecker:
         return False
 
     def describe_deleted_input(self, table: StandbyTablePlan) -> str:
-        """Describe the input of ``table`` that Kafka deleted before the standby could read it.
+        """Describe the input records that Kafka deleted before the standby could read them.
 
-        The standby is the inactive version in a blue/green upgrade. To rebuild ``table``, it needs
-        the records that the active version has read. Return "" if none of the unread records were
-        deleted.
+        The standby is the inactive version in a blue/green upgrade. To rebuild ``table``, the
+        standby needs every input record of that table that the active version has read. Return ""
+        if the standby has missed none.
         """
         active, standby = self._active.offsets, self._standby.offsets
         ranges = {
@@ -142,15 +145,18 @@ class RebuildInputChecker:
     ) -> str:
         """Describe the input that the standby lacks for rebuilding a table, or return "".
 
-        In a blue/green upgrade, the standby version rebuilds the table from the input topics. It
-        may miss records that the active version has read, for example because of retention or
-        compaction. For a windowed table, unread offsets are ignored if they affect no open window.
+        In a blue/green upgrade, the standby version rebuilds the table from the input topics.
+        Some records that the active version has read may be unavailable to the standby, for
+        example because of retention or compaction.
+
+        For a windowed table, a range of unread offsets is not reported if it is known to be
+        older than all open windows.
 
         Args:
             table: The standby's plan for filling the table.
             closed: The watermarks up to which the standby has closed the table's windows.
-            comparison: Holds the table's contents in both versions, which show the earliest
-                window. May be None.
+            comparison: The table's contents in both versions, or None. They are used to find
+                the earliest window.
             is_paused: Whether a cutover has paused the output. If so, this method reads no
                 records.
         """
@@ -210,13 +216,14 @@ class RebuildInputChecker:
         closed: WindowClosingProgress | None,
         comparison: RebuiltTableComparator | None,
     ) -> bool:
-        """Return whether none of a rebuilt table's open windows needs the missing input.
+        """Return whether a rebuilt table's open windows are complete despite missing input.
 
-        That is the case if all open windows begin after the missing records. Return False if this
-        cannot be established yet.
+        The standby version rebuilds the table from its input, but some input records may no
+        longer be available. The open windows are complete if they all begin after the
+        missing records. Return False if this cannot be established yet.
 
-        ``ranges`` holds the offsets of the missing records. ``closed`` holds the watermarks of
-        the standby version, which rebuilds the table. This call does blocking I/O.
+        ``ranges`` holds the offsets of the missing records. ``closed`` holds the standby's
+        watermarks. This call does blocking I/O.
         """
         if not self._first_times_ms.keys() >= ranges.keys():
             return False

@@ -1,17 +1,20 @@
-"""Checks the tables that an upgrade's standby rebuilds from the input, before the cutover.
+"""Checks the rebuilt tables of a blue/green upgrade before the cutover.
 
-A rebuilt table may differ from the active version's table on purpose. So a difference blocks the
-cutover only if something other than the new code may have caused it:
+The standby version rebuilds some tables from the input. A rebuilt table may differ from
+the active version's table on purpose. So a difference blocks the cutover only if
+something other than the new code may have caused it:
 
 - Input records are missing.
 - An entry was edited manually.
 - Several input topics may have been processed in another order.
 - A timer or an ``on_expire`` call is pending in only one version.
 
-While the active version runs, the standby lags behind. The comparison then covers only the rows
-that neither version is changing. A risk that cannot be ruled out this way is reported as a warning.
-The check is repeated once the cutover has paused the output, when the two versions are at the same
-offsets.
+While the active version runs, the standby lags behind. The comparison then covers only
+the rows that neither version is changing. If this partial comparison cannot rule out a
+risk, the check reports a warning.
+
+Later, the cutover pauses the output, and both versions reach the same offsets. The check
+is then repeated.
 """
 
 from __future__ import annotations
@@ -134,11 +137,14 @@ class _RebuiltTableCheckState:
     unrecorded: list[StateCorrection] = field(default_factory=list[StateCorrection])
 
     def apply_run(self, run: RecordRun, downtimes: Sequence[AppDowntime]) -> None:
-        """Pass changelog records to this table's comparison, and detect manual edits among them.
+        """Pass changelog records to ``self.comparison``, and detect manual edits among them.
 
-        A record in the active version's changelog counts as a manual edit if it was written
-        during one of the ``downtimes``, when all workers were stopped. Edits are detected only in
-        plain tables. Records of other tables' changelogs are ignored.
+        ``self.comparison`` compares this table with the active version's table. Records of
+        unrelated changelogs are ignored.
+
+        ``downtimes`` are the periods in which all workers were stopped. If a record was written
+        to the active version's changelog in such a period, it counts as a manual edit. Edits are
+        detected only in plain tables.
         """
         if self.comparison is not None and run.topic in self.comparison.changelogs:
             self.comparison.apply_run(run)
@@ -154,9 +160,9 @@ class _RebuiltTableCheckState:
     def may_close_more_entries(self) -> bool:
         """Whether the standby may still have windows to close or timers to fire in this table.
 
-        This refers to the windows and timers that the active version has already handled. Their
-        callbacks can change any table of the standby, so a difference between the two versions
-        may be temporary.
+        The standby may lag behind the active version in closing windows and firing timers. When
+        it catches up, the callbacks can change any of its tables. Until then, a difference
+        between the two versions may be temporary.
         """
         definition = self.plan.definition
         # An outer join emits its unmatched records through timers, which are not compared.
@@ -290,9 +296,9 @@ class RebuiltTableChecker:
     async def _compare_while_running(self) -> None:
         """Compare the rebuilt tables with the active version's tables, without pausing output.
 
-        The two versions keep running, so they are rarely at the same offsets. This method
-        therefore waits for each version to catch up with the other. Entries that change during
-        the wait are not compared.
+        The two versions keep running, so they are rarely at the same offsets. This method first
+        waits until each version has processed its current backlog. Entries that change during the
+        wait are not compared, because they may differ without being wrong.
         """
         for table in self._tables:
             table.outcome, table.examples = None, []
@@ -641,14 +647,16 @@ def _compute_due_times_ms(
     least_ms: int | None,
     number: int,
 ) -> tuple[int | None, int | None]:
-    """Return the times up to which windows are closed, or timers due, in one partition.
+    """Return the cutoff times for the windows or timers in partition ``number`` of a table.
 
-    ``number`` is the partition. ``active`` and ``standby`` are the progress reports of the
-    two versions in a blue/green upgrade. The result is ``(active time, standby time)``, or
-    ``(None, None)`` if no watermark is known.
+    Up to the cutoff time, windows count as closed and timers count as due. Each version of a
+    blue/green upgrade has its own cutoff, because their timers may have different grace
+    periods. The result is ``(active cutoff, standby cutoff)``, or ``(None, None)`` if no
+    watermark is known.
 
-    Both times are derived from the watermark that the active version reported. That report
-    may be out of date, so ``least_ms`` is used instead if it is later.
+    ``active`` and ``standby`` are the progress reports of the two versions. Both cutoffs are
+    derived from the watermark in the active version's report. That report may be out of date,
+    so the caller can pass a minimum watermark as ``least_ms``.
     """
     active, standby = active or standby, standby or active
     if active is None or standby is None:

@@ -77,7 +77,9 @@ _DECLARED_DECODERS: Final[dict[str, type[RowDecoder]]] = {
 }
 """Maps each kind of aggregate table to the class that decodes its rows.
 
-The decoder must come from the application, because its code determines the row format.
+The row format depends on how the application declares the aggregate. So this module does
+not create these decoders. It looks for an instance of the class among the application's
+decoders.
 """
 
 _DECODE_ERRORS: Final = (DeserializationError, TaskCorrupted, ValueError, TypeError)
@@ -118,11 +120,11 @@ def is_user_timer_table(table: StandbyTablePlan) -> bool:
 
 
 def get_window_lookback_ms(table: StandbyTablePlan) -> int:
-    """Return how much history a read of this table needs, in milliseconds.
+    """Return how far back in time a read of this table looks, in milliseconds.
 
-    A read of a sliding window needs the entries of one window size. For a table that needs
-    no history, the result is 0. This is the same value as `WindowType.lookback_ms`, but
-    taken from the table definition that was published for a blue/green upgrade.
+    The result is the window size for sliding windows, and 0 for other tables. It equals
+    `WindowType.lookback_ms`, but comes from the table definition that was published for a
+    blue/green upgrade.
     """
     window_type = WINDOW_TYPES.get(table.definition.traits["kind"])
     return 0 if window_type is None else get_table_duration_ms(table, window_type.lookback_trait)
@@ -139,9 +141,9 @@ def get_table_duration_ms(table: StandbyTablePlan, trait: str) -> int:
 
 
 def get_join_interval(table: StandbyTablePlan) -> JoinInterval | None:
-    """Return the time interval of the stream-stream join whose records a table buffers.
+    """If ``table`` is the buffer of a stream-stream join, return the join's time interval.
 
-    Return None if the table is not a join buffer.
+    Return None for any other table.
     """
     text = table.definition.traits.get("interval")
     return None if text is None else JoinInterval(*map(int, text.removesuffix(" ms").split(" to ")))
@@ -284,9 +286,9 @@ class RebuiltTableComparator:
         Return None if the rows cannot be decoded. This call blocks.
 
         Args:
-            closed_ms: A function from a partition number to the times up to which entries have
-                expired, as (time in the active version, time in the standby). A time is None if
-                nothing has expired.
+            closed_ms: A function that takes a partition number, and returns two cutoff times: the
+                active version's and the standby's. Entries have expired up to the cutoff. A
+                cutoff is None if nothing has expired.
             is_paused: Whether the cutover has paused both versions at the same input offsets.
                 If False, the comparison skips the rows that were written after
                 `ignore_further_writes`.

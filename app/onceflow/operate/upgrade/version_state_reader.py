@@ -1,8 +1,9 @@
-"""Reads the state of the old and the new version of a blue/green upgrade from Kafka.
+"""Reads the state of both application versions in a blue/green upgrade from Kafka.
 
-The state consists of each version's role, metadata records, committed offsets and workers. A
-cutover repeats these reads while the output is paused, so `VersionPairReader` keeps its clients
-open.
+A version's state consists of its role, metadata records, committed offsets and workers.
+
+A cutover pauses the output, and reads this state repeatedly during the pause. To keep the
+pause short, `VersionPairReader` reuses its Kafka clients between reads.
 """
 
 from __future__ import annotations
@@ -323,7 +324,10 @@ class VersionPairReader:
 
 
 async def fetch_version_metadata(runtime: EngineRuntime, name: str) -> MetadataRecords:
-    """Return an application's metadata records; empty if its offset backup topic does not exist."""
+    """Read the metadata records of the application ``name`` from its offset backup topic.
+
+    If that topic does not exist, the result is empty.
+    """
     if not await runtime.clients.admin.describe_topics([offset_backup_topic_name(name)]):
         return {}
     until_s = env.monotonic() + CUTOVER_S_MAX

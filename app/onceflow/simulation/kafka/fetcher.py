@@ -110,8 +110,8 @@ class _LongPollFetchRequest:
     """A Fetch request that waits on the broker until records arrive or end offsets change.
 
     Attributes:
-        unchanged_until_s: When this request was last woken by a change in a partition log. Until
-            then, the consumer had nothing new to fetch.
+        unchanged_until_s: The time at which a change in a partition log last woke this
+            request, or None if that has not happened.
     """
 
     def __init__(

@@ -68,7 +68,7 @@ class GroupOffsets:
         self._pending.setdefault(producer_id, {}).update(writes)
 
     def mark_pending_offsets_committed(self, producer_id: int) -> Offsets:
-        """Move a producer's offsets from *pending* to *decided*, and return them.
+        """Mark the offsets in a producer's open transaction as committed, and return them.
 
         Clients cannot see the offsets until `apply_control_record` is called.
         """

@@ -292,7 +292,7 @@ class PartitionLog:
         return next((each for each in records if each.timestamp_ms >= timestamp_ms), None)
 
     def delete_records_before(self, offset: int) -> int:
-        """Advance the log start offset; return how many records that deletes."""
+        """Advance the log start offset, and return the number of deleted records."""
         count = self._find_entry_index(offset)
         del self._entries[:count]
         self.start_offset = max(self.start_offset, offset)

@@ -281,7 +281,10 @@ def _estimate_row_bytes(values: RowValues) -> int:
 
 
 def extract_rows(value: object) -> Sequence[Row]:
-    """Convert a value that an agent yielded to rows for the file sink. Reject a `Delete`."""
+    """Return the file sink's rows for a value that an agent has yielded.
+
+    Raise `SerializationError` for a `Delete`, because the file sink is append-only.
+    """
     items = to_rows_or_deletions(value)
     rows = [item for item in items if not isinstance(item, Delete)]
     if len(rows) < len(items):

@@ -84,8 +84,9 @@ class _NewOutputFile(msgspec.Struct, frozen=True, array_like=True):
 class _OutputFileManifest(msgspec.Struct, frozen=True):
     """Lists the finished output files of a roll, and the buffer files that they replace.
 
-    With this list, another worker can complete an interrupted roll: it publishes ``files``,
-    and then deletes the buffer files in ``segments``.
+    A *roll* turns a group of buffer files into output files. If a roll is interrupted, another
+    worker can complete it from this list. That worker publishes ``files``, and then deletes
+    the buffer files in ``segments``.
     """
 
     segments: list[str]
@@ -143,10 +144,10 @@ class FileRoller:
         create_directory_durably(self._rolling)
 
     def adopt_rows_of_worker_instance(self, incarnation: Incarnation) -> None:
-        """Make this worker responsible for the buffered rows of a worker instance.
+        """Make this worker responsible for writing an instance's buffered rows to files.
 
-        This worker will write those rows to output files. The sink calls this method with the
-        instance that a sink transaction belongs to, which is normally this worker itself.
+        Buffered rows belong to the worker instance (incarnation) that began their transaction. The
+        sink calls this method with that instance, which is normally this worker's own instance.
 
         The rows of a fenced worker instance are taken over automatically, without this call.
         """
@@ -227,8 +228,9 @@ class FileRoller:
     def _select_own_buffer_files(self, segments: set[str]) -> set[str]:
         """Return the buffer files in ``segments`` that this worker is responsible for.
 
-        A worker is responsible for the files that it created. This call also makes it responsible
-        for the files of any fenced worker instance that appears in ``segments``.
+        Each file name includes the worker instance that created the file. This worker is
+        responsible for its own files. If a file's creator has been fenced, this call also makes
+        this worker responsible for all files of that creator.
         """
         ended = {
             _parse_buffer_file_name_or_raise(name).incarnation for name in segments

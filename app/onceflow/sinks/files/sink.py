@@ -223,8 +223,8 @@ class Files(Participant):
     def raise_marker(self, incarnation: Incarnation) -> None:
         """Fence a worker instance, so that it can no longer prepare transactions.
 
-        The fenced instance may have left committed rows in its buffer files. The worker that
-        calls this method later writes those rows to output files.
+        The fenced instance may have left committed rows in its buffer files. The calling
+        worker will write those rows to output files later.
 
         Args:
             incarnation: The id of the worker instance to fence.

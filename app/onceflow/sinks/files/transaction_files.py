@@ -2,27 +2,27 @@
 
 The rows of each transaction are stored in one buffer file. In the layout below, ``<instance>`` is
 the id of a worker instance (one start of a worker process). ``<epoch>`` numbers the transactions of
-that instance::
+that instance. ``<token>`` is a random string::
 
     prepared/<instance>/<epoch>          the buffer file of a prepared transaction
     prepared/<instance>                  if this is a file: the instance is fenced
-    raised/<instance>.<token>/<epoch>    a transaction that was prepared before the fencing
+    raised/<instance>.<token>/<epoch>    a prepared transaction of a fenced instance
     markers/<instance>/<epoch>           an empty marker file: this epoch is committed
     waiting/<instance>.<epoch>           committed rows that are not in an output file yet
 
 No locks are needed, because prepare and commit each take effect with one ``rename``.
 
 - Prepare writes a temporary file in ``prepared/<instance>/``, and then renames the file.
-- Fencing moves that directory to ``raised``, and puts a file in its place. A paused worker that
-  resumes later can neither finish its rename nor recreate the directory.
+- Fencing moves that directory to ``raised``, and puts a file in its place. If the fenced
+  worker is still alive, it can neither finish its rename nor recreate the directory.
 - Commit creates the marker file, and then moves the buffer file to ``waiting``. After a crash
-  between these steps, the transaction is still listed as prepared, so the next worker completes the
-  commit. After the move, the marker file proves the commit.
-- The highest marker file gives the instance's last commit. A marker file is removed only after a
-  higher marker file is on disk. So it is harmless if a delayed worker recreates a lower marker
-  file.
-- Buffer files move from ``prepared`` to ``raised``, and never back. So a search in this order
-  misses no file.
+  between these steps, the transaction is still listed as prepared, so the next worker
+  completes the commit. After the move, the marker file proves the commit.
+- The marker file with the highest epoch gives the instance's last commit. An older marker
+  file is removed only after a newer one is on disk. A delayed worker may recreate an older
+  marker file, which is harmless because only the highest epoch counts.
+- Buffer files move from ``prepared`` to ``raised``, and never back. So a search that reads
+  ``prepared`` first and ``raised`` second misses no file.
 
 A file's contents are synced before the file gets its final name. A directory is synced after an
 entry is created, moved or removed. Otherwise a complete file could lose its name in a power
@@ -221,8 +221,9 @@ def _probe_file_system(hidden: Path) -> None:
 def _load_or_create_directory_info(path: Path, ours: SinkDirectoryInfo) -> SinkDirectoryInfo:
     """Read the file ``path``, which describes a sink's directory. Create it if it is missing.
 
-    ``ours`` is the description to write into a new file. If several workers try to create the
-    file, the first succeeds, and all of them return its description.
+    ``ours`` is the description to write into a new file. If several workers try to create
+    the file, only the first worker succeeds. All of them return the description that the
+    first worker wrote.
     """
     temporary = path.with_name(f".{path.name}.{ours.identity}")
     replace_durably(temporary, msgspec.json.encode(ours))
@@ -400,7 +401,7 @@ class PreparedTransactionFiles:
         self._remove_unprepared_buffer_files(incarnation)
 
     def _remove_unprepared_buffer_files(self, incarnation: Incarnation) -> None:
-        """Delete the temporary files that a fenced worker left when it did not finish a prepare."""
+        """Delete the temporary files of any transaction that a fenced worker left half-prepared."""
         for directory in self._fenced.glob(f"{incarnation}.*"):
             for entry in _list_entries(directory):
                 if entry.name.endswith(_STAGED):

@@ -1,18 +1,20 @@
 """Converts the rows of a MySQL sink to SQL literals and statements.
 
-A row is converted to SQL literals when an agent yields it. The statements are built later, when the
-rows are written.
+A row is converted to SQL literals when an agent yields it. The statements are built later,
+when the rows are written.
 
-This module defines which Python types a column accepts. MySQL silently rounds some values, even in
-strict mode: 1.5 in an integer column, 0.125 in a column with two decimals, or microseconds in a
-column of whole seconds. This module rejects such values. MySQL itself checks ranges, lengths,
-characters and constraints.
+This module defines which Python types a column accepts. MySQL silently rounds some values,
+even in strict mode: 1.5 in an integer column, 0.125 in a column with two decimals, or
+microseconds in a column of whole seconds. This module rejects such values. MySQL itself
+checks ranges, lengths, characters and constraints.
 
-The statements have the same result as writing the rows one by one. Consecutive rows with the same
-columns go into one INSERT, which applies them in order. If the sink has a key, the INSERT is an
-upsert (ON DUPLICATE KEY UPDATE), so the last row of each key wins. Consecutive deletions go into
-one DELETE. Rows are never reordered, because only the column's collation determines which keys are
-equal.
+The statements have the same result as writing the rows one by one. Consecutive rows with the
+same columns go into one INSERT, which applies them in order. If the sink has a key, the
+INSERT is an upsert (ON DUPLICATE KEY UPDATE), so the last row of each key wins. Consecutive
+deletions go into one DELETE.
+
+Rows are never reordered, because this module cannot tell which rows have the same key. That
+depends on the column's collation: for example, ``"a"`` may equal ``"A"``.
 
 This module must never import a database driver, and does no I/O.
 """

@@ -282,8 +282,8 @@ class MySQLSession(SqlSession[MySQLError]):
     def acquire_named_lock(self, lock: str) -> None:
         """Acquire a named lock (``GET_LOCK``) for this connection.
 
-        A connection that this worker has lost may still be open on the server, and hold the lock.
-        So any other connection that holds the lock is killed.
+        If another connection holds the lock, kill that connection. This is needed when the
+        worker has lost an earlier connection that the server still keeps open.
         """
         while not self.holds_lock(lock):
             [(taken,)] = self.execute(f"SELECT GET_LOCK('{lock}', 0)")

@@ -1,11 +1,11 @@
 """Validates the rows of a PostgreSQL sink, and formats them as text for the server.
 
-A row is validated when an agent yields it. The result depends only on the row's column names and
-value types. So each such combination is checked once, and the result is cached. Each further row
-costs two lookups.
+A row is validated when an agent yields it. Validation depends only on the row's *shape*:
+its column names and value types. So each shape is checked once and then cached. A further
+row of the same shape costs only two cache lookups.
 
-The rows are formatted later, just before the commit. They are first joined without escaping. One
-pass over the joined text then shows whether any value needs escaping.
+The rows are formatted later, just before the commit. They are first joined without
+escaping. One pass over the joined text then shows whether any value needs escaping.
 
 This module must never import psycopg, and does no I/O.
 """
@@ -80,10 +80,11 @@ class RowEncodingPlan:
         return 8 * len(values) + sum([len(values[index]) for index in self.string_indexes])
 
     def convert_values(self, values: tuple[Any, ...]) -> tuple[Any, ...]:
-        """Return a copy of a row in which the values listed in ``conversions`` have become text.
+        """Return a copy of a row, with the ``conversions`` applied to its values.
 
-        The row is formatted only later, just before the commit. Every value in the copy is
-        immutable, so it cannot change in the meantime, and ``str()`` can format it.
+        Each conversion turns one value into text, so that ``str()`` can format the whole copy.
+        The copy is not formatted until just before the commit. It cannot change in the meantime,
+        because all of its values are immutable.
         """
         changed = list(values)
         for index, convert in self.conversions:
@@ -363,17 +364,14 @@ class StatementBatch:
     One value that an agent yields can contain several rows.
     """
     yields: list[int]
-    """For each yielded value in this batch, its position in the whole transaction.
-
-    Agents yield values to the sink, and the values of one transaction are numbered in order.
-    """
+    """For each yielded value in this batch, its index among all values of the transaction."""
 
     def find_yielded_value_for_row(self, row: int) -> int:
-        """Return which of the agents' yielded values contained the row at index ``row``.
+        """Return the position of the yielded value from which a row came.
 
-        An agent passes rows to the sink by yielding them, and one yielded value can hold several
-        rows. ``row`` counts from 0 within this batch. The result is the value's position in the
-        whole transaction.
+        An agent passes rows to the sink by yielding values, and one value can hold several rows.
+        ``row`` is the row's index in this batch, counted from 0. The result is a position among
+        all values that the sink received in the transaction.
         """
         return self.yields[bisect_right(self.starts, row) - 1]
 

@@ -54,7 +54,8 @@ _SEQUENCE_EXHAUSTED: Final = "2200H"
 _SERVER_CLASSES: Final = ("53", "55", "57", "58", "72", "XX")
 """The non-standard SQLSTATE classes that PostgreSQL uses for its own errors.
 
-Any other non-standard class comes from a user's trigger or function, and counts as rejected rows.
+An error in any other non-standard class comes from a user's trigger or function. The sink
+takes such an error to mean that the database rejected the rows.
 """
 
 _IMPLEMENTATION_CLASSES: Final = re.compile("[5-9I-Z]")
@@ -72,11 +73,11 @@ _CONNECT_REJECTIONS: Final = (
     "permission denied",
     "pg_hba.conf",
 )
-"""Fragments of the error messages that mean a connection is permanently rejected.
+"""Fragments of error messages that indicate a permanently rejected connection.
 
-The text is matched because libpq reports no SQLSTATE for these errors. Only English is recognized.
-After a rejection in another language, the server counts as unreachable. This changes only the
-worker's exit code.
+libpq reports no SQLSTATE for these errors, so the message text is matched instead. Only
+English messages are recognized. If a server rejects the connection in another language, it
+is treated as unreachable. The only consequence is a different exit code of the worker.
 """
 
 _PORTS: Final = re.compile(r"[\d,\s]*")

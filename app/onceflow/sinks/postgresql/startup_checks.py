@@ -194,7 +194,7 @@ class _TableValidator:
     def check_and_get_columns(self, wanted: Mapping[str, str] | None) -> list[PostgreSQLColumn]:
         """Check the sink's table, and return the columns that the sink may write.
 
-        ``wanted`` maps the columns that the table must have to their SQL types.
+        ``wanted`` lists the required columns, as ``{column name: SQL type}``.
         """
         oid = self._fetch_oid()
         self._check_table_kind(oid)

@@ -1,18 +1,20 @@
 """Converts Python values to the text form of PostgreSQL's types.
 
-This module defines which Python types each column type accepts. It rejects values that PostgreSQL
-would silently change, such as a string for a number column or a datetime for a date column. The
-server checks overflow, lengths and constraints.
+This module defines which Python types each column type accepts. It rejects values that
+PostgreSQL would silently change, such as a string for a number column or a datetime for a
+date column. The server checks overflow, lengths and constraints.
 
-Strings for date and time columns need extra checks, because PostgreSQL silently drops the parts
-that a column cannot store. A ``timestamp`` column drops the time zone, and a ``date`` column drops
-the time of day.
+Strings for date and time columns need extra checks, because PostgreSQL silently drops the
+parts that a column cannot store. A ``timestamp`` column drops the time zone, and a ``date``
+column drops the time of day.
 
-- Strings in ISO 8601 or RFC 3339 form are parsed here. A timestamp with a time zone is converted to
-  UTC. Any other part that the column cannot store is removed if no information is lost. Otherwise
-  the string is rejected.
-- Other strings are sent to the server with a time zone or a time of day appended. If the string
-  already had that part, it now has the part twice, so the server rejects the string.
+- Dates and timestamps in ISO 8601 or RFC 3339 form are parsed here. For a ``timestamp``
+  column, a time with a zone is converted to UTC. For a ``date`` column, a time of day is
+  removed if it is midnight (UTC or no zone). Any other time of day is rejected.
+- Other strings are left for the server to check. To make the server reject a part instead
+  of dropping it, this module appends such a part itself. For example, it appends ``UTC``
+  for a ``timestamp`` column. ``May 1 2024 10:00 CET`` then has two zones and is rejected,
+  while a string without a zone stays valid.
 
 This module must never import psycopg, and does no I/O.
 """
@@ -99,9 +101,11 @@ def format_date_string(value: Any) -> str:
 def format_time_string(value: Any) -> str:
     """Prepare a string value for a ``time`` column, which has no date and no time zone.
 
-    PostgreSQL would silently drop a date or a zone. So a string with a date raises
-    `SerializationError`. A string with a zone gets a second zone, which makes PostgreSQL
-    reject it.
+    PostgreSQL would silently drop a date or a zone. This function prevents both losses:
+
+    - If the string has a date, it raises `SerializationError`.
+    - If the string might have a zone, it appends ``" UTC"``. PostgreSQL rejects a time with
+      two zones, such as ``10:00 CET UTC``. A string that had no zone stays valid.
     """
     text = format_zoned_time_string(value)
     return text if _TIME.fullmatch(text) else _append_suffix_to_prevent_truncation(text, " UTC")
@@ -199,8 +203,9 @@ class PostgreSQLColumn:
     value_type: str
     """The SQL type to which this column's values are cast in upserts and deletes.
 
-    The cast makes keys compare in their stored form. It rounds as the column does, but never
-    truncates. For a domain, this is the base type.
+    A column may round the values that it stores. The cast rounds in the same way, so that a
+    key matches its stored form. The cast never truncates a value. If the column's type is a
+    domain, ``value_type`` is the domain's base type.
     """
     kind: ColumnTypeCategory
     is_required: bool

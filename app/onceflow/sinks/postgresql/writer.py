@@ -63,9 +63,12 @@ It fixes the time zone and date formats, so that server settings do not affect p
 _TEXT_ARRAY_KINDS: Final = frozenset({ColumnTypeCategory.ARRAY, ColumnTypeCategory.OTHER})
 """The kinds of column whose values must be sent to PostgreSQL as ``text[]``.
 
-An upsert or delete sends one array per column, normally of the column's own type. For these kinds,
-``unnest`` would split nested arrays and composite values. Some types also use an array delimiter
-other than a comma.
+An upsert or delete sends one array per column, and ``unnest`` turns the arrays into rows.
+Each array normally has its column's own type. That does not work for these kinds, for two
+reasons:
+
+- ``unnest`` would take apart values that are themselves arrays or composite values.
+- Some types use an array delimiter other than a comma.
 """
 
 _COPY_LINE_NUMBER: Final = re.compile(r"^COPY \S.*?, \w+ (\d+)")
@@ -277,11 +280,13 @@ class RowDataError(Exception):
 def find_rejected_rows(
     writer: TableWriter, rows: Sequence[EncodedRows], session: PostgreSQLSession
 ) -> dict[int | None, psycopg.Error]:
-    """Find the yielded values that PostgreSQL rejects, with writes that are rolled back.
+    """Find out which yielded values PostgreSQL rejects.
+
+    The search makes trial writes, and rolls them back. It has a time limit, so the result may
+    be incomplete.
 
     ``rows`` has one item for each value that an agent yielded. The result maps the index of
-    each rejected item to its error. The search has a time limit, so the result may be
-    incomplete.
+    each rejected item to its error.
     """
 
     def try_write_rows(part: Sequence[EncodedRows]) -> psycopg.Error | None:

@@ -1,7 +1,10 @@
-"""``python -m onceflow_consensus.testing.simulator``: run seeds, and shrink failing plans.
+"""The simulator's command line, which runs seeds and shrinks the fault plans that fail.
 
-The exit status is 0 if no property was violated (and every known bug was found), 1 otherwise, and 2
-for invalid arguments.
+Usage: ``python -m onceflow_consensus.testing.simulator``.
+
+The exit status is 0 on success, 1 if a property was violated, and 2 for invalid
+arguments. ``--mutations`` tests the simulator itself, by injecting each known bug in
+turn. With that option, status 1 means that a bug went undetected.
 """
 
 from __future__ import annotations

@@ -48,7 +48,10 @@ _ACKNOWLEDGEMENTS = frozenset({MessageKind.APP_RESP, PaxosKind.ACCEPTED})
 
 
 def _contains_entry(log: RaftLog | StableLog, index: LogIndex, term: Term) -> bool:
-    """Return whether a log contains an entry, or a snapshot that covers its index."""
+    """Return whether a log contains the entry with this index and term.
+
+    If ``index`` has been compacted into a snapshot, return True for any term.
+    """
     return index < log.first_index or log.term_at(index) == term
 
 

@@ -161,8 +161,8 @@ class SimulatedProcess:
     def resume(self, incarnation: int) -> SimulatedProcess | None:
         """Resume a paused process, and deliver the events that it missed.
 
-        This call is scheduled in advance, and ``incarnation`` is the process's crash count at that
-        time. If the process has crashed since then, or is not paused, do nothing and return None.
+        ``incarnation`` is the crash count that the process had when this call was scheduled. If
+        the process has crashed since then, or is not paused, do nothing and return None.
         Otherwise return the process.
         """
         if incarnation != self.incarnation or self.life is not ProcessState.PAUSED:

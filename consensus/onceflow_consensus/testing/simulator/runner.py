@@ -375,9 +375,10 @@ def find_seed_that_detects_bug(
 
 
 def _create_process_pool(processes: int, mutation: str | None) -> ProcessPoolExecutor:
-    """Create a process pool, and inject the known bug, if any, into each process.
+    """Create a process pool for running simulations.
 
-    The pool does not use ``fork``, which is unsafe with threads.
+    If ``mutation`` is given, it names a bug in `KNOWN_BUGS` to inject into each process. The
+    pool does not use ``fork``, which is unsafe with threads.
     """
     context = multiprocessing.get_context("forkserver")
     return ProcessPoolExecutor(processes, context, _init_pool_process, (mutation,))

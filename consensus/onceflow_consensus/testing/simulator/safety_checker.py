@@ -72,7 +72,7 @@ class SafetyPropertyChecker:
         committed: maps each committed index to its entry.
         highest_index: the highest committed index.
         pending_writes: maps each unacknowledged write to the replica that it was sent to.
-        acknowledged: maps each write that was acknowledged to its client to its log index.
+        acknowledged: maps each acknowledged client write to its log index.
         read_floors: maps each read to the highest committed index at its start. The read must
             reflect at least that index.
     """
