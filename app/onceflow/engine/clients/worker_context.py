@@ -268,7 +268,7 @@ class WorkerContext:
         return not is_event_loop_run_by_worker(root.data)
 
     @property
-    def is_rescale_moving_state(self) -> bool:
+    def is_rescale_settling(self) -> bool:
         """Whether a rescale has added partitions that must not be read yet.
 
         The new partitions wait until the table entries have been moved to them.
@@ -288,7 +288,7 @@ class WorkerContext:
     @property
     def is_event_time_frozen(self) -> bool:
         """Whether watermarks must not advance, because of a rescale or an upgrade."""
-        return self.is_rescale_moving_state or self.upgrade.is_event_time_frozen
+        return self.is_rescale_settling or self.upgrade.is_event_time_frozen
 
     @cached_property
     def schemas(self) -> SchemaCache:

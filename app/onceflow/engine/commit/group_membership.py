@@ -276,7 +276,7 @@ class GroupMembership:
 
         The new partitions must not be read until the state has been moved to them.
         """
-        if not self.context.is_rescale_moving_state:
+        if not self.context.is_rescale_settling:
             return partitions
         counts = self.context.partition_counts
         return frozenset(each for each in partitions if each.number < counts[each.topic])
@@ -286,7 +286,7 @@ class GroupMembership:
 
         Co-partitioned partitions are taken over together, once all of them are assigned.
         """
-        if self.context.is_rescale_moving_state:
+        if self.context.is_rescale_settling:
             assignment = assignment._replace(
                 partitions=self._omit_pending_rescale_partitions(assignment.partitions),
                 added=self._omit_pending_rescale_partitions(assignment.added),

@@ -230,7 +230,7 @@ class DueCallbackPunctuator:
             table
             for table in self.state.list_tables()
             if _has_event_time_callback(table)
-            and (_is_timer_table(table) or self.graph.find_tables_used_by_callback(table))
+            and (_has_timers_or_ttl(table) or self.graph.find_tables_used_by_callback(table))
         ]
 
     @property
@@ -551,7 +551,7 @@ class DueCallbackPunctuator:
             if (
                 _has_event_time_callback(table)
                 and all(read.values())
-                and (_is_timer_table(table) or not has_shared)
+                and (_has_timers_or_ttl(table) or not has_shared)
             ):
                 holding = watermarks.find_blocking_partitions(task, feeds)
                 readers = [get_reader_watermark(p, each, holding) for p in read for each in read[p]]
@@ -577,7 +577,7 @@ class DueCallbackPunctuator:
         return frozenset(
             each.name
             for each in self.state.list_tables()
-            if _has_event_time_callback(each) and not _is_timer_table(each)
+            if _has_event_time_callback(each) and not _has_timers_or_ttl(each)
             if is_used_by_agents_of_same_topic(self.graph, each, agents)
         )
 
@@ -593,7 +593,7 @@ def _has_event_time_callback(table: StoredTable) -> bool:
     return table.follows_clock and table.closes_windows() and table.unmatched_join is None
 
 
-def _is_timer_table(table: StoredTable) -> bool:
+def _has_timers_or_ttl(table: StoredTable) -> bool:
     """Return whether a table holds timers or has a TTL.
 
     An entry with a TTL behaves like a timer: an input record can cancel or postpone its

@@ -177,7 +177,7 @@ async def _close_expired_windows(
     these objects.
     """
     found: list[_DueWindowAndTimerCloser] = []
-    if callbacks.context.is_rescale_moving_state:
+    if callbacks.context.is_rescale_settling:
         return found
     for table in callbacks.context.exclude_read_only_tables(callbacks.state.list_tables()):
         for part in (

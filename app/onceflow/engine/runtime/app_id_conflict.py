@@ -168,8 +168,7 @@ class AppIdConflictDetector:
             if owner is None or owner == self.context.incarnation:
                 continue
             owner_tables = workers[owner].tables if owner in workers else None
-            if owner_tables is None or not tables.isdisjoint(
-                owner_tables
-            ):  # a worker of an earlier version
+            # A worker of an earlier release does not report its tables.
+            if owner_tables is None or not tables.isdisjoint(owner_tables):
                 writing.add(partition)
         return writing

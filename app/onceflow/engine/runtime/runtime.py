@@ -284,7 +284,7 @@ class EngineRuntime(EngineComponents):
                 "processed. Wait for 'onceflow rescale' to finish. If it was interrupted, run it "
                 "again with the same arguments. See app/docs/rescaling.md."
             )
-        if self.context.is_rescale_moving_state and self.bounded_run.is_unfinished:
+        if self.context.is_rescale_settling and self.bounded_run.is_unfinished:
             raise ConfigError(
                 f"A rescale is not finished: the new partitions of {', '.join(rescale.topics)} are "
                 "not read yet, so a bounded run would close windows without their records. No "
@@ -292,14 +292,14 @@ class EngineRuntime(EngineComponents):
                 "rescale first. See app/docs/rescaling.md."
             )
         self.clients.admin.counts = rescale.old_partition_counts_in_use
-        if self.context.is_rescale_moving_state:
+        if self.context.is_rescale_settling:
             log.warning(
                 LogEvent.PARTITIONS_SETTLING,
                 topics={name: [at.before, at.count] for name, at in rescale.topics.items()},
                 meaning="a rescale is not finished: the new partitions are not read yet, and the "
                 "watermark does not advance",
-                action="run 'onceflow rescale' again with --execute once it reports that the new "
-                "partitions have settled",
+                action="wait until the settling time (--settle) has passed, stop the workers, and "
+                "run 'onceflow rescale' again with --execute",
             )
 
     def bind_log_context(self) -> None:

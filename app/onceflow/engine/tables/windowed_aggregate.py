@@ -330,7 +330,7 @@ class WindowedAggregate(LookupMixin):
         if metadata == self._metadata_rows:
             self._has_metadata.add(number)
         part = self.parts[number] = self._new_part(number, store)
-        part.keeps_expired = self._context.is_rescale_moving_state
+        part.keeps_expired = self._context.is_rescale_settling
 
     @cached_property
     def _metadata_rows(self) -> dict[bytes, bytes]:

@@ -54,23 +54,25 @@ class SimulatorArguments(argparse.Namespace):
 def _parse_arguments(argv: list[str]) -> SimulatorArguments:
     parser = argparse.ArgumentParser(
         prog="python -m onceflow_consensus.testing.simulator",
-        description="Play whole groups on virtual time, each decided by one seed.",
+        description="Simulate consensus clusters in virtual time. A seed determines each run.",
     )
     parser.add_argument("--engine", choices=[*ENGINES, _ALL], default=_ALL)
-    parser.add_argument("--seed", type=int, help="play this seed alone, and shrink it if it fails")
-    parser.add_argument("--seeds", type=int, help=f"how many seeds to play; {_SEEDS} by default")
-    parser.add_argument("--first", type=int, default=0, help="the first of these seeds")
-    parser.add_argument("--steps", type=int, default=_STEPS, help="actions of each seed")
-    parser.add_argument("--only", help="actions to keep of a seed, such as 3,5-9")
+    parser.add_argument("--seed", type=int, help="run only this seed, and shrink it if it fails")
     parser.add_argument(
-        "--trace", type=Path, help="write what the replicas of --seed go through to this file"
+        "--seeds", type=int, help=f"the number of seeds to run; {_SEEDS} by default"
     )
-    parser.add_argument("--mutation", choices=sorted(KNOWN_BUGS), help="put a known bug in")
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--steps", type=int, default=_STEPS, help="the number of actions per seed")
+    parser.add_argument("--only", help="run only these actions of the seed, such as 3,5-9")
+    parser.add_argument(
+        "--trace", type=Path, help="write the replicas' events for --seed to this file"
+    )
+    parser.add_argument("--mutation", choices=sorted(KNOWN_BUGS), help="inject a known bug")
     parser.add_argument(
         "--mutations",
         action="store_true",
         dest="is_for_mutations",
-        help=f"put every known bug in and look for a seed that finds it; {_MUTATION_SEEDS} seeds",
+        help=f"inject each known bug, and try up to {_MUTATION_SEEDS} seeds to find it",
     )
     return parser.parse_args(argv, SimulatorArguments())
 

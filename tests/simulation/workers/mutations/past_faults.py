@@ -125,7 +125,7 @@ _EVENT_TIME = (
     Mutation(
         "shared-window-advances",
         "A record is late for only one of two agents that write the same window.",
-        Edit(PUNCTUATION, "(_is_timer_table(table) or not has_shared)", "True"),
+        Edit(PUNCTUATION, "(_has_timers_or_ttl(table) or not has_shared)", "True"),
     ),
     Mutation(
         "callback-failure-is-fatal",
