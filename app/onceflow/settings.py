@@ -671,6 +671,9 @@ def settings_file(environ: Mapping[str, str], directory: Path) -> Path | None:
 
     The environment variable ``ONCEFLOW_FILE`` can name the file. The default is
     ``onceflow.toml`` in ``directory``.
+
+    Raises:
+        ConfigError: ``ONCEFLOW_FILE`` is set, but does not name an existing file.
     """
     named = environ.get(FILE_VARIABLE)
     if named:

@@ -121,7 +121,7 @@ def decode_session_id(response: bytes) -> int:
 class LogTimestampClock:
     """The clock that a leader uses to timestamp log entries.
 
-    Each new leader creates its own clock. The clock starts at the timestamp of the latest
+    Each new leader creates its own clock. The clock starts at the highest timestamp of any
     entry that the leader has applied, and advances with the leader's monotonic clock. So the
     timestamps do not depend on any node's wall clock.
     """

@@ -94,10 +94,11 @@ def adopt_existing_topic_names(runtime: EngineRuntime) -> EngineRuntime:
 
     These names have a long or a short form, depending on how the application was first
     started (see `repartition_topic_names`). Kafka is queried only if the application could be
-    using the wrong form. Otherwise no broker is needed, so commands that normally work offline
-    can call this function too.
+    using the wrong form. Otherwise no broker is needed, so commands that normally work
+    offline can call this function too.
 
-    ``runtime`` is modified in place, and also returned.
+    If the form is wrong, the process restarts with the correct form. Otherwise ``runtime`` is
+    modified in place, and also returned.
     """
     from onceflow.engine.runtime.repartition_topic_names import (
         adopt_repartition_names,

@@ -283,7 +283,7 @@ class _IsAttemptCountCommitted(Enum):
 
 
 class _FailingOffsetRange(Struct):
-    """A range of offsets that is known to contain a failing record.
+    """A range of offsets that is suspected to contain a failing record.
 
     The range is processed in separate transactions, with fewer records after each failure,
     until the failing record is alone. A range may consist of a single record.
@@ -401,7 +401,7 @@ class FailurePolicy:
         """The partitions whose records need special handling because of failures.
 
         Such a partition either has a failing record, or is being read in small transactions
-        because the worker has crashed.
+        because workers crashed repeatedly.
         """
         return frozenset(self._suspects.keys() | self._slow_starts.keys())
 

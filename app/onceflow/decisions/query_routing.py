@@ -1,32 +1,34 @@
 """Routes an interactive query: answer it locally, verify ownership first, or forward it.
 
 A *strong* response reflects every commit that completed before the query arrived (it is
-linearizable per key). A stalled worker may have lost its partition without knowing. So a worker
-must prove that it owns the partition before it gives a strong response.
+linearizable per key). A stalled worker may have lost its partition without knowing. So a
+worker must prove that it owns the partition before it gives a strong response.
 
-The proof is the partition's *commit marker*: the metadata of the committed offset. The marker
-identifies the worker and the transaction that made the commit. After the query has arrived, the
-worker fetches the marker from Kafka. The fetch is a *stable* read: it succeeds only while no
-transaction is open for the partition.
+The proof is the partition's *commit marker*: the metadata of the committed offset. The
+marker identifies the worker and the transaction that made the commit. After the query has
+arrived, the worker fetches the marker from Kafka. The fetch is a *stable* read: it
+succeeds only while no transaction is open for the partition.
 
-The worker may respond if the marker names this worker, and the state store already contains the
-marker's transaction. This check is enough, for three reasons:
+The worker may respond if the marker names this worker, the partition is not marked as
+released, and the state store already contains the marker's transaction. This check is
+enough, for three reasons:
 
-- Each commit replaces the marker within its transaction. So the fetch sees every commit that
-  completed before the query. If Kafka is still completing a commit, the fetch waits for it. An
-  unstable read could miss that commit.
-- The store contains not only the marker's transaction, but also all earlier commits. When the
-  worker took over, it fenced the previous owners and then restored their changelog records.
-- The store may change between the fetch and the key lookup, but only through a later commit of
-  this worker. That commit completed after the query arrived, so the response is correct with or
-  without it.
+- Each commit replaces the marker within its transaction. So the fetch sees every commit
+  that completed before the query. If Kafka is still completing a commit, the fetch waits
+  for it. An unstable read could miss that commit.
+- The store contains not only the marker's transaction, but also all earlier commits. When
+  the worker took over, it fenced the previous owners and then restored their changelog
+  records.
+- The store may change between the fetch and the key lookup, but only through a later
+  commit of this worker. That commit completed after the query arrived, so the response is
+  correct with or without it.
 
-One fetch serves all queries that arrived before the fetch began. The store lags behind Kafka by
-at most one commit, which is the worker's current transaction.
+One fetch serves all queries that arrived before the fetch began. The store lags behind
+Kafka by at most one commit, which is the worker's current transaction.
 
-Two other proofs are not used. A lease would avoid the fetch, but would be wrong on a machine
-whose clock stops. The worker could also wait for a commit that it began after the query, but
-commits are rare when records are rare.
+Two other proofs are not used. A lease would avoid the fetch, but would be wrong on a
+machine whose clock stops. The worker could also wait for a commit that it began after the
+query, but commits are rare when records are rare.
 """
 
 from __future__ import annotations

@@ -45,6 +45,8 @@ EXIT_FACTOR = 5
 
 The delay gives operators time to inspect the process. Also, the stall may be caused by a dead
 worker's open transaction, which can time out during the delay.
+
+Only time without a known cause (`WaitCause.UNKNOWN`) counts towards the exit.
 """
 
 

@@ -352,8 +352,8 @@ class PollThread:
     def is_current(self, run: RecordRun) -> bool:
         """Return whether the polled records in ``run`` are still valid, rather than stale.
 
-        Polled records become stale when their partition is paused, revoked, or started again with
-        ``start_at``.
+        Polled records become stale when their partition is revoked, or is passed to ``pause`` or
+        ``start_at``. A pause for backpressure does not make records stale.
         """
         return self._generation.get(run.partition) == run.fetch
 

@@ -303,9 +303,9 @@ class LogEvent(StrEnum):
 
     TOPIC_MISSING = "topic_missing"
     """warning or error: A topic does not exist. This is a warning if the worker is not
-    allowed to create topics, and an error if creating the topic failed. Agents that need the
-    missing topic are stalled. Their input topics, listed in ``unread``, are not consumed
-    until the problem is fixed.
+    allowed to create topics, and an error if creating the topic failed. If the line has
+    ``unread``, the agents that need the missing topic are stalled. Their input topics, listed
+    in ``unread``, are not consumed until the problem is fixed.
 
     Action: Create the topic, or correct its name and restart the worker.
     """

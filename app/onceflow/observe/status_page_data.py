@@ -263,10 +263,10 @@ class PartitionStatusRow:
         time_lag_s: the age of the oldest record that is not yet processed.
         event_time_unix_s: how far event time has advanced. If windows have a grace period,
             this is the partition's stream time. With other windows, it is the highest event
-            time that the task's windows have seen. Without windows, it is the timestamp of
+            time that the task's windows have seen. Without windows, it is the event time of
             the last delivered record.
-        event_time_waits_for: the slow partition that keeps the task's windows from closing. It
-            is "" if there is no such partition, or if no window has a grace period.
+        event_time_waits_for: the slow partition that keeps the task's windows from closing.
+            It is "" if there is no such partition, or if no window has a grace period.
     """
 
     topic: str

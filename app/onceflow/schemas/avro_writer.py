@@ -254,8 +254,8 @@ def create_union_resolver(schema: Any, named: Mapping[str, Any]) -> UnionResolve
     """Return a function that marks which branch of each Avro union a value belongs to.
 
     fastavro can usually choose the branches itself, and the result is then None. The function
-    is needed only if an ambiguous union is nested in another union. A union is ambiguous if
-    several of its branches accept a dict.
+    is returned only if an ambiguous union or a recursive record type is nested in a union. A
+    union is ambiguous if several of its branches accept a dict.
 
     ``named`` holds the schema's named types.
     """
@@ -363,8 +363,9 @@ class _UnionBranchSelector:
     def resolve(self, schema: Any, value: Any) -> Any:
         """Return ``value`` in a form that tells fastavro which branch of each union to write.
 
-        Where ``schema`` has a union, the part of the value at that place is replaced with
-        fastavro's notation for a chosen branch: the tuple ``(type name, part)``.
+        Where ``schema`` has a union, a mapping or sequence at that place in the value is replaced
+        with fastavro's notation for a chosen branch: the tuple ``(type name, part)``. Other
+        parts, such as numbers and None, stay unchanged.
         """
         return self._match(schema, value)[1]
 

@@ -40,8 +40,8 @@ def apply_conf_change(state: PaxosState, entry: Entry) -> MembershipConfiguratio
 
     Raises:
         ConfChangeRefused: the change is invalid; nothing changed. With the option
-            ``validate_conf_changes``, the engine already rejects invalid changes when they
-            are proposed.
+            ``validate_conf_changes``, this cannot happen to an entry that was proposed
+            through this engine: the leader replaces an invalid change with an empty entry.
     """
     if state.configuration_index >= entry.index:
         return None

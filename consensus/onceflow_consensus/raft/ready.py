@@ -246,7 +246,7 @@ class ConsensusEngine(ABC, Generic[S, M]):
         """Propose a membership change. The change takes effect when its log entry is applied.
 
         If the change is invalid for the leader's configuration, the leader appends an empty entry
-        instead.
+        instead, unless the option ``validate_conf_changes`` is off.
 
         Raises:
             ProposalDropped: the change is not in the log; back off, or retry at the leader.

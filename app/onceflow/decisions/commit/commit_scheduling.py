@@ -14,7 +14,8 @@ These rules decide the length of an epoch:
 - A busy worker stops extending an epoch once it has modified `ROWS_MAX` table entries. In
   a large table, an entry rarely changes twice in one epoch. So a longer epoch would save
   few writes, and would lengthen the pause for the commit. The worker exceeds `ROWS_MAX`
-  if commits would otherwise take more than a third of its time.
+  if commits would otherwise take more than a third of its time, or if waiting for brokers
+  and sinks would take more than a tenth.
 - The work of an aborted epoch must be repeated. So epochs start short after each abort,
   and grow with the time since that abort.
 - A worker with no work left commits early. A single record can then pass through several
@@ -117,7 +118,8 @@ class CommitPacer:
         """Record the time of an abort, so that the following transactions are kept short.
 
         Another abort then discards little work. The caller does not report the abort of a
-        transaction that only retried a suspected poison pill, because no other work was lost.
+        transaction that was limited to a few records in order to isolate a failure, because no
+        other work was lost.
         """
         self._aborted_s = at_s
 

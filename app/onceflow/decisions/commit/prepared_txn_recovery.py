@@ -189,7 +189,8 @@ class PreviousSinkTxnsResolved(Struct, frozen=True):
     """Reports that no prepared sink transaction affects the new partitions anymore.
 
     The partitions' previous owners may have left transactions prepared in the sinks. These
-    have now been committed or rolled back.
+    transactions have now been committed or rolled back. The exception is an owner that
+    released its partitions: that owner does its own rollbacks.
 
     A previous owner that did not release its partitions is now fenced in the sinks.
     ``settled`` maps each such owner to the number of its last committed sink transaction, or

@@ -196,7 +196,7 @@ class CommitStateMachine:
 
     @property
     def committed_attempts(self) -> dict[Partition, int]:
-        """Maps each owned partition to the attempt count that is stored with its committed offset.
+        """Maps each owned partition to the attempt count at its committed offset.
 
         The count shows how often workers have failed at that offset. Repeated failures at one
         offset point to a poison pill, a record that crashes the worker.

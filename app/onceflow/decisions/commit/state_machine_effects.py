@@ -62,7 +62,7 @@ class ResumeRecordDelivery(Struct, frozen=True):
 
     On resuming, ``attempt_id`` becomes the id of the current transaction attempt. Each batch
     of records carries such an id, and a batch with an outdated id is dropped. Batches that
-    agents have only partly read must not be dropped, so the engine gives them the new id.
+    are unread or only partly read must not be dropped, so the engine gives them the new id.
     That is safe, because the records that were in flight under earlier ids are finished or
     discarded by then.
     """

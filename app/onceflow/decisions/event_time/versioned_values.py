@@ -66,8 +66,8 @@ class HistoryRetention:
     def due_ms(self, end_s: float) -> int:
         """Return the watermark at which a stored row of a key's old values can be deleted.
 
-        A row holds several old values, and is kept until the newest of them has expired. ``end_s``
-        is the time at which that value was replaced.
+        A row holds several old values, which expire together. ``end_s`` is the row's end time:
+        every value in the row was replaced at or before that time.
         """
         return round(end_s * 1000) + self.grace_ms
 
@@ -195,7 +195,7 @@ class VersionTreeHead:
         return self.latest.row is None and self.get_latest_end_time_ms() <= retained_from_ms
 
     def get_latest_end_time_ms(self) -> int:
-        """Return the latest time at which one of this key's versions began or ended.
+        """Return a time after which none of this key's versions began or ended.
 
         This is the newest version's timestamp or the highest end time of a node, whichever is
         later.

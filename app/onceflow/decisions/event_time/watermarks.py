@@ -9,24 +9,25 @@
 4. If the application itself produces to a topic, the topic takes the watermark of its
    sources (`decisions.event_time.watermark_propagation`).
 
-A partition is not idle if its records merely wait while the worker reads other partitions.
+A partition is not idle if its records merely wait while the worker reads other
+partitions.
 
 The idle timeout depends on the *delay of the data* (`InputWatermark.delay_ms`): how far
 event times lag behind the wall clock. The delay is the median of the last ten samples,
 each taken from a record that ended an idle period. The timeout is twice the delay, but no
-less than a configured minimum.
+less than a configured minimum. An application can also set an exact timeout for a topic.
 
 - Live data has a short delay, so its last window closes without another record.
 - Historical data has a delay of days, so a pause in the data closes nothing.
 
-A long timeout must not stall a table that has other inputs. So a table ignores a partition
-that has been idle for `HOLD_MS_MAX`, unless the application has configured a longer wait
-(`PartitionIdleTimeout`).
+A long timeout must not stall a table that has other inputs. So a table ignores a
+partition that has been idle for `HOLD_MS_MAX`, unless the application has configured a
+longer wait (`PartitionIdleTimeout`).
 
-Watermarks advance only between transactions: at each commit, the engine replaces the task's
-`WatermarkState` with a new one. So there is no cost per record, and an abort has nothing to
-undo. Tasks with timers are an exception, because they also advance watermarks per record
-(`engine.event_time.punctuation`).
+Watermarks advance only between transactions: at each commit, the engine replaces the
+task's `WatermarkState` with a new one. So there is no cost per record, and an abort has
+nothing to undo. Tasks with timers are an exception, because they also advance watermarks
+per record (`engine.event_time.punctuation`).
 
 Partition watermarks are stored in the offset metadata. Table watermarks are derived from
 them after a restart. Each table also stores which windows it has closed
@@ -196,8 +197,8 @@ class InputWatermark:
 
     Attributes:
         watermark_ms: the watermark; None before the first record.
-        base_ms: the watermark according to the records alone, before it is advanced for idle
-            time or capped.
+        base_ms: the watermark as of the last records, before it is capped or advanced for the
+            idle time since those records.
         idle_since_ms: the time when the partition became idle; None if it is not idle.
         ages_ms: samples of the lag, most recent last. Each sample comes from the first record
             after an idle period.

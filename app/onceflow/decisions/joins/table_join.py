@@ -47,7 +47,7 @@ class ForeignKeySubscription(NamedTuple):
     """A request to receive the value of one right-table key, in a foreign-key join.
 
     For example, an order in the left table subscribes to its customer in the right table. The
-    order then receives every update of that customer.
+    order then receives the customer's latest value after the customer changes.
 
     Fields:
         key: The key in the right table.

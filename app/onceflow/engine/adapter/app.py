@@ -316,7 +316,8 @@ class App(faust.App):
                 list of such tables. Each record waits until these tables have read their topics up
                 to the record's event time, or to the end.
             wait: The longest time that a record waits for the tables in `after`, in seconds or as a
-                `timedelta`.
+                `timedelta`. After a worker starts, records wait longer if necessary, until the
+                tables have read the changes that existed at the start.
             ahead: For async I/O, an `async` function that is called with each record's value before
                 the agent receives the record. Calls run concurrently, and the stream yields
                 `(value, result)` pairs in the order of the partition. The function must not send

@@ -384,7 +384,8 @@ class Stream(faust.Stream[V_co]):
 
         Raises:
             ConfigError: The stream does not read a topic, or it uses `filter`, `echo`,
-                `deduplicate` or `ahead=`, which work on single values.
+                `ahead=` or a `deduplicate` that does not repartition. These work on single
+                values.
         """
         channel = self.channel
         if not isinstance(channel, Topic):

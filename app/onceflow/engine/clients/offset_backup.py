@@ -218,7 +218,7 @@ def encode_worker_record(endpoint: WorkerEndpoint) -> BackupRecord:
 class LastPartitionOwner(NamedTuple):
     """The worker that most recently took ownership of any of the application's partitions.
 
-    Only one onceflow release, c43723ae, writes keys such as UUIDs with JSON quotes around
+    Release c43723ae of onceflow always writes keys such as UUIDs with JSON quotes around
     them. ``writes_quotes`` is true if the worker ran that release. `json_key_quoting` uses
     this flag to find the format of the application's existing keys.
     """

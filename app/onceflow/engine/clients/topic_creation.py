@@ -199,6 +199,8 @@ class TopicCreator:
         creation_errors: The errors from creating topics in the background, by topic name. The
             send that starts a creation does not wait for it, and so never sees the error. The
             next send to the topic raises the error instead, and removes it from this dict.
+            The error must be raised, because the first send may have gone into a
+            transaction that can never commit.
         invalid_names: The errors for declared topics with an invalid name, by topic name.
         compacted: The compacted topics, which reject records without a key.
         ahead_max_ms: Maps each topic to how far a record's timestamp may be ahead of the wall

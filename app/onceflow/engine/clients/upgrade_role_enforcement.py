@@ -484,7 +484,8 @@ def wrap_for_shadow_mode(
 ) -> TransactionalProducer:
     """Wrap a producer so that it suppresses the output of a version in shadow mode.
 
-    ``own`` holds the version's internal topics. Records to all other topics are dropped.
+    ``own`` holds the version's internal topics. Records to other topics are dropped, unless
+    the topic has become internal since (see `UpgradeState.is_private_topic`).
     """
     return cast("TransactionalProducer", ShadowProducer(producer, own, upgrade))
 

@@ -110,7 +110,7 @@ class SinkPausedPartitions:
 
     @property
     def partitions(self) -> frozenset[Partition]:
-        """The partitions that are paused because a sink cannot accept their rows.
+        """The partitions that are paused because of a failing sink or failing records.
 
         Fetching normally resumes after an abort. These partitions stay paused until `release` is
         called.
@@ -167,7 +167,8 @@ class SinkPausedPartitions:
         all sink transactions have been committed or rolled back, because the sinks are then
         known to respond.
 
-        The delay doubles each time the timer starts, until `reset_backoff` is called.
+        The delay doubles each time the timer starts, up to `PARTICIPANT_RETRY_S_MAX`.
+        `reset_backoff` resets the delay.
         """
         if self.partitions and self._timer is None and not self.is_due:
             self._timer = asyncio.get_running_loop().call_later(

@@ -41,8 +41,8 @@ class ReaderWatermark:
         latest: Scans the finished records for their highest event time. None if the
             partition's own records do not determine the watermark, as in a repartition
             topic.
-        is_idle: Whether the partition was idle when the transaction began. An idle
-            partition does not hold back the watermarks of tables.
+        is_idle: Whether the partition was idle when the transaction began. An idle partition
+            can be left out of a table's watermark; see `min_reader_watermark_ms`.
     """
 
     input: InputPartition

@@ -449,7 +449,8 @@ class DueCallbackPunctuator:
     def _end_epoch_if_callback_skipped(self) -> bool:
         """End the transaction if a timer or window callback failed under ``on_error="skip"``.
 
-        Skipping a failed callback takes two attempts at the transaction:
+        If the failed callback has already sent or written something, skipping it takes two
+        attempts at the transaction:
 
         1. The callback fails. This method requests an abort, to undo the callback's effects.
         2. The retry skips the callback. This method requests an immediate commit.

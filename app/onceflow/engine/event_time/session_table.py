@@ -323,7 +323,8 @@ class SessionTablePartition(TimerOrSessionPartition):
     def to_row_key(self, key: Any) -> Any:
         """Return the row key for a ``(table key, window)`` pair.
 
-        All sessions of a table key are stored in one row, so the row key is just the table key.
+        The sessions of a table key are stored under that key, not under their windows. So the row
+        key is just the table key.
         """
         return key[0]
 

@@ -218,7 +218,8 @@ class TaskWatermarks(EpochListener):
 
         For a standby, the active version's progress sets a limit, and the result is at most that
         limit. Once the standby is ready for the cutover, the result is exactly the limit, even if
-        ``reached_ms`` is lower. A result of None means that no window may close.
+        ``reached_ms`` is lower. A result of None means that no window may close. There is no
+        limit for a table whose progress the active version does not report.
         """
         upgrade = self._context.upgrade
         if not upgrade.is_shadow:

@@ -334,7 +334,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         return b"" if watermark_ms is None else index_end_key(watermark_ms - self.ttl_ms)
 
     def has_pending_rows(self, timestamp_ms: int) -> bool:
-        """Return whether any entry is still waiting to expire, however far in the future.
+        """Return whether the TTL index has any entries, which means that expiry work remains.
 
         ``timestamp_ms`` is ignored.
         """

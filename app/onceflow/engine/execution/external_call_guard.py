@@ -123,9 +123,9 @@ class ExternalCallGuard:
     def is_idle(self, agent: str) -> bool:
         """Return whether this version is in shadow mode, and gives ``agent`` no records.
 
-        In a blue/green upgrade, a version in shadow mode runs only the agents that it needs to
-        build its tables. The other agents are idle. They cannot duplicate external calls, so they
-        need no guard.
+        In a blue/green upgrade, a version in shadow mode may run only some agents: those that it
+        needs to build its tables. The other agents are then idle. They cannot duplicate external
+        calls, so they need no guard.
         """
         upgrade = self._context.upgrade
         return upgrade.is_shadow and agent in upgrade.plan.idle_agents
@@ -133,8 +133,9 @@ class ExternalCallGuard:
     def check_call_allowed(self, agent: str, operation: str) -> None:
         """Stop the application and raise `ConfigError` if external calls are currently blocked.
 
-        Calls are blocked in shadow mode, in a replay and in an audit. In these modes, the records
-        have been processed before, so their calls would be duplicates.
+        By default, calls are blocked in shadow mode, in a replay, in an audit and in a copy that
+        was started with ``--into``. In these modes, the records are also processed elsewhere, so
+        their calls would be duplicates.
 
         ``operation`` describes the call, such as "connect to db:5432". This method is thread-safe.
         """
@@ -220,7 +221,8 @@ def _find_guarded_caller() -> _GuardedCaller | None:
     """Return which agent is making the current external call, and which guard checks it.
 
     An `ExternalCallGuard` blocks external calls, such as HTTP requests, in shadow mode, a
-    replay or an audit. Return None if the call needs no check, for one of these reasons:
+    replay, an audit or a copy that was started with ``--into``. Return None if the call needs
+    no check, for one of these reasons:
 
     - The call is exempt.
     - The call is not part of processing a record.

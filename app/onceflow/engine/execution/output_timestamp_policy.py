@@ -6,8 +6,9 @@ are far from its clock. So an event time that is too old, or too far in the futu
 sent in a header. The record's timestamp is then the current time.
 
 An explicit ``timestamp=`` is normally sent unchanged. The exception is a topic that the
-application itself reads. There, the time moves to the header if Kafka would otherwise
-delete the record, reject it, or overwrite its timestamp.
+application itself reads. There, the time moves to the header if it is too old for the
+topic. If the topic feeds the application's own windows, the time also moves if it is too
+far in the future, or if the broker would overwrite the timestamp.
 
 A record without ``timestamp=`` normally gets the current time. But if the topic feeds the
 application's own windows, the record inherits the event time of its input record.

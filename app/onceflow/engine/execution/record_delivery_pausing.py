@@ -785,8 +785,9 @@ def has_handled_later_record(cursor: SubscriptionCursor, partition: Partition, o
 def set_attempt_id(gate: RecordDeliveryGate, attempt_id: AttemptId) -> None:
     """Switch the gate to a new attempt id, and keep the unfinished batches valid.
 
-    An attempt id identifies one attempt to commit. A batch is dropped if its id differs from
-    the gate's, so the unfinished batches get the new id too.
+    The attempt id changes after an abort, or when the partition assignment changes. A batch
+    is dropped if its id differs from the gate's, so the unfinished batches get the new id
+    too.
     """
     if attempt_id == gate.attempt_id:
         return

@@ -20,8 +20,9 @@ class InFlightBatch:
 
     Attributes:
         number: the partition number, stored here to speed up table writes.
-        attempt_id: the worker's attempt id when the batch was created. An abort or a
-            rebalance changes the worker's id, which makes the batch outdated.
+        attempt_id: identifies the partition assignment and transaction attempt of the batch.
+            The batch is outdated once the worker's id differs, as after an abort. When the
+            assignment changes, `set_attempt_id` gives unfinished batches the new id.
         readers_left: the number of subscriptions that have not finished the batch. At 0, the
             batch no longer counts towards the backpressure limit.
         only: the agents that receive the batch. If the set is empty, all agents receive it.

@@ -517,7 +517,8 @@ class AsyncCallManager(EpochListener):
         There are two possible reasons:
 
         - The record's `READERS` header addresses it to other agents or another application.
-        - In a blue/green upgrade, the same agent of the other version dead-lettered the record.
+        - The same agent has already dead-lettered the record: in the other version of a
+          blue/green upgrade, or in the original run of a point-in-time replay.
         """
         left_out = self.context.upgrade.left_out.get(run.partition)
         if left_out and agent in left_out.get(run.offsets[index], ()):

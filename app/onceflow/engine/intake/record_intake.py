@@ -96,8 +96,9 @@ def _encode_pause_token(agent: str) -> bytes:
 class RecordIntake(EpochListener):
     """Queues polled records per partition and delivers them to the agents.
 
-    Four components can keep a record in its queue: ``waits``, ``schemas``, ``calls`` and
-    ``isolation``. They are checked in that order; see `DeliveryWaitReason`.
+    The components ``waits``, ``schemas``, ``calls`` and ``isolation`` can keep a record in
+    its queue. They are checked in that order. `DeliveryWaitReason` lists these and further
+    reasons to wait.
 
     Fields:
         inputs: the input partitions of this worker.

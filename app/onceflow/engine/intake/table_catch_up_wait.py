@@ -45,7 +45,8 @@ class TableWaitRule(NamedTuple):
 
     Fields:
         materializers: maps each source topic of the tables to the agents that materialize it.
-        wait_ms: the maximum time that a record waits. It may be infinite.
+        wait_ms: the timeout of a record's wait. It may be infinite. Even after the timeout, the
+            tables must first read the changes that existed when the worker started.
     """
 
     materializers: Mapping[str, frozenset[str]]
@@ -87,7 +88,8 @@ class TableWaitTracker:
         """Make the records of ``topic`` wait until certain tables have caught up (``after=``).
 
         Each of these tables is filled from a source topic. ``materializers`` maps each source
-        topic to the agents that write it into a table. A record waits for at most ``wait_ms``.
+        topic to the agents that write it into a table. The wait times out after ``wait_ms``.
+        Even then, the tables must first read the changes that existed when the worker started.
 
         If ``topic`` already has a `TableWaitRule`, the new tables are added to that rule, and
         the longer of the two timeouts applies.

@@ -262,8 +262,8 @@ class _SubscriptionResponseBatch:
 
         Args:
             subscriber: The entry of the left table.
-            version: The version of that entry's subscription, which is the offset of the record
-                that caused the subscription.
+            version: The version of that entry's subscription. It is the offset of the record
+                that caused the subscription, or 0 if no record did, as in a backfill.
             right: The encoded value in the right table, or None if the key is missing there.
         """
         subscription = ForeignKeySubscription(subscriber.wanted, self._number, int(version))

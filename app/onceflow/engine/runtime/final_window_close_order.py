@@ -68,6 +68,8 @@ class DownstreamWatermarkLimiter:
     def iter_first_due_times(self) -> Iterator[tuple[Any, FeedingTopics, int]]:
         """Yield the next closing time of each table partition that has open windows or timers.
 
+        A table is left out if closing its windows runs no callback and emits no result.
+
         Each item is ``(table, topics, due_ms)``. ``topics`` are the input topics that drive the
         table's watermark. ``due_ms`` is the watermark at which the partition's earliest window
         closes or its earliest timer fires.

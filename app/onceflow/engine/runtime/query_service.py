@@ -458,9 +458,9 @@ class QueryService(EpochListener):
     ) -> bool:
         """Wait until the background searches for the new owners of some partitions have ended.
 
-        When a partition is reassigned, a background task searches for the worker that now owns
-        it. This method waits for the running searches of the partitions in ``numbers``, except
-        for partitions that can be read locally.
+        When a query gets no result for a remote partition, a background task searches for the
+        partition's owner. This method waits for the running searches of the partitions in
+        ``numbers``, except for partitions that can be read locally.
 
         Return False if the deadline ``until_s`` passes first, and True otherwise.
         """

@@ -95,9 +95,11 @@ def get_previously_active_versions(metadata: MetadataRecords) -> dict[str, Agent
 def load_version_history(context: WorkerContext, metadata: MetadataRecords) -> None:
     """Load the list of previously active application versions into ``context.upgrade``.
 
-    In a blue/green upgrade, the standby skips the records that an active version has
-    dead-lettered, so it must know those versions. ``metadata`` holds this version's metadata
-    records. Call this function before applying the upgrade role found in those records.
+    A record that one of those versions dead-lettered may be replayed later. The list shows
+    which agents of this version must then process the record.
+
+    ``metadata`` holds this version's metadata records. Call this function before applying
+    the upgrade role found in those records.
     """
     app, lineage = context.app, context.upgrade.lineage
     lineage.set_identity(str(app.conf.id), app.agents, metadata)

@@ -263,9 +263,9 @@ class StandbyPlanner:
         other_metadata: MetadataRecords,
         shared: Collection[str],
     ) -> None:
-        """Decide which topics this version reads and which agents it runs as the standby.
+        """Decide which topics this version reads and which agents it runs while not active.
 
-        The standby is the inactive version in a blue/green upgrade.
+        In a blue/green upgrade, this applies to the standby and to a draining version.
 
         Args:
             role: the role to prepare for.

@@ -283,6 +283,8 @@ def contains_enum_or_model(classes: Any) -> bool:
     ``classes`` describes the key, and is a result of `get_key_classes`. Such keys need care,
     because their JSON does not show their class. For example, instances of two dataclasses
     with the same fields can have the same JSON.
+
+    Subclasses of ``str``, ``int`` and ``tuple``, such as an ``IntEnum``, do not count.
     """
     if isinstance(classes, tuple):
         return any(map(contains_enum_or_model, cast("tuple[Any, ...]", classes)))

@@ -251,10 +251,9 @@ def iter_equal_set_prefixes(key: Any, bounds: bytes, seek: Seek) -> Iterator[byt
 def has_same_quote_count(text: bytes, other: bytes) -> bool:
     """Return whether two JSON-encoded keys contain the same number of quote characters.
 
-    Use this as a cheap test on two keys that look equal but are encoded differently. With the
-    same number of quotes, the keys can be treated as equal. Otherwise only decoding can tell.
-    For example, the JSON ``"1"`` equals ``1`` if it encodes a ``Decimal``, but not if it
-    encodes a string.
+    Use this as a cheap test on two keys that look equal but are encoded differently. If the
+    counts differ, only decoding can show whether the keys are equal. For example, the JSON
+    ``"1"`` equals ``1`` if it encodes a ``Decimal``, but not if it encodes a string.
     """
     return text.count(b'"') == other.count(b'"')
 
@@ -271,7 +270,7 @@ class SortedKeyView:
     ``1`` is not found, the table must therefore also search for ``1.0``.
 
     That search is unnecessary if the partition has no float or decimal keys. To find out, the
-    view scans a little more of the store on each lookup of an integer.
+    view scans a little more of the store each time an integer key is not found.
     """
 
     def __init__(
@@ -290,7 +289,7 @@ class SortedKeyView:
         """The store key at which the scan continues, or None if the scan is complete.
 
         The scan looks for floats and decimals that may equal an integer key, such as ``1.0``.
-        Each lookup of an integer key advances the scan by a few keys.
+        Each time an integer key is not found, the scan advances by `_KEYS_SURVEYED` keys.
         """
 
     def may_have_other_key_encoding(self, variety: KeyEncodingCount) -> bool:

@@ -136,11 +136,11 @@ class UnwindowedTableCodec:
         """Return a hint about the key's Python type, to store in front of the entry's value.
 
         JSON loses some types: a UUID key, for example, would be decoded as a string. If the table
-        declares no key type, the hint lets the decoder restore the original key. The result is
-        empty if no hint is needed.
+        has JSON keys and values and declares no key type, the hint lets the decoder restore the
+        original key. The result is empty if no hint is needed.
 
-        A table with a declared key type stores no hints. It raises `SerializationError` for a
-        key that would be decoded as a different key.
+        Other tables store no hints. A table with a declared key type raises `SerializationError`
+        if a key of that type would be decoded as a different key.
         """
         if not self.marks_keys:
             if has_fields(self._key_type):

@@ -67,8 +67,8 @@ _PREFETCH_MIN, _PREFETCH_MAX = 64, 1_024
 """The initial and the maximum batch size for prefetching table entries, in records.
 
 A prefetch reads the table entries for upcoming records from the store in one batch. If
-the agent uses every prefetched entry, the next batch is twice as large. Larger batches
-cost less per entry.
+the read was fast and the agent uses every prefetched entry, the next batch is twice as
+large. Larger batches cost less per entry.
 """
 
 _PREFETCH_SLOW_S = 0.003

@@ -84,7 +84,7 @@ class ReplicatedTable(Table[K, V]):
 
     @property
     def replica(self) -> GlobalTableReplica | None:
-        """This worker's copy of the partitions that other workers own.
+        """This worker's copy of all partitions, used to read those that other workers own.
 
         It is None unless a worker is running.
         """

@@ -370,8 +370,8 @@ class StreamJoinBufferTable(Table):
     ) -> str:
         """Set or cancel an outer join's timers after a new record has searched for matches.
 
-        An outer join also emits records that never find a match. Each buffered record that is
-        waiting for its first match has a timer for that purpose.
+        An outer join also emits records that never find a match, from one side or from both. On
+        such a side, each buffered record that is waiting for its first match has a timer.
 
         If the new record has ``matches``, the timers of those records are cancelled. If it has
         none, and its side of the join emits unmatched records, it gets a timer itself. The new

@@ -78,7 +78,8 @@ class DeclaredTable(Protocol):
     def callback_delay_ms(self) -> int:
         """The delay of the table's callback, in event time.
 
-        The delay counts from a window's end or a timer's time. For windows, it is the grace period.
+        The delay counts from a window's end or a timer's time. For windows, it is the grace
+        period. For an outer join's timers, it is the maximum delay after the record's timestamp.
         """
         ...
 

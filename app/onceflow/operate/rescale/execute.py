@@ -11,9 +11,9 @@ move has three steps:
 
 The internal topics of `group_by()` and joins may still have unread records. If a key's
 entries move, its unread records must move too, so the command resends them to the new
-partition. That keeps the records in order only if no worker has run since the partitions
-were added. The command therefore resends records only if it adds the partitions and moves
-the entries in a single run.
+partition. Only workers produce to these topics, so resending keeps the records in order
+if no worker has run since the partitions were added. The command therefore resends
+records only if it adds the partitions and moves the entries in a single run.
 
 To undo a move, the command copies the entries back, and then deletes them from the new
 partitions. It appends any resent records to their old partitions again. Workers then
@@ -267,9 +267,10 @@ def _find_unread_misrouted_record(
 ) -> str:
     """Look for an unread record whose key would move to another partition in the rescale.
 
-    The key's state would move to the new partition, but the record would stay in the old one and
-    be processed without that state. Return a description of the record, or "" if none is found.
-    This call does blocking I/O.
+    The key's state would move to the new partition, but the record would stay in the old one.
+    A worker would then forward the record, possibly after later records with the same key.
+
+    Return a description of the record, or "" if none is found. This call does blocking I/O.
     """
     if rescale is not None and rescale.stage is not RescaleStage.SETTLING:
         return ""

@@ -321,12 +321,13 @@ def _empty_changelogs(
 def build_offset_backup_records(
     plan: ResetPlan, metadata_of: Callable[[Partition], str]
 ) -> Iterator[OutgoingRecord]:
-    """Yield the records that update onceflow's own metadata topics after a reset.
+    """Yield the records that a reset or rescale writes to onceflow's own metadata topics.
 
     The records do three things:
 
-    - Mark the end of the state history, if the application keeps one.
-    - Delete the saved metadata about topics, so that the next worker accepts them as they are.
+    - Mark the end of the state history, if ``plan.has_past`` is set.
+    - Delete the saved metadata about ``plan.known_topics``, so that the next worker accepts
+      these topics as they are.
     - Back up each partition's new offset, with the metadata that ``metadata_of`` returns.
     """
     # This checkpoint marks the end of the state history.

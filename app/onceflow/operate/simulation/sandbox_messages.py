@@ -111,7 +111,7 @@ class Run(Struct, tag=True):
 class SandboxTaskRequest(Struct):
     """Asks a sandboxed process to inspect or run an application.
 
-    The sandbox's seccomp filter kills the process if it makes a forbidden system call. The
+    The sandbox's seccomp filter kills the process if the process opens a TCP socket. The
     traceback of that call is then written to ``traceback_file``.
     """
 

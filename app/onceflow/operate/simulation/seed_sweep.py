@@ -49,9 +49,9 @@ _YEAR_S: Final = 365 * 86_400
 _DEFAULT_RECORD_AGE_S: Final = 86_400
 """The age, in seconds, that a simulated input record gets if it has no timestamp.
 
-A partition's idle timeout grows with the age of its records. At this age, the timeout is
-far longer than a simulated outage. So an outage does not advance the watermark, and
-closes no windows.
+By default, a partition's idle timeout grows with the age of its records. At this age, the
+timeout is far longer than a simulated outage. So an outage does not advance the
+watermark, and closes no windows.
 """
 
 

@@ -341,7 +341,8 @@ class RebuiltTableComparator:
     ) -> tuple[dict[EntryKey, Any], int]:
         """Decode the rows at ``store_keys``, and return (unexpired entries, expired count).
 
-        ``closed_ms`` is the event time up to which entries have expired, or None if unknown.
+        ``closed_ms`` is the time up to which entries have expired, or None if nothing has
+        expired. For a table with a wall-clock TTL, ``closed_ms`` is a wall-clock time.
         """
         stored = {key: rows[key] for key in store_keys if key in rows}
         if self._has_simple_rows and self._decoder.layout is StoreKeyLayout.PLAIN:

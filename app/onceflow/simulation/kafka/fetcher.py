@@ -111,7 +111,8 @@ class _LongPollFetchRequest:
 
     Attributes:
         unchanged_until_s: The time at which a change in a partition log last woke this
-            request, or None if that has not happened.
+            request, or None if that has not happened. Until that time, the consumer had
+            nothing new to fetch.
     """
 
     def __init__(
