@@ -334,7 +334,7 @@ It is slightly below Kafka's default limit for topics.
 WATCHED_EPOCHS = 16
 """After Kafka rejects a record, the worker tracks every send for this many commits.
 
-Sends are normally not tracked, so the worker cannot tell which input record caused the
+Sends are normally not tracked, so the worker cannot determine which input record caused the
 rejection. It aborts the transaction and reprocesses the input. Within a few commits,
 Kafka rejects the same send again, and this time the worker can find the input record.
 """

@@ -207,7 +207,7 @@ def clamp_start_to_state_history(history: StateHistory, from_ms: int, until_ms: 
     """Return the time at which a replay starts, which is normally ``from_ms``.
 
     If the state history begins after ``from_ms``, but no later than ``until_ms``, the replay
-    starts where the history begins. A notice then tells the user so.
+    starts where the history begins. A notice then reports this to the user.
     """
     beginning = history.earliest_replay_start
     if not from_ms < beginning.from_ms <= until_ms:

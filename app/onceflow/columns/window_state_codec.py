@@ -107,7 +107,7 @@ def decode_window_start_ms(store_key: bytes) -> int:
 def has_time_prefix(store_key: bytes) -> bool:
     """Return whether a state store key appears to start with an encoded time.
 
-    This is a heuristic to tell the state of a windowed aggregate from that of an ordinary
+    This is a heuristic to distinguish the state of a windowed aggregate from that of an ordinary
     table. An aggregate's window keys always pass, and an ordinary table's keys rarely do.
     """
     return _TIME_FIRST_BYTE_RANGE[0] <= store_key[:1] < _TIME_FIRST_BYTE_RANGE[1]

@@ -1,8 +1,8 @@
 """Combines the key-value store and the transaction log into one replicated state machine.
 
 The store and the log are independent. The first byte of a command or query selects which of them
-handles it. A snapshot contains the store and the log, and each chunk has a prefix byte that tells
-them apart.
+handles it. A snapshot contains the store and the log, and each chunk has a prefix byte that
+distinguishes them.
 
 Snapshots from older nodes contain only the key-value store, and can still be read. An older node
 rejects a combined snapshot, with an error that names this state machine.

@@ -2,7 +2,7 @@
 
 A command is a batch of reports, called *changes*, from one application. Every command and query
 starts with a magic byte, so that it cannot be confused with a message for the key-value store. The
-second byte is the format version, so that an old node can tell when a client is too new.
+second byte is the format version, so that an old node can detect when a client is too new.
 
 To change a message, append a field with a default value, and increment ``FORMAT_VERSION``. A node
 accepts its own format version and all earlier versions. Nodes must therefore be upgraded before

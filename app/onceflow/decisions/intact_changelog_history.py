@@ -1,4 +1,4 @@
-"""Finds how far back a table's past state can be rebuilt from a compacted changelog.
+"""Finds how far back a table's historical state can be rebuilt from a compacted changelog.
 
 Suppose that a key was written at offsets 10 and 50. Once compaction removes the record at
 offset 10, the table's state at offset 30 is lost.

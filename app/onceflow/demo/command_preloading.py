@@ -22,7 +22,7 @@ _PRELOADED_MODULES = ("onceflow.engine.adapter.app", "onceflow.engine.adapter.wo
 
 
 def encode_start_request(environ: Mapping[str, str]) -> bytes:
-    """Return the line of standard input that tells a preloaded command to start running.
+    """Return the line of standard input that instructs a preloaded command to start running.
 
     The line carries ``environ``, the additional environment variables for the command.
     """

@@ -32,7 +32,7 @@ _CRASH_AT_PREPARE = 3
 """The number of sink transactions that worker 0 prepares before the demo crashes it.
 
 The crash happens after the upgrade. It leaves the last transaction in doubt, while the
-earlier ones are committed. This tests that the sink can tell the two cases apart.
+earlier ones are committed. This tests that the sink can distinguish the two cases.
 """
 
 

@@ -4,7 +4,7 @@ The newest JSON document from each client's ``stats_cb`` is stored unparsed, whi
 parsed only at scrape time. librdkafka's STATISTICS.md describes the fields. A metric is omitted if
 the librdkafka version does not report its field.
 
-The exported fields help to tell whether the broker, the network or onceflow causes a fault. They
+The exported fields help to show whether the broker, the network or onceflow causes a fault. They
 include the whole ``eos`` (exactly-once) section. Two things are left out on purpose:
 
 - Partition -1, which is librdkafka's queue for messages that have no partition yet.

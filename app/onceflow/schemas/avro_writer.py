@@ -361,7 +361,7 @@ class _UnionBranchSelector:
         """
 
     def resolve(self, schema: Any, value: Any) -> Any:
-        """Return ``value`` in a form that tells fastavro which branch of each union to write.
+        """Return ``value`` in a form that specifies which branch of each union fastavro writes.
 
         Where ``schema`` has a union, a mapping or sequence at that place in the value is replaced
         with fastavro's notation for a chosen branch: the tuple ``(type name, part)``. Other
@@ -429,7 +429,7 @@ class _UnionBranchSelector:
         """Choose the branch of an Avro union that fits a value, by the same rules as fastavro.
 
         Return (whether any branch fits, the value to write). If a mapping or sequence fits, it is
-        wrapped as ``(branch name, value)``, which tells fastavro which branch to use. A tuple is
+        wrapped as ``(branch name, value)``, which instructs fastavro to use that branch. A tuple is
         taken to be in that form already.
         """
         if isinstance(value, tuple):

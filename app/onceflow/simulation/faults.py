@@ -61,7 +61,7 @@ class FaultKind(StrEnum):
     UNKNOWN_ABORT = "unknown_abort"
     """A commit request never reaches the broker, and the client times out.
 
-    The client cannot tell whether the transaction was committed.
+    The client cannot determine whether the transaction was committed.
     """
     BROKER_OUTAGE = "broker_outage"
     LONG_BROKER_OUTAGE = "long_broker_outage"

@@ -36,7 +36,7 @@ from onceflow.sinks.participant import EncodedRows
 
 
 class OnRefused(StrEnum):
-    """What an outbox sink does when the target system rejects a row.
+    """The action that an outbox sink takes when the target system rejects a row.
 
     An outbox sink writes a row only after Kafka has committed the input record that produced
     it. That record can therefore no longer be retried.

@@ -1,4 +1,4 @@
-"""Defines how versioned tables, which keep each key's past values, are stored in RocksDB.
+"""Defines how versioned tables, which keep each key's historical values, are stored in RocksDB.
 
 The versions of a key form a tree. The root, called the *head*, holds the latest version.
 The leaves hold older versions, and inner nodes point to other nodes. Each node, including
@@ -59,8 +59,8 @@ this prefix.
 def _encode_version_node_address(address: VersionNodeAddress) -> bytes:
     """Encode a tree node's address (its end time and level) as a 16-byte store key prefix.
 
-    A versioned table keeps each key's past values in a tree. The result is cached, because many
-    table keys have nodes with the same address.
+    A versioned table keeps each key's historical values in a tree. The result is cached, because
+    many table keys have nodes with the same address.
     """
     return encode_window_bounds(address.end_ms / 1000, -1.0 - address.level)
 
@@ -68,7 +68,7 @@ def _encode_version_node_address(address: VersionNodeAddress) -> bytes:
 def build_version_node_key(address: VersionNodeAddress, text: bytes) -> bytes:
     """Return the store key of one tree node in a versioned table.
 
-    Such a table keeps each key's past values in a tree. ``text`` is the table key as JSON.
+    Such a table keeps each key's historical values in a tree. ``text`` is the table key as JSON.
     """
     return _encode_version_node_address(address) + text
 
@@ -76,8 +76,8 @@ def build_version_node_key(address: VersionNodeAddress, text: bytes) -> bytes:
 def split_version_node_key(store_key: bytes) -> tuple[VersionNodeAddress, bytes]:
     """Split the store key of a tree node into (node address, table key as JSON).
 
-    A versioned table keeps each key's past values in a tree. The address locates a node in that
-    tree.
+    A versioned table keeps each key's historical values in a tree. The address locates a node in
+    that tree.
     """
     end_s, level = (
         decode_sortable_seconds(store_key[:8]),
@@ -94,8 +94,8 @@ _LEVELS: Final = frozenset(
 def is_version_node_key(store_key: bytes) -> bool:
     """Return whether a store key belongs to a tree node of a versioned table.
 
-    Such a table keeps each key's past values in a tree. A node's store key looks like the key of a
-    window, but holds the tree level instead of the window end.
+    Such a table keeps each key's historical values in a tree. A node's store key looks like the
+    key of a window, but holds the tree level instead of the window end.
     """
     return store_key[8:BOUNDS_BYTES] in _LEVELS
 
@@ -108,7 +108,7 @@ def pack_version_row(content: VersionTreeHead | VersionNode) -> bytes:
     """Encode one row of a versioned table as a value for the state store.
 
     Each table key has a tree of rows. The head holds the latest version, and the other nodes hold
-    the past versions.
+    the earlier versions.
     """
     if isinstance(content, VersionTreeHead):
         since_ms, row = content.latest
@@ -128,7 +128,7 @@ def unpack_version_row(packed: bytes) -> VersionTreeHead | VersionNode:
     """Decode one stored row of a versioned table.
 
     The versions of one table key are stored as a tree, with one row per node. The root (a
-    `VersionTreeHead`) holds the latest version, and the other nodes hold the past versions.
+    `VersionTreeHead`) holds the latest version, and the other nodes hold the earlier versions.
 
     A row may begin with whitespace that encodes the key's Python type. That prefix is ignored.
     """

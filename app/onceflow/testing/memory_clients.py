@@ -718,7 +718,7 @@ class MemoryConsumer:
         self._schedule_record_delivery()
 
     async def leave_group(self) -> None:
-        """Do nothing: ``stop`` already gives up all partitions."""
+        """Do nothing: ``stop`` already releases all partitions."""
 
     async def stop(self, _bound_s: float) -> None:
         """Stop delivering, and revoke all partitions."""

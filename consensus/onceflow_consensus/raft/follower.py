@@ -73,8 +73,8 @@ def handle_append(state: RaftState, message: Message) -> None:
 def handle_heartbeat(state: RaftState, message: Message) -> None:
     """Update the commit index from the leader's heartbeat, and send a response.
 
-    The response echoes the heartbeat's ``context`` field, so that the leader can tell which pending
-    linearizable reads the response confirms.
+    The response echoes the heartbeat's ``context`` field, so that the leader can determine which
+    pending linearizable reads the response confirms.
     """
     _follow_leader(state, message.sender)
     state.log.commit_to(message.commit_index)

@@ -50,7 +50,7 @@ class StableLog(Protocol):
     ``last_index == first_index - 1``.
 
     The engine may read any entry above ``ReplicaStatus.applied_index``. So an implementation
-    may drop an entry only after the engine has been told that the entry was applied.
+    may drop an entry only after the engine has been notified that the entry was applied.
     """
 
     @property

@@ -147,7 +147,7 @@ class FollowerProgress:
         self.sent_commit_index = snapshot_index
 
     def abandon_snapshot(self) -> None:
-        """Give up a failed snapshot transfer, and switch back to the PROBE state.
+        """Abandon a failed snapshot transfer, and switch back to the PROBE state.
 
         In that state, the leader searches for the last entry on which both logs agree. The search
         starts after ``match_index``, the last index that the follower acknowledged.

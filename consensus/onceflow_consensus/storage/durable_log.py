@@ -156,7 +156,7 @@ class LogFiles:
     def close(self) -> None:
         """Write a log record that marks a clean shutdown.
 
-        The record tells recovery that no write was interrupted. If recovery then finds damaged data
+        The record shows recovery that no write was interrupted. If recovery then finds damaged data
         at the end of the log, it reports corruption instead of assuming an interrupted write.
         """
         self.write((CleanCloseRecord(),))

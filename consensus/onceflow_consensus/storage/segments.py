@@ -1,10 +1,10 @@
 """Reads the log's segment files, and stores the snapshots that replace old segments.
 
-Recovery must tell an interrupted write from corruption. A batch is written only after the previous
-batch was synced. An invalid batch at the very end of the log is therefore an interrupted write (a
-*torn tail*), which was never acknowledged. If an intact batch or another segment follows, the
-invalid batch had been acknowledged. That is corruption, and truncating it could lose acknowledged
-data.
+Recovery must distinguish an interrupted write from corruption. A batch is written only after the
+previous batch was synced. An invalid batch at the very end of the log is therefore an interrupted
+write (a *torn tail*), which was never acknowledged. If an intact batch or another segment follows,
+the invalid batch had been acknowledged. That is corruption, and truncating it could lose
+acknowledged data.
 
 A snapshot file holds a header, the members (as JSON) and the state, each with a CRC32C. It is
 written under a temporary name, synced and renamed. A leftover temporary file is deleted at the next

@@ -99,7 +99,7 @@ class CaseOutputRecorder:
 class ScriptedReplica:
     """One replica in a scripted test.
 
-    It holds the replica's log, its queued storage work, and a snapshot of each past state.
+    It holds the replica's log, its queued storage work, and a snapshot of each earlier state.
     """
 
     node: RaftNode

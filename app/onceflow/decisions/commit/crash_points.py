@@ -59,7 +59,7 @@ class CrashPoint(StrEnum):
     """
     AFTER_CLAIM = "after_claim"
     BEFORE_RELEASE = "before_release"
-    """The worker is about to give up its partitions, because of a revocation or shutdown.
+    """The worker is about to release its partitions, because of a revocation or shutdown.
 
     It has finished the records in flight, and still owns the partitions.
     """

@@ -85,7 +85,7 @@ class PartitionReleaseState(StrEnum):
     The next owner must fence that worker first.
     """
     RELEASED = "r"
-    """The owner gave up the partition cleanly, so the next owner need not fence that worker."""
+    """The owner released the partition cleanly, so the next owner need not fence that worker."""
     UNFINISHED = "u"
     """The owner released the partition before its last transaction was committed in the sinks.
 

@@ -75,7 +75,7 @@ class TransactionPurpose(Enum):
     It commits only the start offsets, and thereby records this worker as the owner.
     """
     RELEASE = auto()
-    """A transaction without records, in which the worker cleanly gives up partitions."""
+    """A transaction without records, in which the worker cleanly releases partitions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ class PendingTransaction:
     The field ``with_participants`` holds that transaction's number.
     """
     released: PartitionReleaseState = PartitionReleaseState.RELEASED
-    """The value that marks a partition as given up, in this transaction's offset metadata.
+    """The value that marks a partition as released, in this transaction's offset metadata.
 
     The value is UNFINISHED if the two-phase sinks still have to commit, and RELEASED otherwise. It
     is not used for partitions that the worker keeps.
@@ -281,7 +281,7 @@ def build_commit_offsets(
 
 
 class TransactionVerdict(StrEnum):
-    """What happened to a Kafka commit whose outcome the worker did not learn.
+    """The verdict on a Kafka commit whose outcome the worker did not learn.
 
     The worker finds out by reading the committed offsets and their metadata.
     """
@@ -299,7 +299,7 @@ class TransactionVerdict(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class TransactionOutcomeEvidence:
-    """What the committed offsets reveal about a Kafka commit whose outcome was unknown.
+    """The result of checking the committed offsets after a Kafka commit with an unknown outcome.
 
     The offsets should match either that commit or the worker's previous commit. If they match
     neither, the verdict is ``FENCED`` or ``FOREIGN_CHANGE``.

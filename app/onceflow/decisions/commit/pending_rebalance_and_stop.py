@@ -126,7 +126,7 @@ class PendingAssignmentChanges:
         return self.leaving is not None or self.stopping
 
     def select_departing_partitions(self, claimed: AbstractSet[Partition]) -> set[Partition]:
-        """Return the partitions that the worker is giving up, by revocation or shutdown.
+        """Return the partitions that the worker is relinquishing, by revocation or shutdown.
 
         The result is a subset of ``claimed``, the partitions that the worker owns.
         """
@@ -138,7 +138,7 @@ class PendingAssignmentChanges:
     ) -> set[Partition]:
         """Return the partitions in ``departing`` that are not yet marked as released.
 
-        Before a worker gives up a partition, it makes a last commit that marks the partition as
+        Before a worker relinquishes a partition, it makes a last commit that marks the partition as
         released. If the worker has abandoned that commit, for example after a timeout, the result
         is empty.
         """

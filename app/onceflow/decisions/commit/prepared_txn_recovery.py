@@ -21,8 +21,8 @@ engine raises an alert and retries indefinitely.
 **Takeover.** ``resolve_previous_sink_txns`` runs whenever a worker takes over partitions.
 
 If a commit marker names a branch's epoch, Kafka has committed that epoch. Otherwise the
-epoch may have been aborted, or it may still be committing. To tell these two cases
-apart, the steps must run in this order:
+epoch may have been aborted, or it may still be committing. To distinguish these two
+cases, the steps must run in this order:
 
 1. List the branches of the partitions' previous owners.
 2. In Kafka, fence each owner that has a branch with an unknown outcome. Fencing commits

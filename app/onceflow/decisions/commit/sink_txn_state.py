@@ -93,7 +93,7 @@ class SinkTxnTracker:
 
     @property
     def commit_marker_fields(self) -> tuple[CommitEpoch, tuple[str, ...], PartitionReleaseState]:
-        """What the next commit's offset metadata must record about the two-phase sinks.
+        """The state of the two-phase sinks that the next commit's offset metadata must record.
 
         Returns:
             A tuple of three items:

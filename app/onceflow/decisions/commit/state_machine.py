@@ -279,7 +279,7 @@ class CommitStateMachine:
         return self._on_handover_drain_timeout(event)
 
     def _on_revoke_timeout_while_ending_txn(self, _: ev.RevokeTimedOut) -> list[EpochEffect]:
-        """Give up waiting for the transaction to end, because a revocation or shutdown timed out.
+        """Stop waiting for the transaction to end, because a revocation or shutdown timed out.
 
         Revoked partitions are treated as lost. If a shutdown was requested, the worker stops.
         """
@@ -413,10 +413,10 @@ class CommitStateMachine:
         ]
 
     def _select_departing_partitions(self) -> set[Partition]:
-        """Return the partitions that the worker can give up now, in a revocation or shutdown.
+        """Return the partitions that the worker can release now, in a revocation or shutdown.
 
-        A shutdown normally gives up all partitions. But while a sink may still hold a prepared
-        transaction, the worker gives up only the partitions that Kafka has revoked.
+        A shutdown normally releases all partitions. But while a sink may still hold a prepared
+        transaction, the worker releases only the partitions that Kafka has revoked.
         """
         departing = self._requests.select_departing_partitions(self._claimed.keys())
         return (

@@ -135,7 +135,7 @@ class RevokeTimedOut(Struct, frozen=True):
     """A partition revocation or a shutdown has taken too long.
 
     Normally, the worker makes a last commit that marks its partitions as released. After this
-    event, it gives up the partitions without that commit. The event is ignored if no
+    event, it abandons the partitions without that commit. The event is ignored if no
     revocation or shutdown is pending.
     """
 

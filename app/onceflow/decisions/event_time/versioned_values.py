@@ -27,7 +27,7 @@ from onceflow.decisions.event_time.window_closing_rules import NOTHING_LATE, Lat
 from onceflow.errors import ConfigError
 
 ENTRIES_MAX: Final = 32
-"""The maximum number of entries in one node of the tree that stores a key's past values.
+"""The maximum number of entries in one node of the tree that stores a key's historical values.
 
 A higher limit slows writes, and a lower limit needs more rows.
 """
@@ -35,7 +35,7 @@ A higher limit slows writes, and a lower limit needs more rows.
 BYTES_MAX: Final = 64_000
 """The maximum total size of the values in one leaf of a version tree.
 
-A version tree stores the past values of one key. Each leaf is written as one Kafka
+A version tree stores the historical values of one key. Each leaf is written as one Kafka
 record, so it must stay below Kafka's record size limit. A leaf that exceeds ``BYTES_MAX``
 is split, unless it holds only one value.
 """
@@ -83,7 +83,7 @@ class HistoryRetention:
         return LatenessCutoffs(retained_from_ms / 1000, (retained_from_ms + 1) / 1000)
 
     def choose_new_leaf_end_ms(self, end_ms: int, watermark_ms: int | None) -> int:
-        """Choose the end time of a new leaf in the tree that stores a key's past values.
+        """Choose the end time of a new leaf in the tree that stores a key's historical values.
 
         Every value in a leaf was replaced no later than the leaf's end time. All values of a
         leaf expire together.
@@ -115,7 +115,7 @@ NO_VERSION: Final = ValueVersion(0, None)
 
 
 class VersionNodeAddress(NamedTuple):
-    """Identifies a node in the tree that stores the past values (versions) of one key.
+    """Identifies a node in the tree that stores the historical values (versions) of one key.
 
     Attributes:
         end_ms: the node holds versions that end at or before this time.
@@ -128,7 +128,7 @@ class VersionNodeAddress(NamedTuple):
 
 @dataclass(slots=True)
 class VersionNode:
-    """A leaf or inner node of the tree that stores the past values (versions) of one key.
+    """A leaf or inner node of the tree that stores the historical values (versions) of one key.
 
     Attributes:
         ends_ms: the end time of each version or child node, ascending. A version ends when the next
@@ -162,7 +162,7 @@ class VersionNode:
 
 @dataclass(slots=True)
 class VersionTreeHead:
-    """The root of the tree that stores the current and past values (versions) of one key.
+    """The root of the tree that stores the current and historical values (versions) of one key.
 
     The root can have children at several levels. It points directly to the leaves with recent
     versions, and reaches older versions through inner nodes.
@@ -190,7 +190,7 @@ class VersionTreeHead:
     def is_expired(self, retained_from_ms: int) -> bool:
         """Return whether the key is deleted, and none of its history needs to be kept.
 
-        ``retained_from_ms`` is the start of the period for which past values are kept.
+        ``retained_from_ms`` is the start of the period for which historical values are kept.
         """
         return self.latest.row is None and self.get_latest_end_time_ms() <= retained_from_ms
 
@@ -204,7 +204,7 @@ class VersionTreeHead:
 
 
 NodeReader: TypeAlias = "Callable[[VersionNodeAddress], VersionNode | None]"
-"""A function that reads one node from the tree of a key's past values.
+"""A function that reads one node from the tree of a key's historical values.
 
 It returns None if the node is missing or has expired.
 """
@@ -310,7 +310,7 @@ class VersionTreeWriter:
             self._store_version(head, at_ms, present)
 
     def _store_version(self, head: VersionTreeHead, end_ms: int, version: ValueVersion) -> None:
-        """Store a past version of the key's value. The version was valid until ``end_ms``.
+        """Store a historical version of the key's value. The version was valid until ``end_ms``.
 
         A stored version with the same end time is overwritten.
         """
@@ -333,10 +333,10 @@ class VersionTreeWriter:
     def _store_in_subtree(
         self, level: int, ends_ms: list[int], end_ms: int, version: ValueVersion
     ) -> None:
-        """Store a past version of the key's value in the subtree that covers its end time.
+        """Store a historical version of the key's value in the subtree that covers its end time.
 
-        A key's past versions form a tree that is sorted by end time. Each call descends from a
-        parent node to one child. If that child becomes too large, it is split, and the new
+        A key's historical versions form a tree that is sorted by end time. Each call descends from
+        a parent node to one child. If that child becomes too large, it is split, and the new
         child's end time is inserted into ``ends_ms``.
 
         Args:

@@ -435,7 +435,7 @@ class ShadowProducer:
     """Wraps a transactional producer, and drops all records except those to internal topics.
 
     The standby version of a blue/green upgrade uses this wrapper, so that it can build its state
-    without emitting output. Each send checks anew whether its topic is internal, because more
+    without emitting output. Each send checks again whether its topic is internal, because more
     topics may become internal after the transaction has begun.
     """
 

@@ -416,7 +416,7 @@ class GroupMembership:
         self.context.metrics.record_rebalance(RebalanceKind.LOST, 0.0)
 
     def on_revoke_overdue(self, partitions: frozenset[Partition]) -> None:
-        """Treat partitions as lost, because the worker did not give them up in time.
+        """Treat partitions as lost, because the worker did not release them in time.
 
         The poll thread waits only a limited time for a revocation to finish. After that, it
         releases the partitions anyway and calls this method.

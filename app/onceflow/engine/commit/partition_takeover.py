@@ -357,8 +357,8 @@ class PartitionTakeoverDriver:
     async def _check_offsets_not_expired(self) -> None:
         """Raise an error if the app has run before, but Kafka has expired its committed offsets.
 
-        An app with expired offsets and no offset backup looks like a new app. The changelogs tell
-        the two apart: if any changelog has records, the app has run before.
+        An app with expired offsets and no offset backup looks like a new app. The changelogs
+        distinguish the two: if any changelog has records, the app has run before.
         """
         context, clients = self.context, self.clients
         topics = {

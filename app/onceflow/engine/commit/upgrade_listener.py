@@ -174,7 +174,7 @@ class StandbyEpochListener(EpochListener):
     def request_progress_report(self) -> None:
         """Make the next commit include a progress report for a blue/green upgrade.
 
-        The report tells the other application version which windows this version has closed.
+        The report shows the other application version which windows this version has closed.
         The call does nothing if the app does not use event time.
         """
         self._is_reporting = self._is_reporting or self.context.has_event_time

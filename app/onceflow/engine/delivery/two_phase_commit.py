@@ -452,7 +452,7 @@ class TwoPhaseCommitter:
     def _attribute_rejections_to_records(
         self, name: str, rows: list[BufferedRows], error: RowsRefused
     ) -> None:
-        """Tell the failure handler which input records produced the rejected rows.
+        """Report to the failure handler which input records produced the rejected rows.
 
         ``name`` is the sink that rejected the rows. If each rejected row can be traced to a
         single record, that record is counted as failed or is retried alone. Otherwise the

@@ -133,7 +133,7 @@ class TimerOrSessionPartition(TablePartition):
     rows_from = ROWS_FROM
     has_contents = True
     write_hint: ClassVar[str]
-    """Error message text that tells the user how to write to this kind of table."""
+    """Error message text that shows the user how to write to this kind of table."""
     close_delay_ms = 0
     """The delay in ms until a timer or session is due.
 

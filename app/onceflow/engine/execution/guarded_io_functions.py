@@ -4,7 +4,8 @@ Patching the socket and subprocess functions is enough for most libraries. A lib
 entries in two cases:
 
 - It does I/O in C code, which bypasses those functions.
-- It does I/O in a background task or thread, where the guard cannot tell which record caused it.
+- It does I/O in a background task or thread, where the guard cannot determine which record caused
+  it.
 """
 
 from __future__ import annotations

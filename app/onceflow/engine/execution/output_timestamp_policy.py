@@ -53,7 +53,7 @@ class InheritedEventTime(float):
     """An event time in seconds that a send inherits from its input record.
 
     The time is passed through Faust like an explicit ``timestamp=`` argument. This subclass
-    of float lets the engine tell the two apart.
+    of float lets the engine distinguish the two.
     """
 
     __slots__ = ()

@@ -496,9 +496,9 @@ class FailureHandler(EpochListener):
     def _is_clean_exit(self, task: asyncio.Task[Any] | None) -> bool:
         """Return whether an ``async for`` loop over a stream ended by ``break`` or ``return``.
 
-        The stream's generator cannot tell: Python closes it in the same way after a ``break``,
-        an error or a cancellation. So this method examines ``task``, which ran the loop. The
-        exit was clean if the task is still running, or has ended without an error. No exit is
+        The stream's generator cannot detect this: Python closes it in the same way after a
+        ``break``, an error or a cancellation. So this method examines ``task``, which ran the loop.
+        The exit was clean if the task is still running, or has ended without an error. No exit is
         clean if the app has crashed.
         """
         if task is None or _is_cancelled(task) or self.context.app.crashed:

@@ -126,7 +126,7 @@ class AgentAsyncCallRunner:
     """Runs the async I/O (``ahead=``) function of one agent, ahead of the agent itself.
 
     Fields:
-        scheduler: decides which calls may start, and which records may go on to the agent.
+        scheduler: decides which calls may start, and which records may proceed to the agent.
     """
 
     def __init__(

@@ -283,7 +283,7 @@ class _SubscriptionResponseBatch:
         key_ranges: tuple[KeyRange, ...],
         right: bytes | None,
     ) -> tuple[KeyRange, ...]:
-        """Add responses to this batch that tell subscribers about a changed right-table entry.
+        """Add responses to this batch that notify subscribers of a changed right-table entry.
 
         A subscriber is a left-table entry that references the right-table entry. Each subscriber
         in ``key_ranges`` gets a response with the new value, ``right``.

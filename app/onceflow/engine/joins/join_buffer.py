@@ -254,7 +254,7 @@ class JoinSideLookupPlan(NamedTuple):
 
 
 class JoinLookupPlan(NamedTuple):
-    """Tells a stream-stream join where to store new records and where to look for matches.
+    """Specifies where a stream-stream join stores new records and where it looks for matches.
 
     The join buffer is divided into blocks of time. All records in ``time_range`` are stored
     in the same block. Their matches also lie in the same set of blocks, so these records can

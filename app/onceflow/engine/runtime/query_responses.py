@@ -57,7 +57,7 @@ def build_value_response(
 ) -> ResponseJson:
     """Build the response to a query for a table that has one value per key.
 
-    If the key has no entry, ``value`` and ``partition`` are None. ``as_of`` tells the client
+    If the key has no entry, ``value`` and ``partition`` are None. ``as_of`` shows the client
     how up to date the result is.
     """
     return {

@@ -249,9 +249,9 @@ class EngineRuntime(EngineComponents):
                 agent.register_async_calls(self.intake.calls)
 
     def _subscribe_to_role_changes(self) -> None:
-        """Tell the components which blue/green upgrade role this version has.
+        """Notify the components of this version's blue/green upgrade role.
 
-        They are told now, and again whenever the role changes.
+        They are notified now, and again whenever the role changes.
         """
         self.background.restrict_leader_to_active_version()
         self.app.exit_stack.callback(self.call_guard.close)

@@ -283,7 +283,7 @@ class JoinBufferDecoder(TableRowDecoder):
 
 @dataclass(frozen=True, slots=True)
 class VersionedRowDecoder(TableRowDecoder):
-    """Decodes the stored entries of versioned tables, which keep each key's past values.
+    """Decodes the stored entries of versioned tables, which keep each key's historical values.
 
     One entry may hold several versions of a value.
     """

@@ -1,4 +1,4 @@
-"""Versioned tables, which keep past values: ``app.Table(..., history=86400)``.
+"""Versioned tables, which keep historical values: ``app.Table(..., history=86400)``.
 
 Such a table is filled by ``follow(topic)``. The module `decisions.event_time.versioned_values`
 decides which stored row holds each version of a key. `state.versioned_table_codec` defines the row
@@ -81,7 +81,7 @@ Versioned tables use the store key format of windowed tables, so each store key 
 
 
 class VersionedPartition(GraceWindowPartition):
-    """One partition of a versioned table, which keeps the past values of each key.
+    """One partition of a versioned table, which keeps the historical values of each key.
 
     A key's versions are stored as a tree. Each cached value is the tree's root (`VersionTreeHead`)
     or another node (`VersionNode`).
@@ -237,8 +237,8 @@ class VersionedPartition(GraceWindowPartition):
         """Remove a deleted key from the store, if all its versions ended by ``end_ms``.
 
         The versions of a key are stored as a tree. When the key is deleted, the tree's root
-        (`VersionTreeHead`) stays in the store, so that past values can still be looked up. This
-        method deletes that root. ``text`` is the key, encoded as JSON.
+        (`VersionTreeHead`) stays in the store, so that historical values can still be looked up.
+        This method deletes that root. ``text`` is the key, encoded as JSON.
         """
         head: VersionTreeHead | None = self._read_decoded_row(HEADS_FROM + text)
         if head is not None and head.is_expired(end_ms):
@@ -269,14 +269,14 @@ class VersionedPartition(GraceWindowPartition):
 
 
 class ExpiredVersionRows(ClosedWindowCollector):
-    """Finds and deletes the past values that have outlived a versioned table's ``history``."""
+    """Finds and deletes the earlier values that have outlived a versioned table's ``history``."""
 
     part: VersionedPartition
 
     def pop_due(self, row_key: bytes) -> None:
-        """Delete the store entry ``row_key``, which holds expired past values of a table key.
+        """Delete the store entry ``row_key``, which holds expired historical values of a table key.
 
-        If the table key was deleted and none of its past values remain, the key's last store
+        If the table key was deleted and none of its historical values remain, the key's last store
         entry is removed too.
         """
         super().pop_due(row_key)
@@ -316,7 +316,7 @@ def _floor_to_ms(at_s: float) -> int:
 
 
 class KeyVersions(Generic[V_co]):
-    """The current and past values of one key. `table[key]` of a `VersionedTable` returns it."""
+    """The current and earlier values of one key. `table[key]` of a `VersionedTable` returns it."""
 
     __slots__ = ("_key", "_table")
 
@@ -362,7 +362,7 @@ class KeyVersions(Generic[V_co]):
 
 
 class VersionedTable(Table[K, V]):
-    """A table that keeps past values, for temporal (as-of) joins.
+    """A table that keeps historical values, for temporal (as-of) joins.
 
     Create it with `app.Table(name, history=...)`, and pass a topic to `follow`. Only that topic
     writes to the table, and the table cannot have windows. `table[key]` returns a `KeyVersions`

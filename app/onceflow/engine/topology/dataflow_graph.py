@@ -9,7 +9,7 @@ The code is inspected in two ways (see `agent_inspection`):
 - For display, it is enough to find the tables and topics that the code mentions by name.
   The result may be incomplete.
 - Decisions that need a complete result use `find_reachable_objects`. That function finds every
-  table and topic that the code could access, or reports that it cannot tell.
+  table and topic that the code could access, or reports that it cannot determine them.
 """
 
 from __future__ import annotations
@@ -477,7 +477,7 @@ def is_used_by_agents_of_same_topic(
     """Return whether two agents that read the same topic may both use ``table``.
 
     The agents' code is inspected to find the tables that they use. If the inspection cannot
-    tell which tables an agent uses, the agent is assumed to use ``table``.
+    determine which tables an agent uses, the agent is assumed to use ``table``.
     """
     readers = Counter(
         topic

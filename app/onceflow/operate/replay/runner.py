@@ -448,8 +448,8 @@ class ReplayRunner:
         """Yield the input of one replay step, topic by topic, as ``(records, decoded)`` pairs.
 
         The user may have selected a key to trace. Each record with that key is then yielded alone,
-        so that the caller can tell which output the record produces. ``decoded`` is the display
-        form of such a record, and None for all other records.
+        so that the caller can determine which output the record produces. ``decoded`` is the
+        display form of such a record, and None for all other records.
         """
         partitions = sorted(step.offsets.keys() & self._recorded.partitions)
         by_topic = groupby(partitions, key=attrgetter("topic"))

@@ -158,7 +158,7 @@ def find_changelog_end_offsets_at_time(
     before its commit. This call blocks.
 
     Raises:
-        ConfigError: Kafka may have deleted the past values of the entries in ``selection``.
+        ConfigError: Kafka may have deleted the earlier values of the entries in ``selection``.
     """
     history = _load_history(app, None)
     history.check_reaches_back_to(timestamp_ms)

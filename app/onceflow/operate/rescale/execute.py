@@ -367,14 +367,14 @@ def _collect_table_facts(
 ) -> RescaleTableFacts:
     """Collect what a rescale needs to know about the table ``source``.
 
-    The result answers three questions:
+    The result covers three questions:
 
     - Must the producers of the table's input be stopped during the rescale?
     - Can the table's entries be moved?
     - How are the table's keys partitioned?
 
     Pass ``is_moving=True`` if the rescale has already begun to move entries. Only the first
-    question is then answered.
+    question is then covered.
 
     This call does blocking I/O.
     """
@@ -498,7 +498,7 @@ class _RescaleExecutor:
     def add_input_partitions(self) -> None:
         """Add partitions to the input and internal topics that are being rescaled.
 
-        First, write a record to Kafka that announces the rescale. This record tells the workers
+        First, write a record to Kafka that announces the rescale. This record instructs the workers
         to ignore the new partitions until the state has been moved.
         """
         asyncio.run(self._add_partitions({self.backup_topic: RESCALE_PARTITION + 1}))

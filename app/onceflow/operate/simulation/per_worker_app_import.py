@@ -41,7 +41,7 @@ class AppModuleIsolator:
     The hook also patches libraries when they are imported.
 
     Args:
-        code: A detector that tells the application's modules from those of libraries.
+        code: A detector that distinguishes the application's modules from those of libraries.
         patches: Maps a module's name to a function that patches the module as soon as it is
             imported.
     """

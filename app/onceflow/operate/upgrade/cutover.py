@@ -93,7 +93,7 @@ _WATERMARK_STALL_S: Final = 12.0
 """How long a blue/green cutover tolerates a stalled watermark.
 
 The cutover may have to wait for the watermark to reach a window boundary that both versions
-share. If the watermark stands still for this long during that wait, the cutover fails.
+share. If the watermark stalls for this long during that wait, the cutover fails.
 """
 
 _TRANSIENT_ERRORS: Final = (Unreachable, OffsetsPending, OutcomeUnknown, TransactionAborted)

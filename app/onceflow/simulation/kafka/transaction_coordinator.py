@@ -2,8 +2,8 @@
 
 It implements version 1 of the transaction protocol, which librdkafka uses. In that version, the
 producer epoch stays the same from one transaction to the next. The coordinator therefore cannot
-tell a delayed duplicate of an EndTxn request from a new request. Such a duplicate can end the
-producer's next transaction (see KIP-890).
+distinguish a delayed duplicate of an EndTxn request from a new request. Such a duplicate can end
+the producer's next transaction (see KIP-890).
 """
 
 from __future__ import annotations

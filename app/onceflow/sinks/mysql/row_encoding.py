@@ -13,7 +13,7 @@ same columns go into one INSERT, which applies them in order. If the sink has a 
 INSERT is an upsert (ON DUPLICATE KEY UPDATE), so the last row of each key wins. Consecutive
 deletions go into one DELETE.
 
-Rows are never reordered, because this module cannot tell which rows have the same key. That
+Rows are never reordered, because this module cannot determine which rows have the same key. That
 depends on the column's collation: for example, ``"a"`` may equal ``"A"``.
 
 This module must never import a database driver, and does no I/O.
