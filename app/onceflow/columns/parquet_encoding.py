@@ -189,8 +189,7 @@ class ParquetRowEncoder:
     def _cast_column(self, column: Any, field: ArrowField) -> Any:
         if column.type.id != field.type.id or pa.types.is_nested(field.type):
             _check_column_type(column, field)
-        if _cast_loses_data(column, field.type):
-            raise _type_mismatch_error(field, f"converting from {column.type} would lose data")
+        _check_cast_is_lossless(column, field)
         try:
             return column.cast(field.type)
         except (pa.ArrowException, TypeError, ValueError) as error:
@@ -277,6 +276,16 @@ def _to_parquet_storable_field(field: ArrowField) -> ArrowField:
     return field
 
 
+def _check_cast_is_lossless(values: Any, field: ArrowField) -> None:
+    """Raise `SerializationError` if casting the values to the field's type would change them."""
+    try:
+        loses_data = _cast_loses_data(values, field.type)
+    except pa.ArrowException as error:
+        raise _type_mismatch_error(field, error) from error
+    if loses_data:
+        raise _type_mismatch_error(field, f"converting from {values.type} would lose data")
+
+
 def _cast_loses_data(values: Any, wanted: ArrowType) -> bool:
     """Return whether casting these values would silently lose data, at any depth of nesting."""
     if values.type == wanted:
@@ -317,6 +326,8 @@ def _nested_cast_loses_data(array: ArrowArray, wanted: ArrowType) -> bool:
     types = pa.types
     if not types.is_nested(wanted) or types.is_struct(array.type) != types.is_struct(wanted):
         return False  # Arrow rejects such a cast.
+    if types.is_list_view(array.type) or types.is_large_list_view(array.type):
+        return True  # Arrow's cast of a list view ignores the list sizes.
     if types.is_struct(wanted):
         wanted_types = {field.name: field.type for field in wanted}
         return any(
@@ -464,8 +475,7 @@ def _build_lossless_column(values: list[Any], field: ArrowField) -> ArrowArray:
             found.cast(field.type)
     except (pa.ArrowException, TypeError, ValueError, OverflowError) as error:
         raise _type_mismatch_error(field, error) from error
-    if _cast_loses_data(found, field.type):
-        raise _type_mismatch_error(field, f"converting from {found.type} would lose data")
+    _check_cast_is_lossless(found, field)
     return column
 
 

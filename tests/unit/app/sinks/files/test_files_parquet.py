@@ -295,6 +295,21 @@ def test_nested_columns_are_rejected_only_if_the_cast_changes_a_value(outer, inn
     assert batch.column("c").equals(pa.array([fitting, None], wanted))
 
 
+@pytest.mark.parametrize(
+    ("arrow_type", "column"),
+    [
+        (pa.string(), pa.DictionaryArray.from_arrays([0], pa.array(["a"], pa.string_view()))),
+        (pa.list_(pa.int64()), pa.array([[1]], pa.list_view(pa.int64()))),
+        (pa.list_(pa.int64()), pa.ListViewArray.from_arrays([0, 3], [1, 1], [1, 2, 3, 4])[:1]),
+    ],
+    ids=["dictionary of string views", "list view", "list view with a gap"],
+)
+def test_a_column_that_arrow_cannot_cast_correctly_is_rejected(arrow_type, column):
+    encoder = ParquetRowEncoder(pa.schema([("c", arrow_type)]), None)
+    with pytest.raises(SerializationError, match="'c' does not fit"):
+        encoder.split_by_partition(pa.table({"c": column}))
+
+
 def test_values_outside_a_slice_do_not_cause_a_rejection():
     encoder = ParquetRowEncoder(pa.schema([("c", pa.map_(pa.int64(), pa.float32()))]), None)
     maps = pa.array([[(1, 1e300)], [(2, 0.5)], [(3, 1e300)]], pa.map_(pa.int64(), pa.float64()))
