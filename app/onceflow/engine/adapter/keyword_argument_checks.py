@@ -102,7 +102,7 @@ def with_checked_arguments(
                 _check_unknown_options(self, method, unknown, known, creates)
             return method(self, *args, **options)
 
-        cast("Any", call).__signature__ = signature
+        vars(call)["__signature__"] = signature
         return cast("Method", call)
 
     return decorate
