@@ -12,7 +12,7 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from datetime import date, datetime, time, timedelta
-from itertools import groupby
+from itertools import accumulate, groupby
 from typing import Any, BinaryIO, Final, TypeAlias, cast, get_type_hints
 
 from onceflow.columns.arrow_schema import schema_from_annotations
@@ -187,6 +187,8 @@ class ParquetRowEncoder:
         ]
 
     def _cast_column(self, column: Any, field: ArrowField) -> Any:
+        if _is_list_view(column.type) and column.type != field.type:
+            column = _list_view_to_list(column.combine_chunks())
         if column.type.id != field.type.id or pa.types.is_nested(field.type):
             _check_column_type(column, field)
         _check_cast_is_lossless(column, field)
@@ -276,6 +278,16 @@ def _to_parquet_storable_field(field: ArrowField) -> ArrowField:
     return field
 
 
+def _is_list_view(arrow_type: ArrowType) -> bool:
+    return pa.types.is_list_view(arrow_type) or pa.types.is_large_list_view(arrow_type)
+
+
+def _list_view_to_list(view: ArrowArray) -> ArrowArray:
+    """Convert a list view array to a list array. Arrow's own cast ignores the list sizes."""
+    offsets = [0, *accumulate(size or 0 for size in view.value_lengths().to_pylist())]
+    return pa.LargeListArray.from_arrays(offsets, view.flatten(), mask=view.is_null())
+
+
 def _check_cast_is_lossless(values: Any, field: ArrowField) -> None:
     """Raise `SerializationError` if casting the values to the field's type would change them."""
     try:
@@ -326,7 +338,7 @@ def _nested_cast_loses_data(array: ArrowArray, wanted: ArrowType) -> bool:
     types = pa.types
     if not types.is_nested(wanted) or types.is_struct(array.type) != types.is_struct(wanted):
         return False  # Arrow rejects such a cast.
-    if types.is_list_view(array.type) or types.is_large_list_view(array.type):
+    if _is_list_view(array.type):
         return True  # Arrow's cast of a list view ignores the list sizes.
     if types.is_struct(wanted):
         wanted_types = {field.name: field.type for field in wanted}

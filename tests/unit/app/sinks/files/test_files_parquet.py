@@ -299,15 +299,35 @@ def test_nested_columns_are_rejected_only_if_the_cast_changes_a_value(outer, inn
     ("arrow_type", "column"),
     [
         (pa.string(), pa.DictionaryArray.from_arrays([0], pa.array(["a"], pa.string_view()))),
-        (pa.list_(pa.int64()), pa.array([[1]], pa.list_view(pa.int64()))),
-        (pa.list_(pa.int64()), pa.ListViewArray.from_arrays([0, 3], [1, 1], [1, 2, 3, 4])[:1]),
+        (
+            pa.struct([("s", pa.list_(pa.int64()))]),
+            pa.StructArray.from_arrays(
+                [pa.ListViewArray.from_arrays([0, 3], [1, 1], [1, 2, 3, 4])[:1]], ["s"]
+            ),
+        ),
     ],
-    ids=["dictionary of string views", "list view", "list view with a gap"],
+    ids=["dictionary of string views", "nested list view"],
 )
 def test_a_column_that_arrow_cannot_cast_correctly_is_rejected(arrow_type, column):
     encoder = ParquetRowEncoder(pa.schema([("c", arrow_type)]), None)
     with pytest.raises(SerializationError, match="'c' does not fit"):
         encoder.split_by_partition(pa.table({"c": column}))
+
+
+@pytest.mark.parametrize(
+    "view",
+    [
+        pa.array([[1], None, [], [2, 3]], pa.list_view(pa.int64())),
+        pa.array([[1], [2], [3]], pa.large_list_view(pa.int64()))[1:],
+        pa.ListViewArray.from_arrays([0, 3], [1, 1], [1, 2, 3, 4])[:1],
+        pa.ListViewArray.from_arrays([2, 0], [2, 3], [1, 2, 3, 4]),
+    ],
+    ids=["nulls", "slice", "gap", "overlap"],
+)
+def test_a_list_view_column_keeps_its_lists(view):
+    encoder = ParquetRowEncoder(pa.schema([("c", pa.list_(pa.int32()))]), None)
+    [(_, batch)] = encoder.split_by_partition(pa.table({"c": pa.chunked_array([view, view])}))
+    assert batch.column("c").to_pylist() == 2 * view.to_pylist()
 
 
 def test_values_outside_a_slice_do_not_cause_a_rejection():
