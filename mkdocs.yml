@@ -101,6 +101,7 @@ nav:
           - troubleshooting.md
           - alerts.md
           - in-doubt.md
+          - disaster-recovery.md
           - backfills.md
           - replay.md
       - Upgrade:
