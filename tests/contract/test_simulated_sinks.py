@@ -141,3 +141,16 @@ def test_an_unavailable_database_prepares_nothing():
     with pytest.raises(ParticipantUnavailable):
         sink.prepare(BRANCH, [])
     assert not system.database.prepared
+
+
+@pytest.mark.parametrize(("count", "prepared"), [(1, [BRANCH]), (2, []), (9, [])])
+def test_a_database_loses_a_commit_before_it_loses_the_prepare(count, prepared):
+    system = ModelSystem()
+    sink = system.participant()
+    sink.open(SCOPE)
+    sink.prepare(BRANCH, [sink.encode({"id": 1})])
+    sink.commit(BRANCH)
+    assert sink.branches() == []
+    assert system.database.lose_last_commits(count) == [{"id": 1}]
+    assert (system.visible(), sink.marker_row(BRANCH.incarnation)) == ([], None)
+    assert sink.branches() == prepared

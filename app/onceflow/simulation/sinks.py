@@ -88,6 +88,25 @@ class _SinkBookkeepingTables:
         if any(each.incarnation == incarnation for each in self.prepared):
             raise ParticipantUnavailable("a prepared transaction locks the marker row")
 
+    def copy_durable_state(self) -> _SinkBookkeepingTables:
+        """Return a copy of these tables, without the requests in flight."""
+        return _SinkBookkeepingTables(
+            dict(self.prepared), {}, dict(self.markers), dict(self.progress), list(self.rejected)
+        )
+
+    def revert_to(self, earlier: _SinkBookkeepingTables) -> None:
+        """Replace the durable state in place, because the sinks keep a reference to this object."""
+        self.prepared, self.markers = earlier.prepared, earlier.markers
+        self.progress, self.rejected = earlier.progress, earlier.rejected
+
+
+@dataclass(frozen=True, slots=True)
+class _DatabaseSnapshot:
+    """The durable state of the simulated database between two requests."""
+
+    row_count: int
+    tables: dict[tuple[str, str], _SinkBookkeepingTables]
+
 
 class SimulatedDatabase:
     """A simulated database with one append-only table, for two-phase-commit and outbox sinks.
@@ -122,6 +141,7 @@ class SimulatedDatabase:
         self._rejects = rejects
         self._columns = columns
         self._tables: dict[tuple[str, str], _SinkBookkeepingTables] = {}
+        self._undo_log: list[_DatabaseSnapshot] = []
 
     @property
     def prepared(self) -> dict[BranchId, list[Any]]:
@@ -131,6 +151,26 @@ class SimulatedDatabase:
             for branch, rows in tables.prepared.items():
                 found.setdefault(branch, []).extend(rows)
         return found
+
+    def lose_last_commits(self, count: int) -> list[Any]:
+        """Undo the last ``count`` durable changes, as a failover to a lagging replica does.
+
+        A commit, a PREPARE, a rollback and a fence are one change each. So a two-phase transaction
+        that loses only its commit is prepared again. Return the rows that are no longer visible.
+        """
+        count = min(count, len(self._undo_log))
+        if not count:
+            return []
+        snapshot = self._undo_log[-count]
+        lost = self.rows[snapshot.row_count :]
+        del self._undo_log[-count:], self.rows[snapshot.row_count :]
+        for key, tables in self._tables.items():
+            tables.revert_to(snapshot.tables.get(key, _SinkBookkeepingTables()))
+        return lost
+
+    def _take_snapshot(self) -> _DatabaseSnapshot:
+        tables = {key: each.copy_durable_state() for key, each in self._tables.items()}
+        return _DatabaseSnapshot(len(self.rows), tables)
 
     def has_fenced(self, incarnation: Incarnation) -> bool:
         """Return whether any sink has fenced this worker instance in the database."""
@@ -238,10 +278,13 @@ class SimulatedDatabase:
             self._scheduler.count_path("sink.unavailable")
             request.error = ParticipantUnavailable(f"database {self.name} is unavailable")
         else:
+            before = self._take_snapshot()
             try:
                 request.result = request.effect()
             except (ParticipantUnavailable, Superseded, RowsRefused, LaterVersion) as error:
                 request.error = error
+            if self._take_snapshot() != before:
+                self._undo_log.append(before)
 
     def _draw_latency_s(self) -> float:
         return self._random.choice(_LATENCIES_S)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import signal
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest
 
 from harness.databases.server_process import ServerProcess
 from harness.programs.prerequisites import require_program
+from harness.waiting import until
 from onceflow.sinks.gid import Scope
 
 
@@ -65,6 +67,32 @@ class PostgresServer:
         self.process.end(signal.SIGINT)
         self.start()
 
+    def fall_behind(self, primary: PostgresServer) -> None:
+        """Let this standby replay all that ``primary`` has written so far, and nothing later."""
+        [(written,)] = primary.sql("SELECT pg_current_wal_flush_lsn()::text")
+        until(lambda: self.sql("SELECT pg_last_wal_replay_lsn() >= %s::pg_lsn", written)[0][0])
+        self.sql("ALTER SYSTEM SET primary_conninfo = ''")
+        self.sql("SELECT pg_reload_conf()")
+        until(lambda: not self.sql("SELECT 1 FROM pg_stat_wal_receiver"))
+
+    def promote(self) -> None:
+        """Make this standby a primary, and return when it accepts writes."""
+        assert self.sql("SELECT pg_promote()") == [(True,)]
+
+    def back_up(self) -> None:
+        """Take a physical backup of the running server, for one call of `restore`."""
+        self.process.run(
+            *(str(self._binaries / "pg_basebackup"), "--pgdata", f"{self._data}.backup"),
+            *("--dbname", self.dsn(), "--checkpoint", "fast", "--no-sync"),
+        )
+
+    def restore(self) -> None:
+        """Kill the server, and start it from the backup on the same port."""
+        self.process.kill()
+        shutil.rmtree(self._data)
+        Path(f"{self._data}.backup").rename(self._data)
+        self.start()
+
     def _answers(self) -> bool:
         try:
             psycopg.connect(self.dsn(), connect_timeout=2).close()
@@ -75,6 +103,28 @@ class PostgresServer:
     def sql(self, statement: str, *values: object) -> list[tuple]:
         """Run one statement on a connection of its own, outside of a transaction."""
         return run_sql(self.dsn(), statement, *values)
+
+
+class ReplicatedPostgres:
+    """A primary and its asynchronous streaming replica; ``sql`` reaches the current primary."""
+
+    def __init__(self, primary: PostgresServer, replica: PostgresServer) -> None:
+        self.primary, self.replica = primary, replica
+
+    def dsn(self) -> str:
+        ports = f"{self.primary.process.port},{self.replica.process.port}"
+        return f"host=127.0.0.1,127.0.0.1 port={ports} dbname=postgres user=onceflow"
+
+    def sql(self, statement: str, *values: object) -> list[tuple]:
+        return run_sql(self.dsn(), statement, *values)
+
+    def fall_behind(self) -> None:
+        self.replica.fall_behind(self.primary)
+
+    def fail_over(self) -> None:
+        """Kill the primary and promote the replica, which loses all since `fall_behind`."""
+        self.primary.process.kill()
+        self.replica.promote()
 
 
 def run_sql(dsn: str, statement: str, *values: object) -> list[tuple]:
@@ -114,6 +164,26 @@ def postgres():
         yield server.start()
     finally:
         server.process.remove()
+
+
+@pytest.fixture
+def private_postgres():
+    """A server for one test, which may restore it from a backup."""
+    server = PostgresServer()
+    try:
+        yield server.start()
+    finally:
+        server.process.remove()
+
+
+@pytest.fixture
+def replicated_postgres(private_postgres):
+    """A primary and a replica for one test."""
+    replica = PostgresServer(primary=private_postgres)
+    try:
+        yield ReplicatedPostgres(private_postgres, replica.start())
+    finally:
+        replica.process.remove()
 
 
 @pytest.fixture
