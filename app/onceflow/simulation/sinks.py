@@ -60,11 +60,12 @@ class _DatabaseRequest(Generic[T]):
     """A request that a sink sends to the simulated database.
 
     If ``can_be_late`` is set, the request may arrive after its client was killed or has
-    disconnected.
+    disconnected. ``rows`` is the number of rows that the request writes.
     """
 
     effect: Callable[[], T]
     can_be_late: bool = False
+    rows: int = 0
     is_cancelled: bool = False
     result: T | None = None
     error: Exception | None = None
@@ -122,6 +123,8 @@ class SimulatedDatabase:
             `Unreachable`, and its other requests raise `ParticipantUnavailable`.
         loss: The probability that the connection breaks during a call. The call still takes effect
             in the database.
+        row_s: The time to write one row. A write that would exceed `PREPARE_S_MAX` fails after that
+            time and has no effect, as with a statement timeout.
         rows: The committed rows in order, as dicts of plain values or as `Delete` objects.
     """
 
@@ -135,6 +138,7 @@ class SimulatedDatabase:
         self.name = name
         self.is_available = True
         self.loss = 0.0
+        self.row_s = 0.0
         self.rows: list[Any] = []
         self._scheduler = scheduler
         self._random = scheduler.get_random(f"database.{name}")
@@ -251,6 +255,11 @@ class SimulatedDatabase:
     def call(self, request: _DatabaseRequest[T]) -> T:
         """Send a request, and block until its response arrives or the connection breaks."""
         scheduler, client = self._scheduler, self._scheduler.current
+        if work_s := request.rows * self.row_s:
+            scheduler.sleep(min(work_s, PREPARE_S_MAX))
+            if work_s > PREPARE_S_MAX:
+                scheduler.count_path(f"sink.timeout.{request.effect.__name__}")
+                raise ParticipantUnavailable(f"a statement in database {self.name} timed out")
         responded = scheduler.create_event()
         is_lost = self.loss > 0 and self._random.random() < self.loss
 
@@ -324,6 +333,7 @@ class SimulatedTwoPhaseSink(Participant):
             tables.prepared[branch] = written
 
         request = tables.preparing[branch] = _DatabaseRequest(prepare_in_database, can_be_late=True)
+        request.rows = sum(map(_count_rows, payloads))
         database.call(request)
 
     def commit(self, branch: BranchId) -> FinishOutcome:
@@ -424,7 +434,9 @@ class SimulatedOutboxSink(OutboxSink):
                 )
             ]
 
-        self._transaction = (runs, database.call(_DatabaseRequest(check_progress_and_decode_rows)))
+        request = _DatabaseRequest(check_progress_and_decode_rows)
+        request.rows = sum(_count_rows(run.messages) for run in runs)
+        self._transaction = (runs, database.call(request))
 
     def commit(self) -> None:
         if self._transaction is None:
@@ -479,6 +491,13 @@ class SimulatedOutboxSink(OutboxSink):
                 raise ProgressMoved(f"another worker applies partition {run.number} of the outbox")
             progress[run.number] = Progress(run.topic_id, run.next_offset)
         return progress
+
+
+def _count_rows(messages: Sequence[bytes]) -> int:
+    try:
+        return sum(len(piece.rows) for each in messages for piece in decode_outbox_message(each))
+    except (SerializationError, LaterVersion):  # The request itself reports these errors.
+        return 0
 
 
 def _to_builtin(value: object) -> Any:
