@@ -153,8 +153,9 @@ class Topic(SubscribedTopic[K, V]):
 
         - In an agent, the record joins the transaction of the input record. The call does not
           wait for the broker.
-        - In a task, a web view or an `@app.timer` function, the record is sent with the next
-          commit. It is not sent again after a crash. If too many sends are pending, the call
+        - In a task, a web view or an `@app.timer` function, the call only queues the record for
+          the next commit, and a crash before that commit loses it. To wait for the commit, await
+          the result too: `await (await topic.send(...))`. If too many sends are pending, the call
           waits.
         - Without a running worker, the record is sent immediately and without a transaction.
 
@@ -166,7 +167,9 @@ class Topic(SubscribedTopic[K, V]):
             partition: A partition number that overrides the choice by key.
             timestamp: The record timestamp, in seconds since the Unix epoch. The default is the
                 current time. If the topic feeds the application's own windows, the default is
-                the event time of the input record. Kafka counts retention from the timestamp.
+                the event time of the input record, provided that the worker finds the topic by
+                inspecting the sender's code. So refer to the topic by a module-level variable.
+                Kafka counts retention from the timestamp.
             headers: Record headers, as a dict or a list of `(name, bytes)` pairs.
             schema: A `faust.Schema` that replaces the topic's schema for this record.
             key_serializer: A codec that replaces the topic's key codec for this record.
