@@ -119,6 +119,8 @@ class Consumer(FaustConsumer):
     async def _apply_assignment(self, tps: set[TP]) -> None:
         app = cast("Any", self.app)
         async with self._applying:
+            if self.runtime.inbox.stopped.is_set():
+                return  # No further record is delivered, and the agents may have stopped.
             before = app._assignment or set()  # noqa: SLF001 - Faust's own record of it
             app._assignment = tps  # noqa: SLF001
             app.unassigned = not tps
@@ -394,6 +396,12 @@ class TableManager(FaustTableManager):
             self.add(timers)
 
     async def on_stop(self) -> None:
+        """Stop processing, and then the tables. Faust stops the agents next.
+
+        Faust has already stopped processing only if the worker had partitions and
+        ``stream_wait_empty`` is set.
+        """
+        await self.app.consumer.wait_empty()
         for table in self.values():
             await table.stop()
 
