@@ -9,8 +9,6 @@ import pytest
 
 import onceflow
 
-pytestmark = pytest.mark.long
-
 EXAMPLES = Path(__file__).parents[2] / "examples"
 NOON_S = 1_766_232_000
 
@@ -31,11 +29,13 @@ FEATURES = {
     "repartitioning": "orders",
     "session_window": "clicks",
     "sliding_window": "payments",
+    "state_ttl": "selections",
     "stream_stream_join": "orders payments",
     "stream_table_join": "price-changes sales",
     "table_table_join": "profile-changes setting-changes",
     "temporal_join": "rate-changes payments",
     "tumbling_window": "sales",
+    "typed_program": "orders",
     "upsert_sink": "orders",
     "word_count": "lines",
 }
@@ -81,18 +81,21 @@ def check(app, topics, key, **fields):
 
 
 @pytest.mark.parametrize("name", FEATURES)
+@pytest.mark.long
 def test_simulate_finds_nothing_in_a_feature_example(name, monkeypatch):
     monkeypatch.chdir(EXAMPLES / "features")
     check(f"{name}:app", FEATURES[name].split(), "customer")
 
 
 @pytest.mark.parametrize(("name", "topic"), [("orders", "web-orders"), ("spent", "spent-orders")])
+@pytest.mark.long
 def test_simulate_finds_nothing_in_a_balance_example(name, topic, monkeypatch):
     monkeypatch.chdir(EXAMPLES / "balance")
     check(f"{name}:app", [topic], "customer", id="o1")
 
 
 @pytest.mark.parametrize("number", range(23))
+@pytest.mark.long
 def test_simulate_finds_nothing_in_a_nexmark_query(number, monkeypatch):
     monkeypatch.chdir(EXAMPLES)
     names = NEXMARK_INPUTS.get(number, "bids").split()
@@ -100,6 +103,7 @@ def test_simulate_finds_nothing_in_a_nexmark_query(number, monkeypatch):
     check(f"nexmark.q{number}:app", keys, keys)
 
 
+@pytest.mark.long
 def test_simulate_finds_nothing_in_the_demo(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     check("onceflow.demo.app:app", ["weather", "flights"], "route")

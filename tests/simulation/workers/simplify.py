@@ -107,6 +107,7 @@ def _simpler_agents(agent: Agent) -> Iterator[Agent]:
     for steps in _subsets(agent.steps):
         yield replace(agent, steps=steps, sinks=agent.sinks if Step.ROW in steps else ())
     yield replace(agent, concurrency=1)
+    yield replace(agent, list_size=min(agent.list_size, 2))
     yield replace(agent, has_isolated_partitions=False)
     if agent.source is not Source.JOIN_AT_ONCE and set(agent.steps).isdisjoint(AGGREGATES):
         yield replace(agent, style=Style.PLAIN)
