@@ -59,6 +59,8 @@ def test_a_broken_run_fails_with_its_symptom(breakage, symptom):
     assert counts[symptom] > 0
     # A lost or doubled flight makes windows wrong as well; a stale row is wrong alone.
     others = {"lost", "doubled"} - {symptom}
+    if breakage is InjectedFault.MISPLACE:
+        others.remove("doubled")  # A window that is split over two partitions closes in both.
     assert [counts[name] for name in others] == [0] * len(others)
     assert outcome.format_verdict().startswith("FAILED")
 

@@ -111,15 +111,15 @@ def _find_outdated_rows(config: ClientConfig) -> dict[tuple[Partition, bytes], b
 
 
 def misplace() -> None:
-    """Inject a fault: a rescale moves table entries to the wrong new partitions."""
+    """Inject a fault: a rescale moves no table entries to the last new partitions."""
     rows: Any = import_module(
         "onceflow.operate.rescale.row_migration"
     )  # the same module object that the command uses
     right = rows.partitions_for
 
     def choose_wrong_partitions(keys: Iterable[bytes], count: int) -> list[int]:
-        found = right(keys, count)
-        return [each if each < PARTITIONS else each % PARTITIONS + PARTITIONS for each in found]
+        first_wrong = max(PARTITIONS, count - PARTITIONS)
+        return [each if each < first_wrong else each - PARTITIONS for each in right(keys, count)]
 
     rows.partitions_for = choose_wrong_partitions
 
@@ -163,7 +163,7 @@ def skip_copied_records() -> None:
     The first changelog records of the table ``hourly`` are skipped.
     """
     copies: Any = import_module("onceflow.engine.tasks.upgrade_table_copier")
-    right, skipped = copies._build_sealed_rows, list[Any]()  # noqa: SLF001 - the fault is injected here
+    right, skipped = copies._build_row_changes_from_records, list[Any]()  # noqa: SLF001 - the fault is injected here
 
     def copy_without_first_records(copy: Any, runs: list[Any]) -> Any:
         if copy.table == "hourly" and not skipped:
@@ -171,7 +171,7 @@ def skip_copied_records() -> None:
             runs = []
         return right(copy, runs)
 
-    copies._build_sealed_rows = copy_without_first_records  # noqa: SLF001 - the fault is injected here
+    copies._build_row_changes_from_records = copy_without_first_records  # noqa: SLF001 - the fault is injected here
 
 
 _ENGINE_FAULTS: dict[InjectedFault, Callable[[], None]] = {

@@ -108,9 +108,13 @@ class DemoRunOptions:
     partitions: int = 8
 
     def to_quick_plan(self) -> DemoRunOptions:
-        """Return the options for a quick run: fewer flights and kills, and no rescale."""
+        """Return the options for a quick run: fewer flights and kills, and no rescale.
+
+        The rescale is kept if the injected fault needs it.
+        """
         flights = min(self.flights or QUICK_FLIGHTS, QUICK_FLIGHTS)
-        return replace(self, flights=flights, kills=min(self.kills, 2), partitions=PARTITIONS)
+        partitions = self.partitions if self.breakage is InjectedFault.MISPLACE else PARTITIONS
+        return replace(self, flights=flights, kills=min(self.kills, 2), partitions=partitions)
 
 
 @dataclass(frozen=True, slots=True)

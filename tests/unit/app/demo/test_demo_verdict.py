@@ -36,10 +36,18 @@ from onceflow.demo.result_verification import (
     parse_window_key,
 )
 from onceflow.demo.runner import DemoRunOptions, DemoRunResult, compute_flight_highlights
-from onceflow.demo.topic_and_table_names import FLIGHTS, REPORTS, WINDOWS, list_partitions
+from onceflow.demo.topic_and_table_names import (
+    FLIGHTS,
+    PARTITIONS,
+    REPORTS,
+    WINDOWS,
+    list_partitions,
+)
 from onceflow.engine.clients.upgrade_role_enforcement import ShadowProducer, UpgradeState
+from onceflow.engine.tasks import upgrade_table_copier
 from onceflow.errors import DataAtRisk, Unreachable
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
+from onceflow.operate.rescale import row_migration
 
 EXPECTED = {1: ("fair", 5), 2: ("windy", None)}
 CLEAN = DemoRunResult(VerificationResult(rows=7), 2, 1, 1, 40, 2.0, (1.5,))
@@ -333,3 +341,22 @@ def test_the_forgotten_windows_fault_closes_a_day_of_windows_again(monkeypatch):
     before_ms = closed.watermark_limit_ms(0, 1, windows)
     fault_injection.forget_emitted_windows()
     assert closed.watermark_limit_ms(0, 1, windows) == before_ms - 86_400_000
+
+
+def test_the_misplacement_fault_takes_effect_in_a_full_and_in_a_quick_run(monkeypatch):
+    right, keys = row_migration.partitions_for, [b"%d" % number for number in range(50)]
+    monkeypatch.setattr(row_migration, "partitions_for", right)
+    fault_injection.misplace()
+    assert row_migration.partitions_for(keys, PARTITIONS) == right(keys, PARTITIONS)
+    full = DemoRunOptions(breakage=InjectedFault.MISPLACE)
+    for plan in (full, full.to_quick_plan()):
+        assert row_migration.partitions_for(keys, plan.partitions) != right(keys, plan.partitions)
+
+
+def test_the_miscopy_fault_skips_the_first_records_of_one_table(monkeypatch):
+    name = "_build_row_changes_from_records"
+    monkeypatch.setattr(upgrade_table_copier, name, lambda _copy, runs: runs)
+    fault_injection.skip_copied_records()
+    copy = getattr(upgrade_table_copier, name)
+    copied = [copy(SimpleNamespace(table=each), ["run"]) for each in ("skies", "hourly", "hourly")]
+    assert copied == [["run"], [], ["run"]]
