@@ -10,6 +10,10 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
+from functools import partial
+from http.server import HTTPServer, SimpleHTTPRequestHandler
+from threading import Thread
 
 import pytest
 from confluent_kafka import Producer
@@ -21,6 +25,8 @@ from harness.monitoring.dashboards import RULE_FILES, queries, rules, selectors
 from harness.monitoring.prometheus_server import PrometheusServer
 from harness.workers.app_workers import Program, on_thread
 from onceflow.localkafka.cluster_config import find_free_ports
+from onceflow.observe.metric_definitions import AUDIT_DIFFERENCES, AUDIT_TIMESTAMP
+from onceflow.observe.textfile_exporter import write_textfile
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -63,13 +69,14 @@ COLUMNS = {{"word": "text", "total": "bigint"}}
 prepared = PostgreSQL(os.environ["DSN"], table="log", create_table=COLUMNS, name="log")
 followed = SQLite(os.environ["FILE"], table="seen", create_table=COLUMNS, name="seen")
 
-# Brokers that deliver nothing of a changelog, as long as a file is there.
+# Brokers that deliver nothing of a changelog, as long as a file is there. The same class reads the
+# offset backup, which a worker needs before it begins to restore.
 withheld = Path(os.environ["WITHHELD"])
 deliver = ChangelogReader.poll
 
 
 def poll(self, max_records, timeout_s):
-    if withheld.exists():
+    if withheld.exists() and any(each.topic.endswith("-changelog") for each in self._position):
         time.sleep(timeout_s)
         return []
     return deliver(self, max_records, timeout_s)
@@ -112,7 +119,34 @@ async def look_back(stream):
             known["ann"].at(0)
         except HistoryGone:
             pass
+
+
+async def rate(value):
+    if value == "poison":
+        raise ValueError(value)
+
+
+@app.agent(words, ahead=rate)
+async def call_service(stream):
+    async for _ in stream:
+        pass
+
+
+@app.agent(counts, after=[latest], wait=0.001)
+async def time_out_waiting(stream):
+    async for _ in stream:
+        pass
 """
+
+
+class TextfileHandler(SimpleHTTPRequestHandler):
+    """Serves a file of metrics, as the node exporter's textfile collector does."""
+
+    def guess_type(self, _path):
+        return "text/plain; version=0.0.4"
+
+    def log_message(self, *_):
+        pass
 
 
 class Scene:
@@ -125,6 +159,10 @@ class Scene:
         self.program = Program(folder, SOURCE, bootstrap=bootstrap, app_id=app_id)
         self.ports = find_free_ports(3)
         self.member_ports = find_free_ports(3)
+        self.textfiles = folder / "textfiles"
+        self.textfiles.mkdir()
+        handler = partial(TextfileHandler, directory=self.textfiles)
+        self.exporter = HTTPServer((HOST, 0), handler)
         self.environ = {
             "DSN": database.dsn(),
             "FILE": str(folder / "seen.db"),
@@ -156,7 +194,14 @@ class Scene:
         return {
             "workers": [f"{HOST}:{port}" for port in self.ports],
             "group": [f"{HOST}:{port}" for port in self.member_ports],
+            "audit": [f"{HOST}:{self.exporter.server_port}"],
         }
+
+    def export_audit_result(self):
+        """Serve the file that ``onceflow audit --metrics`` writes."""
+        values = {AUDIT_DIFFERENCES: 0, AUDIT_TIMESTAMP: time.time()}
+        write_textfile(self.textfiles / "metrics", values, self.program.app_id)
+        Thread(target=self.exporter.serve_forever).start()
 
     async def feed(self):
         """Send words all the time, some of another age, and one that no agent can process."""
@@ -219,12 +264,15 @@ async def scene(kafka, unique, tmp_path, database):
     async with open_process_cluster(tmp_path / "group", running=0, cluster="watched") as group:
         made = Scene(tmp_path, kafka.bootstrap, unique("watched"), database, group)
         made.start_members()
+        made.export_audit_result()
         feeding = asyncio.create_task(made.feed())
         try:
             for number in range(2):
                 made.start_worker(number)
             yield made
         finally:
+            made.exporter.shutdown()
+            made.exporter.server_close()
             made.is_feeding = False
             await feeding
             print(made.program.tails())
