@@ -65,6 +65,9 @@ FORGOTTEN means that the reported transaction has ended, and that the coordinato
 dropped it from the log. Such a report is merely late, which is not an error.
 """
 
+_LOG_AGAIN_S = 60.0
+"""How often a worker logs that the transaction log has no room for its lease or its offsets."""
+
 _LOGGED_CHARS_MAX = 300
 """If the coordinator rejects a report, the worker logs at most this many characters of it."""
 
@@ -130,6 +133,7 @@ class CoordinatorReporter:
         self._was_failing = False
         self._offsets_due_s = 0.0
         self._lease_due_s = 0.0
+        self._log_again_s: dict[type[TxnLogChange], float] = {}
         self._replaced: Incarnation | None = None
 
     @property
@@ -351,17 +355,27 @@ class CoordinatorReporter:
             limits.COORDINATOR_LEASE_MS,
         )
         replaced, self._replaced = self._replaced, None  # If this fails, its lease expires.
-        await self._submit_change_batch(
+        outcomes = await self._submit_change_batch(
             client, [lease] if replaced is None else [Left(replaced), lease]
         )
+        self._check_periodic_report(lease, outcomes[-1])
 
     async def _send_offsets(self, client: CoordinatorClient) -> None:
         for change in self._backlog.take_offsets():
             try:
-                await self._submit_change_batch(client, [change])
+                [outcome] = await self._submit_change_batch(client, [change])
             except CoordinatorRejected as error:
                 self._on_change_rejected(change, str(error))
+            else:
+                self._check_periodic_report(change, outcome)
         self._backlog.acknowledge_offsets()
+
+    def _check_periodic_report(self, change: TxnLogChange, outcome: TxnLogChangeResult) -> None:
+        """Count and log a lease or offsets that were not recorded, at most once a minute each."""
+        now_s = asyncio.get_running_loop().time()
+        if outcome not in _RECORDED and now_s >= self._log_again_s.get(type(change), now_s):
+            self._log_again_s[type(change)] = now_s + _LOG_AGAIN_S
+            self._on_change_rejected(change, outcome.name.lower())
 
     async def _send_changes(
         self, client: CoordinatorClient, changes: dict[int, TxnStep | Heuristic]

@@ -311,3 +311,19 @@ def test_the_cluster_is_contacted_as_configured(tmp_path):
     assert str(options.tls.certificate) == "folder/tls.crt"
     with pytest.raises(ConfigError, match="cannot be read"):
         options_from_settings(Settings.load(given | {"coordinator_token_file": "missing"}, {}), 1.0)
+
+
+@pytest.mark.parametrize("limit", ["COORDINATOR_WORKERS_MAX", "COORDINATOR_PARTITIONS_MAX"])
+async def test_a_log_without_room_for_a_lease_or_offsets_is_reported(tmp_path, monkeypatch, limit):
+    monkeypatch.setattr(transaction_log_state.limits, limit, 1)
+    async with coordinator_group(tmp_path) as port:
+        both = records_of(port, "v"), records_of(port, "w")
+        for number, records in enumerate(both):
+            records.report_offsets(1, "m", {Partition("a", number): 5})
+            records.start()
+            await until(
+                lambda records=records: records.is_connected and not records._backlog.has_offsets
+            )
+        for records in both:
+            await records.stop(PATIENCE_S)
+    assert [(each.rejected, shown(each)[2]) for each in both] == [(0, 0), (1, 1)]
