@@ -280,6 +280,13 @@ class LogEvent(StrEnum):
 
     Action: Fix the callback; ``exception`` has the traceback."""
 
+    EPOCH_SIZE_LIMITED = "epoch_size_limited"
+    """info: A sink or broker did not finish a commit in time. Transactions now hold at most
+    ``records`` input records of ``topics``, and grow again as far as the commit duration allows.
+
+    Action: None after an outage. Otherwise look for a slow database or a producer quota.
+    """
+
     EPOCH_ABORTED = "epoch_aborted"
     """warning: The current Kafka transaction was aborted. Nothing of it is committed, and its
     records are reprocessed.
@@ -531,7 +538,7 @@ class LogEvent(StrEnum):
     Action: Check the cluster with ``onceflow meta status``."""
 
     COORDINATOR_REFUSED = "coordinator_refused"
-    """error: The coordinator cluster rejected a worker's report about a transaction. The
+    """error: The coordinator cluster rejected a report of a transaction, offsets or a lease. The
     cluster's transaction log now either lacks the reported change or holds the opposite
     outcome. The outcome in Kafka remains authoritative.
 

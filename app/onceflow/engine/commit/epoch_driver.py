@@ -115,6 +115,8 @@ class EpochDriver:
         self._wait_task: asyncio.Task[None] | None = None
         """The asyncio task that the commit cycle is currently waiting for, or None."""
         self._closed_at_s = 0.0
+        self._sealed_s: float | None = None
+        """Since when the current epoch has been waiting for sinks and brokers, or None."""
         self._lost_at_s = -math.inf
         """When a record last ran out of retries and caused an abort, on the monotonic clock.
 
@@ -158,9 +160,40 @@ class EpochDriver:
         if self.gate.rejected is not None and isinstance(event, _TOWARDS_COMMIT):
             self.on_send_rejected(self.gate.rejected)
             return
-        for effect in self.machine.handle(event):
+        effects = self.machine.handle(event)
+        if effects:  # otherwise the event is outdated
+            self._adapt_epoch_size(event)
+        for effect in effects:
             if self.context.ended is None:
                 await self._perform_effect(effect)
+
+    def _adapt_epoch_size(self, event: ev.EpochEvent) -> None:
+        """Measure how long an epoch waits for sinks and brokers, and report how the wait ends."""
+        if isinstance(event, ev.EpochOutputsProduced):
+            self._sealed_s = env.monotonic()
+            return
+        # A full producer queue ends an epoch before its commit begins.
+        since_s = self.opened_s if isinstance(self.gate.rejected, ProducerFull) else self._sealed_s
+        if since_s is None:
+            return
+        limiter, took_s = self.intake.size_limiter, env.monotonic() - since_s
+        match event:
+            case ev.TransactionEnded(outcome=ev.CommitOutcome.COMMITTED):
+                limiter.on_committed(took_s, self.intake.inputs.values())
+            case (
+                ev.SinkPrepareFailed(kind=ev.SinkPrepareFailureKind.UNAVAILABLE)
+                | ev.EarlierSinkTxnsTimedOut()
+            ):
+                limiter.on_commit_failed(self.paused.partitions, took_s)
+            case (
+                ev.SendFailed(kind=ev.SendFailureKind.ABORTABLE | ev.SendFailureKind.FATAL)
+                | ev.OffsetsRejected()
+                | ev.TransactionEnded()
+            ):
+                limiter.on_commit_failed([at.partition for at in self.intake.inputs.busy], took_s)
+            case _:
+                return
+        self._sealed_s = None
 
     async def _perform_effect(self, effect: fx.EpochEffect) -> None:
         """Perform an action (effect) that the commit state machine requested.
@@ -556,6 +589,7 @@ class EpochDriver:
             DeliveryWaitReason.SUSPECTS,
             DeliveryWaitReason.READERS,
             DeliveryWaitReason.OTHER_VERSION,
+            DeliveryWaitReason.EPOCH_SIZE,
         )
         self.ready.set()
         self.inbox.settled.set()
@@ -570,6 +604,7 @@ class EpochDriver:
             await asyncio.wait({waiting}, timeout=_CANCEL_S)
 
     async def _drop_attempt(self, effect: fx.DiscardUncommittedWork) -> None:
+        self._sealed_s = None
         if effect.sends is fx.AbortedSendAction.UNKNOWN:
             self.sender.fail_in_doubt_sends()
         if not self.intake.isolation.is_lost:  # an isolated epoch has no other work

@@ -42,6 +42,7 @@ class DeliveryWaitReason(Enum):
     SUSPECTS = "a record failed, and is to be tried alone"
     READERS = "several agents read the partition, and one has not read the piece before"
     OTHER_VERSION = "another version of the application is not as far, or takes over"
+    EPOCH_SIZE = "a commit has timed out, so epochs are limited to fewer records"
 
 
 class ArrivalTime(NamedTuple):

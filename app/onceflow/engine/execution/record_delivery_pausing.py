@@ -210,6 +210,8 @@ class SubscriptionCursor:
         Raises:
             BaseException: whatever was thrown into the channel, such as StopAsyncIteration.
         """
+        if self.gate.is_epoch_full:
+            await asyncio.sleep(0)  # lets the gate close
         while True:
             batch = self.get_readable_batch()
             if batch is not None:
@@ -478,6 +480,7 @@ class RecordDeliveryGate:
         closed: whether delivery is paused. Streams check this before every record.
         opened: an asyncio event that is set while the gate is open.
         is_committing: true from the time a commit is requested until the next epoch opens.
+        is_epoch_full: whether the epoch has reached its record limit; see `epoch_size_limit`.
         is_punctuating: whether callbacks are running between two records; see `punctuation`.
         partitions: the partitions that were assigned to this worker when the gate closed.
         limits: while the gate is closed, maps each partition to the offset that every reader
@@ -517,6 +520,7 @@ class RecordDeliveryGate:
         self.closed_cursor_offsets: dict[Partition, int] = {}
         self.excluded_records: set[Any] = set()
         self.is_committing = False
+        self.is_epoch_full = False
         self.is_punctuating = False
         self.limits: dict[Partition, int] = {}
         self.loop = WorkerEventLoop()

@@ -41,6 +41,7 @@ from onceflow.engine.failures.dead_letters import (
     resolve_recipients,
 )
 from onceflow.engine.failures.poison_pill_search import PoisonPillIsolator
+from onceflow.engine.intake.epoch_size_limit import EpochSizeLimiter
 from onceflow.engine.intake.misrouted_records import MisroutedRecordHandler
 from onceflow.engine.intake.schema_prefetch import SchemaPrefetcher
 from onceflow.engine.intake.table_catch_up_wait import TableWaitTracker
@@ -111,6 +112,7 @@ class RecordIntake(EpochListener):
         schemas: delays records until their schemas have been fetched.
         calls: delays records until their async I/O calls have finished.
         isolation: delays records so that a suspected poison pill is processed alone.
+        size_limiter: delays records so that epochs stay small after a commit has timed out.
         misrouted: forwards records that are in the wrong partition, because their producer
             still uses an old partition count.
         paused: the agents that are paused, and so receive no records. Other agents that read
@@ -154,7 +156,8 @@ class RecordIntake(EpochListener):
         )
         self.misrouted = MisroutedRecordHandler(context, inbox, dead_letters)
         gate.on_misrouted = self.misrouted.forward_record
-        gate.on_batch_finished = lambda batch: self.on_records_finished(batch.run)
+        self.size_limiter = EpochSizeLimiter(context, gate, inbox, self.get_cursors)
+        gate.on_batch_finished = self._on_batch_finished
         self._reasons: dict[DeliveryWaitReason, Callable[[InputPartition], int]] = {
             DeliveryWaitReason.TABLES: self._count_ready_for_tables,
             DeliveryWaitReason.PAUSED: lambda at: (
@@ -171,6 +174,7 @@ class RecordIntake(EpochListener):
             DeliveryWaitReason.OTHER_VERSION: lambda at: context.upgrade.count_processable_records(
                 at.queue[0].run
             ),
+            DeliveryWaitReason.EPOCH_SIZE: self.size_limiter.count_deliverable,
         }
         """Maps each `DeliveryWaitReason` to the function that checks it for a partition.
 
@@ -337,7 +341,10 @@ class RecordIntake(EpochListener):
         read, so that a suspect is processed in isolation.
         """
         self.records = self.size_bytes = 0
-        held = self.get_waiting_partitions(DeliveryWaitReason.SUSPECTS, DeliveryWaitReason.READERS)
+        self.size_limiter.on_epoch_opened()
+        held = self.get_waiting_partitions(
+            DeliveryWaitReason.SUSPECTS, DeliveryWaitReason.READERS, DeliveryWaitReason.EPOCH_SIZE
+        )
         self.isolation.plan_epoch({at.partition: Offset(at.queue[0].run.offsets[0]) for at in held})
 
     def deliver_waiting_records(self, *reasons: DeliveryWaitReason) -> None:
@@ -520,6 +527,13 @@ class RecordIntake(EpochListener):
             if offset in run.untimed or offset in exhausted or offset in left_out
         )
         return next(ending, len(run)) or 1
+
+    def _on_batch_finished(self, batch: InFlightBatch) -> None:
+        self.size_limiter.on_records_finished(batch.run)
+        self.on_records_finished(batch.run)
+        at = self.inputs.get(batch.partition)
+        if at is not None and at.held_by is DeliveryWaitReason.EPOCH_SIZE:
+            self.deliver_queued(at)
 
     def on_records_finished(self, run: RecordRun) -> None:
         """Stop counting finished or dropped records towards the backpressure limit.
