@@ -50,6 +50,10 @@ Only time without a known cause (`WaitCause.UNKNOWN`) counts towards the exit.
 """
 
 
+FAILING_S_MIN = 30.0
+"""How long all transactions must have been aborted before the worker is no longer ready."""
+
+
 class WaitCause(Enum):
     """The reason why pending work is making no progress, as far as it is known."""
 
@@ -108,6 +112,41 @@ def compute_stall_timeout_s(record_bound_s: float, retries_max: int) -> float:
     # A record may use its whole timeout in each retry and in two more transactions: the first
     # attempt, and the one in which the error policy handles it.
     return SLACK_S + record_bound_s * (min(retries_max, TRIES_MAX) + 2)
+
+
+class FailingCommitDetector:
+    """Detects a worker that aborts its transactions and commits none.
+
+    Unlike a wait, an abort proves that something is wrong, so this is reported long before the
+    stall timeout. It also covers work without input, such as windows that are due.
+    """
+
+    def __init__(self) -> None:
+        self._commits = self._aborts = 0
+        self._first_abort_s: float | None = None
+        self._last_abort_s = 0.0
+
+    def measure_failing_s(
+        self, now_s: float, commits: int, aborts: int, record_bound_s: float, *, has_work: bool
+    ) -> float:
+        """Return for how long transactions have been failing, or 0 if that is still normal.
+
+        ``commits`` and ``aborts`` are the worker's totals. ``has_work`` says whether any work is
+        known to be waiting.
+        """
+        timeout_s = max(FAILING_S_MIN, 2 * record_bound_s)
+        has_committed, has_aborted = commits != self._commits, aborts != self._aborts
+        self._commits, self._aborts = commits, aborts
+        if has_aborted:
+            self._last_abort_s = now_s
+        if has_committed or (not has_work and now_s - self._last_abort_s >= timeout_s):
+            self._first_abort_s = None
+        if has_aborted and self._first_abort_s is None and not has_committed:
+            self._first_abort_s = now_s
+        if self._first_abort_s is None:
+            return 0.0
+        failing_s = (now_s if has_work else self._last_abort_s) - self._first_abort_s
+        return failing_s if failing_s >= timeout_s else 0.0
 
 
 class StallDetector(Generic[ItemT]):

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from onceflow.decisions.error_policy import UNLIMITED_RETRIES
 from onceflow.decisions.stall_detection import (
     TRIES_MAX,
+    FailingCommitDetector,
     StallDetector,
     StalledItem,
     WaitCause,
@@ -71,6 +72,7 @@ class WorkerStallMonitor:
 
     def __post_init__(self) -> None:
         self._detector: StallDetector[Partition | str] = StallDetector()
+        self._failing_commits = FailingCommitDetector()
         self._is_logged = False
         self._exit_task: asyncio.Task[None] | None = None
 
@@ -78,9 +80,11 @@ class WorkerStallMonitor:
         """Report a stall, and exit if it has lasted too long; called about once a second."""
         settings = self.context.settings
         timeout_s = compute_stall_timeout_s(settings.record_bound_s, settings.retries_max)
-        stall = self._detector.check_for_stall(now_s, self._collect_waiting_work(), timeout_s)
+        waiting = self._collect_waiting_work()
+        stall = self._detector.check_for_stall(now_s, waiting, timeout_s)
+        failing = self._describe_failing_commits(now_s, waiting)
         why = "" if stall is None else self._describe_stall(stall)
-        self.context.health.set_stall_reason(why or self.intake.schemas.wait_reason)
+        self.context.health.set_stall_reason(why or failing or self.intake.schemas.wait_reason)
         self.context.metrics.update(
             metric_definitions.STALL_SECONDS, 0.0 if stall is None else stall.stalled_s
         )
@@ -94,6 +98,22 @@ class WorkerStallMonitor:
         self._is_logged = stall is not None
         if stall is not None and stall.should_exit and self._exit_task is None:
             self._exit_task = asyncio.ensure_future(self._exit_if_brokers_respond(why))
+
+    def _describe_failing_commits(
+        self, now_s: float, waiting: Mapping[Partition | str, WaitingItemStatus]
+    ) -> str:
+        """Return why the worker is not ready if it only aborts transactions; otherwise ""."""
+        failing_s = self._failing_commits.measure_failing_s(
+            now_s,
+            self.inbox.commits,
+            self.failures.aborts,
+            self.context.settings.record_bound_s,
+            has_work=any(each.waits_for is not WaitCause.AGENT for each in waiting.values()),
+        )
+        if not failing_s:
+            return ""
+        cause = self._describe_last_error()
+        return f"no transaction has committed since an abort {failing_s:.0f} s ago; {cause}"
 
     def _collect_waiting_work(self) -> dict[Partition | str, WaitingItemStatus]:
         """Return the work that is waiting, so that the stall check can watch its progress.
@@ -198,15 +218,18 @@ class WorkerStallMonitor:
                 else f"has unprocessed input and has been at offset {at}"
             )
             what = f"{what.topic}[{what.number}] {place}"
-        error = self.context.transient_errors.get_recent_error()
-        message = (
-            error if isinstance(error, OnceflowError) else error and format_error(error).reason
-        )
-        cause = "no error was reported" if error is None else f"last error: {message}"
+        cause = self._describe_last_error()
         held = self.get_epochs().paused.partitions
         if isinstance(stall.item, Partition) and stall.item in held:
             cause = "a sink is not accepting its rows"
         return f"{what} for {stall.stalled_s:.0f} s; {cause}"
+
+    def _describe_last_error(self) -> str:
+        error = self.context.transient_errors.get_recent_error()
+        if error is None:
+            return "no error was reported"
+        message = error if isinstance(error, OnceflowError) else format_error(error).reason
+        return f"last error: {message}"
 
     async def _exit_if_brokers_respond(self, why: str) -> None:
         """Make the stalled worker exit with the error ``why``, provided that the brokers respond.
