@@ -12,7 +12,10 @@ from itertools import cycle, islice
 
 import pytest
 
+from harness.kafka.fault_rules import Fault
 from harness.kafka.health import heal, is_in_sync
+from harness.kafka.proxy import KafkaProxy
+from harness.kafka.wire_format import Api
 from harness.programs.prerequisites import skip_or_fail
 from harness.workers.loaded_run import LoadedRun
 from onceflow.errors import ConfigError
@@ -72,12 +75,16 @@ def crash_and_restart(run, broker):
     rejoin(run, broker)
 
 
+def wait(run, seconds):
+    end_s = time.monotonic() + seconds
+    run.until(lambda: time.monotonic() >= end_s)
+
+
 def outage(run, seconds):
     """Kill all brokers, and start them after this time."""
     for broker in run.kafka.brokers:
         run.kafka.kill(broker)
-    end_s = time.monotonic() + seconds
-    run.until(lambda: time.monotonic() >= end_s)
+    wait(run, seconds)
     run.assert_live()
     rejoin(run, *run.kafka.brokers)
 
@@ -99,6 +106,33 @@ def test_workers_survive_a_short_outage_of_all_brokers(run):
     """The sessions expire, but the open transactions do not time out."""
     outage(run, 12)
     run.finish()
+
+
+@pytest.mark.parametrize("protocol", ["consumer", "classic"])
+def test_workers_resume_after_the_only_broker_froze(protocol, postgres_place, tmp_path):
+    """A resumed broker may briefly report that no broker is alive. The proxy makes that certain."""
+    with (
+        LocalKafka(heap_mb=384, settings=KAFKA_DEFAULTS) as kafka,
+        KafkaProxy(kafka.bootstrap) as proxy,
+    ):
+
+        class ProxiedRun(LoadedRun):
+            def environ_of(self, name):
+                own = {"ONCEFLOW_BROKER": proxy.bootstrap, "ONCEFLOW_GROUP_PROTOCOL": protocol}
+                return super().environ_of(name) | own
+
+        with ProxiedRun(kafka, tmp_path, postgres_place) as run:
+            run.start_workers()
+            # Only the proxy freezes, or the test's own clients could forget the broker too.
+            proxy.block()
+            wait(run, 75)
+            empty = proxy.rule(Api.METADATA, Fault.NO_BROKERS, times=10**9)
+            proxy.unblock()
+            empty.wait_hit()
+            wait(run, 5)
+            proxy.clear()
+            run.wait_caught_up()
+            run.finish()
 
 
 @pytest.mark.timeout(3_600)

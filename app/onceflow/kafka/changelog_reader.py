@@ -36,6 +36,7 @@ from onceflow.kafka.blocking_admin_requests import (
 )
 from onceflow.kafka.configuration import ClientConfig, ClientHooks, Isolation, build_reader_config
 from onceflow.kafka.errors import ConnectionMonitor, classify_error, translate_kafka_errors
+from onceflow.kafka.group_membership import can_reach_a_broker
 from onceflow.kafka.records import (
     RecordRun,
     build_record_runs,
@@ -54,6 +55,9 @@ The end is the high watermark, so only new records are read.
 
 _TOPIC_SCAN_S = 1.0
 """How often a librdkafka client checks for newly used topics and fetches their metadata."""
+
+_PROBE_AFTER_S = 15.0
+"""How often a consumer without records is checked, because it may have forgotten all brokers."""
 
 _REUSED_SILENCE_S = 2.0
 """How long a reused consumer may make no progress before it is replaced by a new one."""
@@ -218,7 +222,7 @@ class ChangelogReader:
         self._consumer: Consumer | None = None
         self._failure: Exception | None = None
         self._is_reused = self._has_failed = self._is_denied = False
-        self._progress_s = 0.0
+        self._progress_s = self._probed_s = 0.0
         self._assigned_again = 0
 
     def _fetch_watermarks(
@@ -252,12 +256,24 @@ class ChangelogReader:
                 )
             self._is_reused, self._progress_s = idle is not None, env.monotonic()
             self._assign(self._consumer)
-        elif self._is_denied or (self._is_reused and (self._has_failed or self._is_stalled())):
+        elif (
+            self._is_denied
+            or (self._is_reused and (self._has_failed or self._is_stalled()))
+            or self._is_cut_off(self._consumer)
+        ):
             former, self._consumer = self._consumer, _create_consumer(self._config, self._isolation)
             self._is_reused = self._has_failed = self._is_denied = False
             self._assign(self._consumer)
             former.close()
         return self._consumer
+
+    def _is_cut_off(self, consumer: Consumer) -> bool:
+        """Return whether a consumer that has long been without records can reach no broker."""
+        now_s = env.monotonic()
+        if now_s - max(self._progress_s, self._probed_s) < _PROBE_AFTER_S:
+            return False
+        self._probed_s = now_s
+        return not can_reach_a_broker(consumer)
 
     def _is_stalled(self) -> bool:
         return env.monotonic() - self._progress_s > _REUSED_SILENCE_S and self.count_remaining() > 0

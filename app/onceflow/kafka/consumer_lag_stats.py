@@ -1,4 +1,4 @@
-"""Extracts the lag of a consumer's partitions from librdkafka's statistics."""
+"""Extracts a consumer's lag and known brokers from librdkafka's statistics."""
 
 from __future__ import annotations
 
@@ -44,6 +44,7 @@ class _BrokerStats(Struct):
     nodeid: int
     state: str
     rxidle: int
+    source: str = "learned"
 
 
 class _PartitionStats(Struct, gc=False):
@@ -103,6 +104,24 @@ def parse_consumer_stats(document: str | bytes) -> dict[Partition, PartitionLagS
         for row in topic.partitions.values()
         if row.partition >= 0 and row.desired
     }
+
+
+class _KnownBrokers(Struct):
+    brokers: dict[str, _BrokerStats]
+
+
+_decode_brokers = Decoder(_KnownBrokers).decode
+
+
+def has_forgotten_brokers(document: str | bytes) -> bool:
+    """Return whether a statistics document lists no broker from which to request metadata.
+
+    A broker that was paused beyond its session may report that there are no live brokers.
+    librdkafka then forgets all brokers permanently (issue 5301, seen with 2.16). Brokers that are
+    merely down remain listed.
+    """
+    brokers = _decode_brokers(document).brokers.values()
+    return not any(each.source in {"learned", "configured"} for each in brokers)
 
 
 def _compute_offset_lag(row: _PartitionStats) -> int:

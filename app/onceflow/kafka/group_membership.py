@@ -13,11 +13,13 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple, cast
 
-from confluent_kafka import Consumer, KafkaException, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
+from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC
 from onceflow.kafka.errors import unwrap_kafka_error_from_system_error
+from onceflow.limits import JOIN_CHECK_TIMEOUT_S
 
 IDLE_S = 2.0
 """How long a member waits for partitions before it reports an empty assignment.
@@ -128,6 +130,16 @@ TOO_OLD = (
     "join, such brokers reject the commits of a worker that keeps its partitions"
 )
 TOO_OLD_ACTION = "Set group_protocol=classic, or upgrade the brokers to 4.3 or later."
+
+
+def can_reach_a_broker(consumer: Consumer) -> bool:
+    """Return whether a consumer can connect to any broker. The call blocks for a short time."""
+    try:
+        consumer.list_topics(CONSUMER_OFFSETS_TOPIC, timeout=JOIN_CHECK_TIMEOUT_S)
+    except KafkaException as error:
+        # A late answer gives another error: then there is a broker to ask.
+        return error.args[0].code() != KafkaError._TRANSPORT
+    return True
 
 
 def close_group_member(consumer: Consumer) -> None:

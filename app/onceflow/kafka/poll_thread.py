@@ -89,7 +89,6 @@ from onceflow.kafka.backpressure import (
     InFlightRecordTracker,
     PollLimits,
 )
-from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC
 from onceflow.kafka.blocking_call_thread import call_reporting_errors
 from onceflow.kafka.configuration import Settings
 from onceflow.kafka.errors import (
@@ -106,6 +105,7 @@ from onceflow.kafka.group_membership import (
     JOIN_AGAIN_S,
     EmptyAssignmentDetector,
     PartitionAssignment,
+    can_reach_a_broker,
     close_group_member,
     from_topic_partitions,
 )
@@ -392,6 +392,17 @@ class PollThread:
         # A commit from another thread would block during a poll.
         self._commands.submit(commit_on_poll_thread, "commit an offset outside a transaction")
 
+    def rejoin(self, why: str) -> None:
+        """Treat all partitions as lost, and join the group with a new client. Thread-safe.
+
+        With KIP-848, librdkafka learns that its session has expired only from the response to a
+        heartbeat. A client that can no longer send heartbeats would keep its assignment forever.
+        """
+        if self._subscribed and not self._needs_new_client:
+            self._needs_new_client = True
+            failure = Unreachable(f"{why}. No data is lost; the worker rejoins the consumer group")
+            self._post_to_loop(self._on_failure, failure)
+
     async def leave_group(self) -> None:
         """Leave the consumer group, so that it rebalances immediately.
 
@@ -497,28 +508,21 @@ class PollThread:
         return is_outdated is not None and is_outdated(assigned)
 
     def _has_lost_all_brokers(self, consumer: Consumer) -> bool:
-        """Return whether the consumer is stuck because librdkafka has no brokers left to try."""
+        """Return whether a consumer that waits for its assignment can reach no broker."""
         if self.assignment is not None or not self._subscribed:
             self._waits_since = self._last_iteration_s
         if self._last_iteration_s - self._waits_since < limits.JOIN_CHECK_AFTER_S:
             return False
         self._waits_since = self._last_iteration_s
-        # A broker that was paused beyond its session may report no live brokers. librdkafka then
-        # forgets all brokers permanently (issue 5301, seen with 2.16).
-        try:
-            consumer.list_topics(CONSUMER_OFFSETS_TOPIC, timeout=limits.JOIN_CHECK_TIMEOUT_S)
-        except KafkaException as error:
-            # A late answer gives another error: then there is a broker to ask.
-            return error.args[0].code() == KafkaError._TRANSPORT
-        return False
+        return not can_reach_a_broker(consumer)
 
     def _rejoin_with_new_client(self, old_consumer: Consumer) -> Consumer:
         """Close the Kafka consumer, and return a new consumer that joins the group again.
 
         This is needed after a client error, or after the group rejected the ``group.instance.id``.
         """
-        self._needs_new_client = False
         topics, self._subscribed = self._subscribed, []  # so that it takes nothing any more
+        self._needs_new_client = False
         if self._owned:  # a fenced client reports no loss when it is closed
             self._release_partitions(self._owned, self._on_lost, self._limits.lost_s)
         self.assignment = None

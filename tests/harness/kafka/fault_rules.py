@@ -32,6 +32,7 @@ class Fault(Enum):
     CUT_AFTER = "close the connection in place of the response"
     REFUSE_PRODUCE = "let the broker refuse a Produce; pass the response on after release()"
     FAIL_READ = "let the broker say that it failed to read the first partition of a Fetch"
+    NO_BROKERS = "let a Metadata response list no broker, as that of a fenced broker does"
 
 
 RESPONSE_FAULTS = {

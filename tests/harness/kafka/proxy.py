@@ -38,6 +38,7 @@ from harness.kafka.wire_format import (
     with_correlation_id,
     with_failed_read,
     with_unknown_topic,
+    without_brokers,
 )
 from harness.loop_thread import LoopThread, close_listener, yield_to_loop
 
@@ -46,6 +47,8 @@ if TYPE_CHECKING:
 
 FIRST_COPY_ID = 0x7F00_0000
 """The base of the correlation ids of duplicates; clients count from 1 and never reach it."""
+
+_REWRITES = {Fault.FAIL_READ: with_failed_read, Fault.NO_BROKERS: without_brokers}
 
 
 class KafkaProxy:
@@ -343,8 +346,8 @@ class _Link:
                 await asyncio.sleep(rule.delay_s)
             elif fault in (Fault.HOLD_RESPONSE, Fault.REFUSE_PRODUCE):
                 await rule.wait_released()
-            elif fault is Fault.FAIL_READ:
-                response = with_failed_read(awaited.request, response)
+            elif fault in _REWRITES:
+                response = _REWRITES[fault](awaited.request, response)
             localised = await self.proxy._localised(awaited.request, response)
             if self.proxy.round_trip_s:
                 self.travelling.append(localised)

@@ -256,6 +256,21 @@ def with_failed_read(request: Request, response: bytes) -> bytes:
     return response[:place] + struct.pack(">h", -1) + response[place + 2 :]
 
 
+def without_brokers(request: Request, response: bytes) -> bytes:
+    """A Metadata response with an empty list of brokers."""
+    reader = _after_header(request, response)
+    reader.number("i")
+    head, writer = response[: reader.at], Writer(flexible=reader.flexible)
+    for _ in range(reader.array_length()):
+        reader.number("i")
+        reader.string()
+        reader.number("i")
+        reader.string()
+        reader.tags()
+    writer.array_length(0)
+    return head + writer.data + reader.rest()
+
+
 def _after_header(request: Request, response: bytes) -> Reader:
     reader = Reader(response, flexible=is_flexible(request.api, request.version))
     reader.number("i")

@@ -177,6 +177,9 @@ class KafkaTransactionRunner:
                 )
         if after is not None:
             self.context.crash_if_configured(after)
+        if isinstance(event, ev.SendFailed):
+            self.txn_errors.start_missing_topic_check()
+        self.membership.on_commit_result(event)
         self.inbox.post(event)
 
     async def _commit_on_thread(

@@ -17,6 +17,7 @@ from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
 from onceflow.kafka.cluster_inspection import fetch_api_versions
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.kafka.configuration import ClientHooks, build_consumer_config
+from onceflow.kafka.consumer_lag_stats import has_forgotten_brokers
 from onceflow.kafka.errors import OffsetOutOfRange
 from onceflow.kafka.group_membership import PartitionAssignment, check_consumer_protocol
 from onceflow.kafka.poll_thread import PollLimits, PollThread
@@ -64,6 +65,13 @@ _OUTAGE_S = 15.0
 """How long Kafka may be unresponsive before the worker reports that it is not ready.
 
 By default, Kafka replaces a failed broker within 9 s.
+"""
+
+_REJECTIONS_MAX = 15
+"""The worker rejoins the group after this many consecutive commits with rejected offsets.
+
+The attempts are a second apart, so a working consumer has had time for several heartbeats, and
+would have reported a rebalance.
 """
 
 _RELEASE_SHARE = 0.5
@@ -120,6 +128,7 @@ class GroupMembership:
         self.incomplete: frozenset[Partition] = frozenset()
         self.is_member = False
         self._has_lost_session = False
+        self._rejections = 0
         self._connected: PollThread | None = None
         """The poll thread that `connect` started in advance for the first subscription."""
         self.group_metadata: dict[int, object] = {}
@@ -175,7 +184,7 @@ class GroupMembership:
             session_timeout_ms=settings.session_timeout_ms,
             max_poll_interval_ms=settings.max_poll_interval_ms,
             hooks=ClientHooks(
-                on_statistics=intake.progress.on_statistics,
+                on_statistics=self._on_statistics,
                 statistics_interval_ms=_STATISTICS_OFTEN_MS
                 if intake.waits.waits
                 else statistics_ms,
@@ -199,6 +208,23 @@ class GroupMembership:
         poll.on_overdue = self.on_revoke_overdue
         poll.start()
         return poll
+
+    def _on_statistics(self, document: str) -> None:
+        """Handle the consumer's statistics. Runs on the poll thread."""
+        self.intake.progress.on_statistics(document)
+        poll = self.intake.poll
+        if poll is not None and has_forgotten_brokers(document):
+            poll.rejoin("Kafka reported no live brokers, so the consumer has forgotten them all")
+
+    def on_commit_result(self, result: ev.EpochEvent) -> None:
+        """Rejoin the group if it keeps rejecting offsets, although no rebalance is reported."""
+        if isinstance(result, ev.TransactionEnded):
+            self._rejections = 0
+        elif isinstance(result, ev.OffsetsRejected):
+            self._rejections += 1
+        if self._rejections >= _REJECTIONS_MAX and self.intake.poll is not None:
+            self._rejections = 0
+            self.intake.poll.rejoin("The consumer group keeps rejecting this worker's offsets")
 
     def _on_client_failed(self, error: BaseException) -> None:
         if isinstance(error, OffsetOutOfRange):
@@ -300,6 +326,7 @@ class GroupMembership:
         )
         self.assigned = assignment.partitions
         self.is_member, self._has_lost_session = True, False
+        self._rejections = 0
         if assignment.partitions:
             self.context.report_state(WorkerState.REBALANCING)
         else:
