@@ -72,6 +72,8 @@ class FaultKind(StrEnum):
     SINK_OUTAGE = "sink_outage"
     LOSSY_SINK = "lossy_sink"
     """Calls to the databases take effect, but some of their responses are lost."""
+    SLOW_SINK = "slow_sink"
+    """The databases take so long for each row that only small batches are written in time."""
     CLOCK_AHEAD = "clock_ahead"
     CLOCK_BEHIND = "clock_behind"
     GARBAGE_COLLECTION = "garbage_collection"
@@ -106,6 +108,7 @@ SKEW_S: Final = 20.0
 """The number of seconds by which a clock fault sets a worker's wall clock ahead or back."""
 
 _LOSS: Final = 0.1
+_SLOW_ROW_S: Final = 1.5
 _AT_POINT_PROBABILITY: Final = 0.7
 _DURATIONS_S: Final = (0.02, 0.02, 0.2, 0.2, 0.2, 1.0, 1.0, 4.0, 4.0, 12.0)
 """The default durations of simulated faults. One is chosen at random for each fault.
@@ -115,6 +118,7 @@ The shortest is less than a commit interval. The longest is more than a session 
 
 _LONG_DURATIONS_S: Final = {
     FaultKind.PAUSE: (0.2, 1.0, 4.0, 8.0, 12.0, 12.0, 35.0),
+    FaultKind.SLOW_SINK: (1.0, 12.0, 30.0),
     FaultKind.STALE_DISK: (0.2, 1.0, 2.0, 4.0),
     FaultKind.NETWORK_PARTITION: (0.02, 0.2, 1.0, 4.0, 8.0, 12.0),
     FaultKind.LONG_BROKER_OUTAGE: (20.0, 40.0, 70.0, 130.0, 320.0),
@@ -126,7 +130,7 @@ _LONG_DURATIONS_S: Final = {
 These faults matter most when they last longer than a restart or a timeout.
 """
 
-_SINK_FAULTS: Final = (FaultKind.SINK_OUTAGE, FaultKind.LOSSY_SINK)
+_SINK_FAULTS: Final = (FaultKind.SINK_OUTAGE, FaultKind.SLOW_SINK, FaultKind.LOSSY_SINK)
 
 _FATES: Final = {
     FaultKind.COMMIT_REQUEST_LOST: Fate.REQUEST_LOST,
@@ -270,6 +274,8 @@ class _FaultInjector:
                 )
             case FaultKind.LOSSY_SINK:
                 return _create_attribute_toggle_actions(self._databases, "loss", _LOSS * 3, 0.0)
+            case FaultKind.SLOW_SINK:
+                return _create_attribute_toggle_actions(self._databases, "row_s", _SLOW_ROW_S, 0.0)
             case FaultKind.CLOCK_AHEAD | FaultKind.CLOCK_BEHIND:
                 skew_s = SKEW_S if kind is FaultKind.CLOCK_AHEAD else -SKEW_S
                 return partial(worker.set_clock_skew, skew_s), partial(worker.set_clock_skew, 0.0)

@@ -258,7 +258,7 @@ class SimulatedDatabase:
         if work_s := request.rows * self.row_s:
             scheduler.sleep(min(work_s, PREPARE_S_MAX))
             if work_s > PREPARE_S_MAX:
-                scheduler.count_path(f"sink.timeout.{request.effect.__name__}")
+                scheduler.count_path(f"sink.timeout.{self.name}")
                 raise ParticipantUnavailable(f"a statement in database {self.name} timed out")
         responded = scheduler.create_event()
         is_lost = self.loss > 0 and self._random.random() < self.loss

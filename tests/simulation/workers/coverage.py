@@ -70,6 +70,7 @@ REQUIRED = (
     "kafka.transaction_timed_out",
     "log.branches_resolved",
     "log.deduplication_late",
+    "log.epoch_size_limited",
     "log.incarnation_replaced",
     "log.outcome_unknown",
     "log.participant_unavailable",
@@ -93,6 +94,7 @@ REQUIRED = (
     "sink.request_late",
     "sink.response_lost",
     "sink.rows_refused",
+    *(f"sink.timeout.{sink}" for sink in (Sink.TWO_PHASE, Sink.OUTBOX)),
 )
 
 UPGRADE_PATHS = (

@@ -145,6 +145,10 @@ class Cluster:
         """Return the current epoch of a transactional id; it grows whenever the id is fenced."""
         return self._broker.transactions.producer_epoch(transactional_id)
 
+    def delete_topic(self, name: str) -> None:
+        """Delete a topic, as an operator would."""
+        self._broker.delete_topic(name)
+
     def delete_records(self, partition: Partition, offset: int) -> None:
         """Delete the records below an offset, as retention eventually would."""
         if self._broker.get_log(partition).delete_records_before(offset):
