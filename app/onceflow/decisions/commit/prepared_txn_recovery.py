@@ -41,7 +41,7 @@ What the takeover may do depends on how the previous owner lost the partition:
 
 Finally, the takeover compares the marker rows with Kafka. If a row is behind Kafka, the
 sink has lost commits, for example in a restore from backup. If a row is ahead, Kafka has
-lost commits.
+lost commits. `sink_commit_history` covers the commits that no marker names any more.
 
 **Periodic scan.** ``resolve_orphaned_sink_txns`` finds three kinds of branch that no
 takeover checks:
@@ -286,9 +286,14 @@ class PreparedSinkTxnsListed(Struct, frozen=True):
 
 
 class AllCommitMarkersRead(Struct, frozen=True):
-    """The committed offsets and their metadata that ``ReadAllCommitMarkers`` requested."""
+    """The committed offsets and their metadata that ``ReadAllCommitMarkers`` requested.
+
+    In the periodic scan, ``recorded`` holds the commits in the sink commit histories, read after
+    the markers. A replica may hold one of them as prepared, although no marker names it any more.
+    """
 
     markers: Mapping[Partition, CommittedOffset]
+    recorded: frozenset[BranchId] = frozenset()
 
 
 class SinkTxnsCommittedOrRolledBack(Struct, frozen=True):
@@ -628,7 +633,11 @@ def resolve_orphaned_sink_txns(
         ).branches
         orphans = frozenset(at for at in branches if at[1].incarnation in others)
     if orphans:
-        markers = check_response_type((yield ReadAllCommitMarkers()), AllCommitMarkersRead).markers
+        read = check_response_type((yield ReadAllCommitMarkers()), AllCommitMarkersRead)
+        markers, orphans = (
+            read.markers,
+            frozenset(at for at in orphans if at[1] not in read.recorded),
+        )
         owners, named = find_owners_that_may_still_write(markers), collect_committed_epochs(markers)
         orphans = frozenset(
             at

@@ -263,6 +263,12 @@ class Consumer(FaustConsumer):
             with _exit_on_fatal_error(self.runtime):
                 await resolve_orphaned_txns_periodically(self.runtime.branches)
 
+    @Service.task
+    async def _check_sinks_for_lost_rows(self) -> None:
+        if self.runtime.inbox.is_running and self.runtime.participants.handles:
+            with _exit_on_fatal_error(self.runtime):
+                await self.runtime.sink_losses.check_periodically()
+
     # -- parts of Faust's interface that the engine replaces --
 
     async def _commit(self, offsets: Mapping[TP, int]) -> bool:

@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.commit.group_membership import GroupMembership
     from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
+    from onceflow.engine.delivery.sink_loss_detection import SinkLossDetector
     from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandler
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 
@@ -96,6 +97,7 @@ class KafkaTransactionRunner:
     inbox: CommitEventInbox
     membership: GroupMembership
     offset_backup: OffsetBackup
+    sink_losses: SinkLossDetector
     checkpointer: ReplayCheckpointer
     txn_errors: TransactionErrorHandler
 
@@ -261,6 +263,8 @@ class KafkaTransactionRunner:
             tasks.scattered, self._describe_worker() if is_claim else None
         )
         due += [(backup.topic, entry.value, entry.key, 0) for entry in metadata]
+        histories = self.sink_losses.build_records(effect.offsets)
+        due += [(backup.topic, value, key, 0) for key, value in histories]
         if is_claim and backup.is_enabled:
             upgrade = self.context.upgrade
             for entry in (

@@ -16,6 +16,7 @@ from onceflow.decisions.commit import prepared_txn_recovery as bs
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.commit.offset_metadata_codec import (
+    CommittedOffset,
     OffsetBackupRecord,
     offsets_expired_error,
 )
@@ -30,7 +31,7 @@ from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.joins.table_join import restart_stale_backfills
 from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.engine.tasks.table_backfill import BACKFILL_RECORDS_MAX, BackfillRange
-from onceflow.errors import DataAtRisk
+from onceflow.errors import DataAtRisk, Unreachable
 from onceflow.ids import Offset, Partition
 from onceflow.kafka.committed_offsets import OffsetReadConsistency, OffsetsPending
 from onceflow.observe import metric_definitions
@@ -70,6 +71,7 @@ class PartitionTakeoverDriver:
 
     def __post_init__(self) -> None:
         self._fenced: list[str] = []
+        self._markers: Mapping[Partition, CommittedOffset] = {}
         self.task: asyncio.Task[Any] | None = None
         """The asyncio task in which the takeover runs."""
 
@@ -178,6 +180,7 @@ class PartitionTakeoverDriver:
                 if error is not None:
                     self.context.fail(error)
                     return
+                await self.branch_resolver.losses.take_over(starts, self._markers)
                 await self._backfill_tables(starts, backups)
                 restart_stale_backfills(
                     self.state_registry.table_joins, self.context.partition_counts, starts
@@ -193,6 +196,11 @@ class PartitionTakeoverDriver:
                 self.branch_resolver.inbox.post(
                     ev.TakeoverCompleted(self.effect.assignment, starts)
                 )
+            case td.TakeoverFailed(
+                heuristic=bs.SinkKafkaMismatchFound(contradiction=bs.SinkKafkaMismatchKind.BEHIND)
+            ):
+                await self.branch_resolver.losses.stop_if_rows_are_lost()
+                raise Unreachable("a sink failed over during the takeover, but has lost no rows")
             case td.TakeoverFailed(message, exit_code, heuristic):
                 error = DataAtRisk(message)
                 error.exit_code = exit_code
@@ -352,6 +360,7 @@ class PartitionTakeoverDriver:
             return td.OffsetsStillPending(pending.partitions)
         if any(at.offset is None and at.marker is None for at in markers.values()):
             await self._check_offsets_not_expired()
+        self._markers = markers
         return td.StableCommitMarkersRead(markers)
 
     async def _check_offsets_not_expired(self) -> None:

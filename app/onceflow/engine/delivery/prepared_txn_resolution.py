@@ -34,6 +34,7 @@ from onceflow.engine.clients.kafka_clients import (
     read_offsets_by_owner,
     transactional_ids,
 )
+from onceflow.engine.delivery.sink_loss_detection import SinkLossDetector, find_recorded_commits
 from onceflow.environment import env
 from onceflow.errors import (
     DataAtRisk,
@@ -75,6 +76,7 @@ class InDoubtTransactionResolver:
     clients: KafkaClients
     inbox: CommitEventInbox
     participants: TwoPhaseSinkSet
+    losses: SinkLossDetector
     reports: CoordinatorEpochReporter
 
     def __post_init__(self) -> None:
@@ -230,7 +232,11 @@ async def resolve_orphaned_sink_txns(resolver: InDoubtTransactionResolver) -> in
     scan = bs.resolve_orphaned_sink_txns(resolver.context.incarnation)
     effect = next(scan)
     while not isinstance(effect, bs.OrphanedSinkTxnScanFinished):
-        effect = scan.send(await resolver.perform(effect))
+        event = await resolver.perform(effect)
+        if isinstance(event, bs.AllCommitMarkersRead):
+            recorded = find_recorded_commits(await resolver.losses.read_metadata())
+            event = bs.AllCommitMarkersRead(event.markers, recorded)
+        effect = scan.send(event)
     return effect.rolled_back
 
 

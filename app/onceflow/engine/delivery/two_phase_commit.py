@@ -38,14 +38,10 @@ from onceflow.decisions.commit import state_machine_effects as fx
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.commit.epoch_states import EpochState
-from onceflow.decisions.commit.prepared_txn_recovery import (
-    SinkKafkaMismatchFound,
-    SinkKafkaMismatchKind,
-)
 from onceflow.decisions.error_policy import PERMANENT_AFTER_FAILURES
 from onceflow.engine.failures.skip_without_abort import AgentRecordFailure
 from onceflow.environment import env
-from onceflow.errors import DataAtRisk, ParticipantUnavailable, RowsRefused, Superseded
+from onceflow.errors import ParticipantUnavailable, RowsRefused, Superseded
 from onceflow.ids import BranchId, CommitEpoch, Offset, Partition
 from onceflow.limits import (
     AWAIT_BRANCHES_S_MAX,
@@ -56,12 +52,12 @@ from onceflow.limits import (
 from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.sinks.participant import Participant
 from onceflow.sinks.row_conversion import REJECTED_SEARCH_S_MAX
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
+    from onceflow.engine.delivery.sink_loss_detection import SinkLossDetector
     from onceflow.engine.delivery.two_phase_participants import (
         BufferedRows,
         TwoPhaseSinkCaller,
@@ -215,6 +211,7 @@ class TwoPhaseCommitter:
     state_registry: StatefulOperatorRegistry
     inbox: CommitEventInbox
     participants: TwoPhaseSinkSet
+    losses: SinkLossDetector
     reports: CoordinatorEpochReporter
     failures: FailureHandler
     inputs: InputPartitions
@@ -282,20 +279,16 @@ class TwoPhaseCommitter:
     ) -> None:
         started_s = env.monotonic()
         sink = handle.participant
-        last = BranchId(branch.incarnation, self.inbox.machine.branch.last_committed)
+        expected = self.losses.build_expected_commits(handle)
 
         def prepare() -> bool:
-            """Prepare the transaction in the sink, and return True.
-
-            First check that the sink still has this worker's previous commit. A database can lose
-            that commit, for example when it is restored from a backup. If the commit is missing,
-            prepare nothing and return False.
-            """
+            """Prepare the transaction; return False instead if the sink lacks earlier commits."""
             # Check and prepare in one call on the sink's thread, because agents are waiting.
-            if last.commit_epoch and _read_marker_epoch(sink, last) < last.commit_epoch:
+            if expected.find_loss().commits:
                 return False
             sink.prepare(branch, [each.encoded for each in rows])
             self.context.crash_if_configured(CrashPoint.DURING_PREPARE)
+            expected.confirm_after_prepare()
             return True
 
         excluded: list[tuple[BufferedRows, RowsRefused]] = []
@@ -314,7 +307,7 @@ class TwoPhaseCommitter:
                 if not (has_time and self._try_exclude_rejected_rows(handle.name, rows, rejected)):
                     raise _RejectedRowsError(excluded, error) from error
             else:
-                await self._recommit_last_epoch(handle, last)
+                await self.losses.recommit_or_stop(handle, expected)
         if rows:
             del self._rejection_counts[handle.name]
         self.context.metrics.update(
@@ -381,36 +374,6 @@ class TwoPhaseCommitter:
             return False
         rows[:] = [each for each in rows if each.record not in records]
         return True
-
-    async def _recommit_last_epoch(self, handle: TwoPhaseSinkCaller, last: BranchId) -> None:
-        """Commit this worker's previous transaction in a sink that does not show it as committed.
-
-        Before each prepare, the worker checks that the sink's marker row shows the previous
-        transaction, ``last``. This method is called if it does not. If ``last`` is still prepared
-        in the sink, it is committed now.
-
-        Raises:
-            DataAtRisk: the marker row still lacks the commit. The sink has lost rows, for example
-                because its database was restored from a backup.
-        """
-        sink = handle.participant
-        if last in await handle.call(sink.branches, timeout_s=PREPARE_S_MAX):
-            await self.participants.commit_prepared_transactions([(handle.name, last)])
-        sink_epoch = await handle.call(_read_marker_epoch, sink, last, timeout_s=PREPARE_S_MAX)
-        if last.commit_epoch <= sink_epoch:
-            return
-        message = (
-            f"the marker row in the sink {handle.name} shows epoch {sink_epoch} as the last commit "
-            f"of worker instance {last.incarnation}, but epoch {last.commit_epoch} was committed "
-            "there. The rows of the later epochs are missing: the database was restored from a "
-            "backup, or failed over to a replica that lacked them. Nothing more will be written. "
-            "Stop all workers and follow the repair steps in app/docs/in-doubt.md."
-        )
-        self.context.metrics.update(metric_definitions.HEURISTIC_OUTCOMES, 1)
-        await self.reports.report_contradiction(
-            SinkKafkaMismatchFound(message, handle.name, last, SinkKafkaMismatchKind.BEHIND)
-        )
-        raise DataAtRisk(message)
 
     def _report_prepare_failure(
         self,
@@ -537,13 +500,13 @@ class TwoPhaseCommitter:
             [(handle.name, branch) for handle in participants]
         )
         self.context.crash_if_configured(CrashPoint.AFTER_FINISH)
-        self._on_sink_transaction_ended(effect.commit_epoch)
         if missing:
             names = ", ".join(sorted(name for name, _ in missing))
             message = (
                 f"epoch {effect.commit_epoch} of worker instance {branch.incarnation} is neither "
-                f"prepared nor committed in {names}"
+                f"prepared nor committed in {names}. {await self.losses.explain_losses()}"
             )
+            self._on_sink_transaction_ended(effect.commit_epoch)
             self.context.metrics.update(metric_definitions.HEURISTIC_OUTCOMES, 1)
             await self.reports.report_missing(missing, message)
             log.critical(
@@ -554,6 +517,7 @@ class TwoPhaseCommitter:
             )
             self.inbox.post(ev.PreparedSinkTxnMissing(effect.commit_epoch, message))
             return
+        self._on_sink_transaction_ended(effect.commit_epoch)
         self.reports.report_ended([branch])
         self.inbox.post(ev.SinkTxnCommitted(effect.commit_epoch))
 
@@ -658,13 +622,3 @@ def _find_rejected_rows(
     """
     every = (error, *error.further)
     return [(rows[each.culprit], each) for each in every if each.culprit is not None]
-
-
-def _read_marker_epoch(sink: Participant, last: BranchId) -> int:
-    """Return the number (epoch) of the last transaction that a worker committed in a sink.
-
-    The number comes from the marker row of the worker instance ``last.incarnation``. Return
-    0 if the sink has no such row.
-    """
-    row = sink.marker_row(last.incarnation)
-    return 0 if row is None else row.commit_epoch

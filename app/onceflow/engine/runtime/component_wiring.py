@@ -31,6 +31,7 @@ from onceflow.engine.commit.upgrade_listener import StandbyEpochListener
 from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
 from onceflow.engine.delivery.outbox_sinks import OutboxSinks
 from onceflow.engine.delivery.prepared_txn_resolution import InDoubtTransactionResolver
+from onceflow.engine.delivery.sink_loss_detection import SinkLossDetector
 from onceflow.engine.delivery.two_phase_commit import TwoPhaseCommitter
 from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
 from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
@@ -285,11 +286,15 @@ class EngineComponents:
         self.outbox_sinks = OutboxSinks(
             context=context, clients=clients, inbox=self.inbox, sender=self.sender
         )
+        self.sink_losses = SinkLossDetector(
+            context, clients, self.inbox, self.participants, self.offset_backup
+        )
         self.branches = InDoubtTransactionResolver(
             context=context,
             clients=clients,
             inbox=self.inbox,
             participants=self.participants,
+            losses=self.sink_losses,
             reports=self.coordinator_reports,
         )
 
@@ -413,6 +418,7 @@ class EngineComponents:
             inbox=self.inbox,
             membership=self.membership,
             offset_backup=self.offset_backup,
+            sink_losses=self.sink_losses,
             checkpointer=self.replay_checkpointer,
             txn_errors=self.txn_errors,
         )
@@ -421,6 +427,7 @@ class EngineComponents:
             state_registry=state_registry,
             inbox=self.inbox,
             participants=self.participants,
+            losses=self.sink_losses,
             reports=self.coordinator_reports,
             failures=self.failures,
             inputs=self.intake.inputs,

@@ -20,6 +20,8 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, TypeVar
 
+from pymysql.constants import ER
+
 from onceflow.errors import ParticipantUnavailable, Superseded
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import FINISH_S_MAX, PARTICIPANT_LOCK_S_MAX, PREPARE_S_MAX
@@ -347,10 +349,15 @@ class MySQL(Participant):
 
     def _read_commit_marker_row(self, incarnation: Incarnation, locking: str) -> MarkerRow | None:
         scope, _, markers = self._require_open()
-        found = self._control_session.execute(
-            f"SELECT commit_epoch, standing FROM {markers} WHERE scope = '{scope.scope}' AND"
-            f" participant = '{self.name}' AND incarnation = '{incarnation}'{locking}"
-        )
+        try:
+            found = self._control_session.execute(
+                f"SELECT commit_epoch, standing FROM {markers} WHERE scope = '{scope.scope}' AND"
+                f" participant = '{self.name}' AND incarnation = '{incarnation}'{locking}"
+            )
+        except MySQLError as error:
+            if get_error_code(error) != ER.NO_SUCH_TABLE:
+                raise
+            return None  # The database was restored to a time before the sink's first start.
         return MarkerRow(CommitEpoch(found[0][0]), Standing(found[0][1])) if found else None
 
     def _call_with_retries(

@@ -341,11 +341,14 @@ class PostgreSQL(Participant):
         return sorted(branch for branch in branches if branch is not None)
 
     def _read_commit_marker_row(self, incarnation: Incarnation) -> MarkerRow | None:
-        found = self._session.execute(
-            f"SELECT commit_epoch, standing FROM {self._markers}"
-            " WHERE scope = %s AND participant = %s AND incarnation = %s",
-            [self._require_open()[0].scope, self.name, incarnation],
-        )
+        try:
+            found = self._session.execute(
+                f"SELECT commit_epoch, standing FROM {self._markers}"
+                " WHERE scope = %s AND participant = %s AND incarnation = %s",
+                [self._require_open()[0].scope, self.name, incarnation],
+            )
+        except pg_errors.UndefinedTable:
+            return None  # The database was restored to a time before the sink's first start.
         return MarkerRow(CommitEpoch(found[0][0]), Standing(found[0][1])) if found else None
 
     def _should_retry_busy_transaction(self, gid: str, error: psycopg.Error) -> bool:

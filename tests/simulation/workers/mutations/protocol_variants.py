@@ -220,9 +220,9 @@ _SINKS = (
         "A prepared transaction that a sink has lost is taken for a committed one.",
         Edit(TWO_PHASE, "        if missing:\n", "        if False:\n"),
         Edit(
-            TWO_PHASE,
-            "if last.commit_epoch and _read_marker_epoch",
-            "if False and _read_marker_epoch",
+            "engine.delivery.sink_loss_detection",
+            "return row is not None and row.commit_epoch >= commit.commit_epoch",
+            "return True",
         ),
         Edit(BRANCHES, "if sink_epoch < branch.commit_epoch:", "if False:"),
         Edit(BRANCHES, "if sink_epoch < expected:", "if False:"),

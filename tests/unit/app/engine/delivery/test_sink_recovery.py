@@ -376,7 +376,7 @@ async def test_a_rebalance_does_not_save_a_worker_that_found_a_contradiction(pat
         BeginPartitionTakeover(1, frozenset({IN_WORDS}))
     )
     behind = BranchId(DEAD, CommitEpoch(5))
-    found = bs.SinkKafkaMismatchFound("set back", "lite", behind, bs.SinkKafkaMismatchKind.BEHIND)
+    found = bs.SinkKafkaMismatchFound("set back", "lite", behind, bs.SinkKafkaMismatchKind.AHEAD)
     failed = td.TakeoverFailed("set back", 4, found)
     task = asyncio.create_task(takeover._perform_effect(failed))
     await telling.wait()

@@ -82,7 +82,7 @@ async def test_a_sink_that_lost_committed_rows_stops_the_worker_before_it_takes_
         await driver.feed("words", "a", partition=0)
         await driver.settle()
         await driver.feed("words", "b", partition=0)
-        with pytest.raises(OnceflowError, match="shows epoch 0 as the last commit of") as lost:
+        with pytest.raises(OnceflowError, match=r"input offsets: words\[0\] 0 to 0\.") as lost:
             await driver.settle()
     assert lost.value.exit_code == 4
     assert committed_rows(path) == []
