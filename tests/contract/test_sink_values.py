@@ -36,6 +36,7 @@ from onceflow.limits import COLUMNAR_ROWS_MIN
 from onceflow.sinks import Delete, Files, MySQL, PostgreSQL, SQLite
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OutboxRun, OutboxSink
+from onceflow.sinks.sql_table import SqlTableSink
 
 
 class As(NamedTuple):
@@ -195,7 +196,7 @@ class Writer:
         refused, encoded = set(), {}
         for number, row in rows.items():
             try:
-                encoded[number] = self._sink.encode(row)
+                encoded[number] = self._encode(row)
             except SerializationError:
                 refused.add(number)
         while encoded:
@@ -207,6 +208,11 @@ class Writer:
                 refused.add(culprit)
                 del encoded[culprit]
         return refused
+
+    def _encode(self, row):
+        if isinstance(row, Unchecked) and isinstance(self._sink, SqlTableSink):
+            return self._sink.encode_unchecked(dict(row))
+        return self._sink.encode(row)
 
     def write(self, *values):
         """Write values in one epoch."""
@@ -247,7 +253,11 @@ def by_arrow(row):
         return None
 
 
-WAYS: tuple[Callable[[Any], Any], ...] = (dict, by_callback, by_record, by_arrow)
+class Unchecked(dict):
+    """A row that is yielded while the sink cannot read the columns of its table."""
+
+
+WAYS: tuple[Callable[[Any], Any], ...] = (dict, by_callback, by_record, by_arrow, Unchecked)
 
 
 def check(writer, column, values, read):

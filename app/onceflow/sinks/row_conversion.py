@@ -182,6 +182,10 @@ def extract_key_values(delete: Delete, key: Sequence[str], table: str) -> tuple[
     return values
 
 
+class DroppedColumnError(SerializationError):
+    """A row has a column that was dropped after the row was encoded."""
+
+
 class RowValidator:
     """Checks rows against the columns of one table."""
 
@@ -207,14 +211,27 @@ class RowValidator:
             )
             raise SerializationError(
                 f"table {self.table} {what}. The writable columns are {list(self._columns)}. "
-                "Yield only these, or alter the table and start the worker again."
+                "Yield only these, or alter the table."
             )
 
+    def check_columns_remain(self, names: Sequence[str]) -> None:
+        """Raise `DroppedColumnError` unless the columns of an encoded row are still writable."""
+        for name in names:
+            if name not in self._columns:
+                raise DroppedColumnError(
+                    f"the table no longer has a writable column {quote_identifier(name)}"
+                )
+
     def check_required_values(self, row: Row) -> None:
-        """Raise `SerializationError` if a row lacks a value for a key or required column."""
+        """Raise `SerializationError` if a row lacks a value for a key or required column.
+
+        An upsert may omit a required column, because the stored row may provide it.
+        """
         for name in self._required:
             if row.get(name) is None:
                 is_key = name in self.key
+                if self.key and not is_key and name not in row:
+                    continue
                 why = "is part of the sink's key" if is_key else "is NOT NULL without a default"
                 raise SerializationError(
                     f"a row for table {self.table} has no value in column {name!r}, which {why}."
@@ -359,5 +376,5 @@ def _get_encoded_column_names(row: EncodedRows) -> object:
     item holds the column names of that row.
     """
     if isinstance(row.payload, list):
-        return [shape.columns for shape, _ in cast("list[Any]", row.payload)]
+        return [each[0].columns for each in cast("list[Any]", row.payload)]
     return row.payload.columns

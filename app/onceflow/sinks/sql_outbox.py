@@ -13,7 +13,7 @@ runs the statements, begins and ends transactions, and writes the rows.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Any, Final
 
@@ -33,6 +33,7 @@ from onceflow.sinks.outbox import (
 )
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.row_conversion import resolve_key_columns
+from onceflow.sinks.sql_table import SqlTableSink, UncheckedRows
 
 _VERSION: Final = 1
 """The version of the message format; incremented when a field changes its meaning."""
@@ -49,9 +50,21 @@ class OutboxRowGroup(msgspec.Struct, array_like=True, frozen=True):
     rows: list[tuple[Any, ...]]
 
 
-class _OutboxMessage(msgspec.Struct, array_like=True, frozen=True):
+class OutboxMessage(msgspec.Struct, array_like=True, frozen=True):
+    """A decoded outbox message. Readers ignore trailing fields that they do not know."""
+
     version: int
-    pieces: list[OutboxRowGroup]
+    pieces: list[OutboxRowGroup] | None
+    """None if the rows are unchecked. A release without unchecked rows rejects such a message."""
+    type_codes: tuple[str, ...] = ()
+    """For each of ``pieces``, the PostgreSQL types for which its values are encoded, if known."""
+    unchecked: tuple[OutboxRowGroup, ...] = ()
+
+    @property
+    def unchecked_rows(self) -> UncheckedRows:
+        return UncheckedRows(
+            [(each.columns, each.is_delete, row) for each in self.unchecked for row in each.rows]
+        )
 
 
 class _MessageVersion(msgspec.Struct, array_like=True, frozen=True):
@@ -64,16 +77,18 @@ class _MessageVersion(msgspec.Struct, array_like=True, frozen=True):
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
-_DECODER: Final = msgspec.msgpack.Decoder(_OutboxMessage)
+_DECODER: Final = msgspec.msgpack.Decoder(OutboxMessage)
 _VERSIONS: Final = msgspec.msgpack.Decoder(_MessageVersion)
 
 
 def encode_outbox_messages(
     rows: Iterable[tuple[tuple[str, ...], bool, tuple[Any, ...]]],
+    to_fields: Callable[[list[OutboxRowGroup]], tuple[object, ...]] = lambda pieces: (pieces,),
 ) -> EncodedRows:
     """Encode rows as outbox messages.
 
     Each row is a tuple of its column names, whether it is a deletion, and its values.
+    ``to_fields`` returns the fields of an `OutboxMessage` that follow the version.
 
     Raises:
         SerializationError: a value is not a plain msgpack type, or a number is too large.
@@ -85,7 +100,7 @@ def encode_outbox_messages(
         count += 1
         row_bytes = sum([len(v) if type(v) in _SIZED else 9 for v in values])
         if pieces and bulk_bytes + row_bytes > OUTBOX_MESSAGE_BYTES_MAX:
-            messages.append(_encode_message(pieces))
+            messages.append(_encode_message(to_fields(pieces)))
             pieces, bulk_bytes = [], 0
         bulk_bytes += row_bytes
         last = pieces[-1] if pieces else None
@@ -94,13 +109,17 @@ def encode_outbox_messages(
             pieces.append(last)
         last.rows.append(values)
     if pieces:
-        messages.append(_encode_message(pieces))
+        messages.append(_encode_message(to_fields(pieces)))
     return EncodedRows(count, sum(map(len, messages)), messages)
 
 
-def _encode_message(pieces: list[OutboxRowGroup]) -> bytes:
+def encode_unchecked_messages(unchecked: UncheckedRows) -> EncodedRows:
+    return encode_outbox_messages(unchecked.rows, lambda pieces: (None, (), pieces))
+
+
+def _encode_message(fields: tuple[object, ...]) -> bytes:
     try:
-        return _ENCODER.encode(_OutboxMessage(_VERSION, pieces))
+        return _ENCODER.encode((_VERSION, *fields))
     except (OverflowError, TypeError, UnicodeEncodeError) as error:
         raise SerializationError(
             f"a value in a row cannot be serialized for the outbox: {error}. Convert the value "
@@ -109,6 +128,15 @@ def _encode_message(pieces: list[OutboxRowGroup]) -> bytes:
 
 
 def decode_outbox_message(message: bytes) -> Sequence[OutboxRowGroup]:
+    """Return a message's rows. Unchecked rows have the Python values that the agent yielded."""
+    found = read_outbox_message(message)
+    if found.pieces is not None:
+        return found.pieces
+    rows = found.unchecked_rows.unpack_values()
+    return [OutboxRowGroup(columns, is_delete, [row]) for columns, is_delete, row in rows]
+
+
+def read_outbox_message(message: bytes) -> OutboxMessage:
     try:
         version = _VERSIONS.decode(message).version
         if version > _VERSION:
@@ -118,7 +146,7 @@ def decode_outbox_message(message: bytes) -> Sequence[OutboxRowGroup]:
                 "applied neither it nor any later message. Run the version of onceflow that wrote "
                 "it, or a later one."
             )
-        return _DECODER.decode(message).pieces
+        return _DECODER.decode(message)
     except msgspec.DecodeError as error:
         raise SerializationError(f"not a valid outbox message: {error}") from error
 
@@ -130,14 +158,14 @@ def outbox_message_to_json(message: bytes) -> bytes:
     """
     try:
         return msgspec.json.encode(decode_outbox_message(message))
-    except (LaterVersion, SerializationError):
+    except (LaterVersion, SerializationError, TypeError):
         return b""
 
 
 _SIZED: Final = frozenset({str, bytes})
 
 
-class SqlOutbox(OutboxSink):
+class SqlOutbox(OutboxSink, SqlTableSink):
     """The base class of outbox sinks for SQL databases.
 
     It keeps the applied outbox offsets in one table, and the rejected messages in another table.

@@ -179,6 +179,7 @@ class SqlSession(ABC, Generic[E]):
     def find_rejected_rows(
         self,
         begin: str,
+        lock_table: Callable[[], None],
         rows: Sequence[EncodedRows],
         write: Callable[[Sequence[EncodedRows]], E | None],
     ) -> dict[int | None, E]:
@@ -189,6 +190,7 @@ class SqlSession(ABC, Generic[E]):
 
         Args:
             begin: The SQL that begins the transaction for the trial writes.
+            lock_table: A function that keeps the table from being altered in that transaction.
             rows: One item for each value that an agent yielded. The item holds that value's
                 encoded rows.
             write: A function that writes some of these items. It returns None on success, or
@@ -207,6 +209,7 @@ class SqlSession(ABC, Generic[E]):
         found: dict[int | None, E] = {}
         try:
             self.execute(begin)
+            lock_table()
             self.execute("SAVEPOINT onceflow_tried")
             found.update(bisect_rejected_rows(rows, try_write, self._classifier.is_of_columns))
             self.execute("ROLLBACK")

@@ -26,6 +26,7 @@ from contextlib import closing, suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
@@ -43,7 +44,12 @@ from onceflow.errors import (
     SerializationError,
     Unreachable,
 )
-from onceflow.limits import PARTICIPANT_CALL_RETRY_S, PARTICIPANT_LOCK_S_MAX, SINK_OPEN_S_MAX
+from onceflow.limits import (
+    PARTICIPANT_CALL_RETRY_S,
+    PARTICIPANT_LOCK_S_MAX,
+    ROW_SHAPES_MAX,
+    SINK_OPEN_S_MAX,
+)
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OutboxRun
 from onceflow.sinks.participant import EncodedRows
@@ -62,9 +68,11 @@ from onceflow.sinks.row_conversion import (
 from onceflow.sinks.sql_outbox import (
     OutboxRowGroup,
     SqlOutbox,
-    decode_outbox_message,
     encode_outbox_messages,
+    encode_unchecked_messages,
+    read_outbox_message,
 )
+from onceflow.sinks.sql_table import UncheckedRows, build_unsuitable_table_error
 
 _INTEGER_MAX: Final = 2**63 - 1
 
@@ -89,18 +97,30 @@ class SqliteColumn(NamedTuple):
     name: str
     type_name: str
     is_required: bool
+    is_primary: bool = False
 
 
 class SqliteRowEncoder:
     """Converts yielded values to outbox messages for one table."""
 
     def __init__(self, table: str, columns: Sequence[SqliteColumn], key: Sequence[str]) -> None:
+        self.columns = columns
         self._affinities = {c.name: get_column_affinity(c.type_name) for c in columns}
         required = [column.name for column in columns if column.is_required]
         self._validator = RowValidator(table, self._affinities, required, key)
 
     def encode(self, value: object) -> EncodedRows:
         return encode_outbox_messages(self._check_and_convert_rows(to_rows_or_deletions(value)))
+
+    def decode(self, message: bytes) -> Sequence[OutboxRowGroup]:
+        """Return a message's rows; raise `SerializationError` if they do not fit the columns."""
+        found = read_outbox_message(message)
+        if found.pieces is None:
+            rows = self._check_and_convert_rows(found.unchecked_rows.unpack())
+            return [OutboxRowGroup(columns, is_delete, [row]) for columns, is_delete, row in rows]
+        for piece in found.pieces:
+            self._validator.check_columns_remain(piece.columns)
+        return found.pieces
 
     def _check_and_convert_rows(
         self, rows: Sequence[Row | Delete]
@@ -293,6 +313,19 @@ _WITH_FOREIGN_KEYS: Final = "PRAGMA foreign_keys = ON"
 _DATA_ERRORS: Final = (sqlite3.IntegrityError, sqlite3.DataError)
 
 
+@lru_cache(ROW_SHAPES_MAX)
+def _build_lookup_and_update(
+    table: str, key: tuple[str, ...], columns: tuple[str, ...]
+) -> tuple[str, str]:
+    """Return a query for the row with a key, and the statement that sets its other ``columns``."""
+    same = " AND ".join(f"{quote_identifier(name)} = ?" for name in key)
+    change = ", ".join(f"{quote_identifier(name)} = ?" for name in columns if name not in key)
+    return (
+        f"SELECT 1 FROM {quote_identifier(table)} WHERE {same}",  # noqa: S608 - names are quoted
+        f"UPDATE {quote_identifier(table)} SET {change} WHERE {same}",  # noqa: S608
+    )
+
+
 class SQLite(SqlOutbox):
     """A sink that writes rows to a SQLite table exactly once, through an outbox topic.
 
@@ -352,10 +385,28 @@ class SQLite(SqlOutbox):
         self._encoder: SqliteRowEncoder | None = None
         self._statements: dict[tuple[tuple[str, ...], bool], str] = {}
 
-    def encode(self, value: object) -> EncodedRows:
+    def _get_encoder(self) -> SqliteRowEncoder:
         if self._encoder is None:
             raise build_sink_not_open_error(f"sink of table {self._table}")
-        return self._encoder.encode(value)
+        return self._encoder
+
+    def encode(self, value: object) -> EncodedRows:
+        if self._is_unchecked:
+            return encode_unchecked_messages(UncheckedRows.pack(value, self._key, self._table))
+        return self._get_encoder().encode(value)
+
+    def refresh_columns(self) -> None:
+        known = self._get_encoder().columns
+        try:
+            columns = self._fetch_columns(self._get_connection())
+            if columns != known:
+                self._check_upsert_key(self._get_connection(), columns)
+                self._encoder = SqliteRowEncoder(self._table, columns, self._key)
+        except ConfigError as error:
+            self.close()
+            raise build_unsuitable_table_error(error) from error
+        except sqlite3.Error as error:
+            raise self._close_after_error(error) from error
 
     def open(self, scope: Scope) -> str:
         self.close()
@@ -424,7 +475,7 @@ class SQLite(SqlOutbox):
             )
         connection.execute("COMMIT")
 
-    def _check_table(self, connection: sqlite3.Connection) -> list[SqliteColumn]:
+    def _fetch_columns(self, connection: sqlite3.Connection) -> list[SqliteColumn]:
         found = connection.execute(
             'SELECT name, type, "notnull", dflt_value, pk FROM pragma_table_xinfo(?)'
             " WHERE hidden = 0",
@@ -436,14 +487,18 @@ class SQLite(SqlOutbox):
                 "create_table={column: type}."
             )
         # SQLite assigns an INTEGER PRIMARY KEY itself if a row omits it.
-        columns = [
+        return [
             SqliteColumn(
                 name,
                 kind,
                 bool(required) and default is None and not (pk and kind.upper() == "INTEGER"),
+                bool(pk),
             )
             for name, kind, required, default, pk in found
         ]
+
+    def _check_table(self, connection: sqlite3.Connection) -> list[SqliteColumn]:
+        columns = self._fetch_columns(connection)
         have = {column.name: column.type_name for column in columns}
         for name, kind in (self._create_table or {}).items():
             wanted = kind.split()[0].upper() if kind.split() else ""
@@ -452,7 +507,7 @@ class SQLite(SqlOutbox):
                     f"exists, but its column {name!r} is {have.get(name, 'missing')!r}, whereas "
                     f"create_table declares {kind!r}. Alter the table, or change create_table."
                 )
-        self._check_upsert_key(connection, {name: pk for name, *_, pk in found})
+        self._check_upsert_key(connection, columns)
         every = OutboxRowGroup(tuple(have), is_delete=False, rows=[])
         try:
             connection.execute(
@@ -462,8 +517,10 @@ class SQLite(SqlOutbox):
             raise self._build_table_config_error(f"cannot be written: {error}.") from error
         return columns
 
-    def _check_upsert_key(self, connection: sqlite3.Connection, primary: dict[str, int]) -> None:
-        keys = [{name for name, pk in primary.items() if pk}]
+    def _check_upsert_key(
+        self, connection: sqlite3.Connection, columns: Sequence[SqliteColumn]
+    ) -> None:
+        keys = [{column.name for column in columns if column.is_primary}]
         indexes = connection.execute(
             'SELECT name FROM pragma_index_list(?) WHERE "unique" AND NOT partial', (self._table,)
         ).fetchall()
@@ -514,6 +571,7 @@ class SQLite(SqlOutbox):
         try:
             self._roll_back_write()
             self._get_connection().execute("BEGIN IMMEDIATE")
+            self.refresh_columns()
             self._write_batches_and_offsets(runs)
         except (LaterVersion, RowsRefused):
             self._roll_back_write()
@@ -523,9 +581,10 @@ class SQLite(SqlOutbox):
 
     def _write_message_batch(self, run: OutboxRun) -> None:
         connection = self._get_connection()
+        encoder = self._get_encoder()
         for index, message in enumerate(run.messages):
             try:
-                for piece in decode_outbox_message(message):
+                for piece in encoder.decode(message):
                     self._write_row_group(connection, piece)
             except (*_DATA_ERRORS, SerializationError) as error:
                 raise self._build_rows_rejected_error(error, index) from error
@@ -533,17 +592,37 @@ class SQLite(SqlOutbox):
     def _write_row_group(self, connection: sqlite3.Connection, piece: OutboxRowGroup) -> None:
         """Write rows with the same columns."""
         statement = self._get_insert_or_delete_statement(piece)
+        is_partial = len(piece.columns) < len(self._get_encoder().columns)
         try:
-            connection.executemany(statement, piece.rows)
+            if self._key and is_partial and not piece.is_delete:
+                self._update_or_insert(connection, piece, statement)
+            else:
+                connection.executemany(statement, piece.rows)
         except sqlite3.OperationalError as error:
             if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
                 raise
-            # A missing table or column has the same code, but then the statement no longer
+            # A broken trigger or foreign key has the same code, but then the statement no longer
             # compiles, and good rows must wait. This connection still has it compiled.
             with closing(sqlite3.connect(self._path)) as fresh:
                 fresh.execute(_WITH_FOREIGN_KEYS)
                 fresh.execute(f"EXPLAIN {statement}", [None] * len(piece.columns))
             raise sqlite3.DataError(str(error)) from error
+
+    def _update_or_insert(
+        self, connection: sqlite3.Connection, piece: OutboxRowGroup, upsert: str
+    ) -> None:
+        """Write rows that omit columns.
+
+        An upsert alone would check the row that it would insert, even if the key exists.
+        """
+        lookup, update = _build_lookup_and_update(self._table, self._key, piece.columns)
+        for row in piece.rows:
+            values = dict(zip(piece.columns, row, strict=True))
+            key = [values.pop(name, None) for name in self._key]
+            if not connection.execute(lookup, key).fetchall():
+                connection.execute(upsert, row)
+            elif values:
+                connection.execute(update, [*values.values(), *key])
 
     def _get_insert_or_delete_statement(self, piece: OutboxRowGroup) -> str:
         known = self._statements.get((piece.columns, piece.is_delete))
@@ -584,7 +663,10 @@ class SQLite(SqlOutbox):
 
     def _roll_back_write(self) -> None:
         if self._connection is not None and self._connection.in_transaction:
-            self._connection.execute("ROLLBACK")
+            try:
+                self._connection.execute("ROLLBACK")
+            except sqlite3.Error as error:
+                raise self._close_after_error(error) from error
 
     def _close_after_error(self, error: sqlite3.Error) -> ParticipantUnavailable:
         # A new connection finds out whether the transaction was committed.

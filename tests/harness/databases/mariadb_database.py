@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import pymysql
 import pytest
 
+from harness.databases.mysql_server import MysqlServer
 from onceflow.sinks.gid import Scope
 
 if TYPE_CHECKING:
@@ -78,5 +79,23 @@ class MariadbSandbox:
 def mariadb_place(mariadb, unique):
     """A database on the shared server that no other test uses."""
     place = MariadbSandbox(mariadb, unique("place"))
+    yield place
+    place.drop()
+
+
+@pytest.fixture(scope="module")
+def shared_mysql():
+    """A MySQL 8.4 server for the long tests of one module."""
+    server = MysqlServer()
+    try:
+        yield server.start()
+    finally:
+        server.process.remove()
+
+
+@pytest.fixture
+def mysql_place(shared_mysql, unique):
+    """Like ``mariadb_place``, on MySQL."""
+    place = MariadbSandbox(shared_mysql, unique("place"))
     yield place
     place.drop()

@@ -261,7 +261,7 @@ class Agent(faust.Agent):
         record = current_record()
         if record is not None and record.live is None:
             return  # a sink rejected another result of this record, so it has already failed
-        if (self.participants or self.outbox_sinks) and not self._add_rows_to_sinks(value):
+        if (self.participants or self.outbox_sinks) and not await self._add_rows_to_sinks(value):
             await get_runtime(self.app).failures.skipper.yield_periodically()
             return
         if record is None or not self._sinks:
@@ -278,7 +278,7 @@ class Agent(faust.Agent):
             else:
                 await maybe_async(cast("Callable[[Any], Any]", sink)(value))
 
-    def _add_rows_to_sinks(self, value: Any) -> bool:
+    async def _add_rows_to_sinks(self, value: Any) -> bool:
         """Pass a value that the agent yielded to its two-phase commit and outbox sinks.
 
         Return False if a sink rejected the value. The input record is then skipped or
@@ -286,12 +286,10 @@ class Agent(faust.Agent):
         """
         reader = cast("Stream", _current_actor.get().stream.get_active_stream()).reader
         runtime = get_runtime(self.app)
-        rows = runtime.participants.rows
+        rows = runtime.sink_rows
         try:
-            for participant in self.participants:
-                rows.add(participant, value, reader)
-            for sink in self.outbox_sinks:
-                runtime.outbox_sinks.send_rows(sink, value, reader)
+            if left := rows.try_add([*self.participants, *self.outbox_sinks], value, reader):
+                await rows.add(left, value, reader)
         except SerializationError as error:
             if runtime.failures.try_skip_current_record(reader, error) is None:
                 raise

@@ -19,6 +19,7 @@ from onceflow.engine.clients.topic_creation import (
 from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.delivery.outbox_applier import OutboxSinkWriter
 from onceflow.engine.delivery.two_phase_participants import (
+    ColumnKnowledge,
     collect_sinks,
     encode_for_sink,
     require_in_flight_record,
@@ -152,7 +153,9 @@ class OutboxSinks:
         stopping = [applier.stop(OUTBOX_STOP_S) for applier in self.appliers.values()]
         await asyncio.gather(*stopping)
 
-    def send_rows(self, sink: OutboxSink, value: object, reader: StreamReader) -> None:
+    def send_rows(
+        self, sink: OutboxSink, value: object, reader: StreamReader, columns: ColumnKnowledge
+    ) -> None:
         """Send an agent's yielded rows to the sink's outbox topic, in the current transaction.
 
         Raises:
@@ -169,7 +172,7 @@ class OutboxSinks:
             )
         in_flight = require_in_flight_record(reader, sink.name, self.sender.gate)
         number = in_flight.batch.partition.number % applier.partition_count
-        for message in encode_for_sink(sink, value).payload:
+        for message in encode_for_sink(sink, value, columns).payload:
             self.sender.send(applier.topic, applier.identity, message, number)
 
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from faust.types import AppT, TopicT
@@ -53,6 +54,7 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant
+from onceflow.sinks.sql_table import SqlTableSink
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
@@ -73,6 +75,24 @@ The worker then exits.
 """
 
 S = TypeVar("S", "Participant", "OutboxSink")
+
+
+class ColumnKnowledge(Enum):
+    """How well a SQL sink knows the columns of its table when it encodes a value."""
+
+    CACHED = auto()
+    CURRENT = auto()
+    """The sink has read the columns after the value was yielded."""
+    UNAVAILABLE = auto()
+    """The value does not fit the cached columns, and the database does not respond."""
+
+
+class UnconfirmedRejectionError(Exception):
+    """A value does not fit a SQL sink's cached columns, which may be outdated."""
+
+    def __init__(self, sink: SqlTableSink) -> None:
+        super().__init__()
+        self.sink = sink
 
 
 class BufferedRows(NamedTuple):
@@ -117,7 +137,13 @@ class EpochRowBuffer(EpochListener):
         self._rows: dict[str, list[BufferedRows]] = {}
         self._sizes_bytes: dict[str, int] = {}
 
-    def add(self, participant: Participant, value: object, reader: StreamReader) -> None:
+    def add(
+        self,
+        participant: Participant,
+        value: object,
+        reader: StreamReader,
+        columns: ColumnKnowledge = ColumnKnowledge.CACHED,
+    ) -> None:
         """Encode and buffer a value that an agent yielded to a two-phase sink.
 
         Raises:
@@ -132,7 +158,7 @@ class EpochRowBuffer(EpochListener):
                 "start again."
             )
         in_flight = require_in_flight_record(reader, participant.name, self._gate)
-        encoded = encode_for_sink(participant, value)
+        encoded = encode_for_sink(participant, value, columns)
         if self._upgrade.is_shadow:
             return
         size_bytes = self._sizes_bytes.get(participant.name, 0) + encoded.size_bytes
@@ -174,14 +200,20 @@ class EpochRowBuffer(EpochListener):
             self.size_bytes = 0
 
 
-def encode_for_sink(sink: Participant | OutboxSink, value: object) -> EncodedRows:
+def encode_for_sink(
+    sink: Participant | OutboxSink, value: object, columns: ColumnKnowledge
+) -> EncodedRows:
     """Encode a value that an agent yielded as rows for a sink.
 
     A `SerializationError` is marked as permanent, because a retry would fail in the same way.
     """
     try:
+        if columns is ColumnKnowledge.UNAVAILABLE and isinstance(sink, SqlTableSink):
+            return sink.encode_unchecked(value)
         return sink.encode(value)
     except SerializationError as error:
+        if columns is ColumnKnowledge.CACHED and isinstance(sink, SqlTableSink):
+            raise UnconfirmedRejectionError(sink) from error
         error.is_lasting = True
         raise
 

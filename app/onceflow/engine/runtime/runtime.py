@@ -20,6 +20,7 @@ from onceflow.decisions.rescale_plan import RescaleStage
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.concurrent_requests import run_concurrently
 from onceflow.engine.clients.topic_creation import DEAD_LETTER_PLAN
+from onceflow.engine.delivery.row_dispatch import RowDispatcher
 from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
 from onceflow.engine.execution.external_call_guard import ExternalCallGuard
 from onceflow.engine.execution.input_partition import DeliveryWaitReason
@@ -124,6 +125,7 @@ class EngineRuntime(EngineComponents):
             outbox_sinks=self.outbox_sinks,
             produced=self.produced,
         )
+        self.sink_rows = RowDispatcher(self.participants, self.outbox_sinks)
         self.queries = QueryService(
             context=self.context,
             state_registry=self.state_registry,

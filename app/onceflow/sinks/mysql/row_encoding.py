@@ -27,10 +27,9 @@ import struct
 import sys
 import uuid
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from functools import partial
 from itertools import groupby
 from typing import Any, Final, TypeAlias, cast
 
@@ -49,6 +48,7 @@ from onceflow.sinks.row_conversion import (
     to_json_text_rejecting_nan,
     to_rows_or_deletions,
 )
+from onceflow.sinks.sql_table import UncheckedRows
 
 _TEXT_ESCAPES: Final = str.maketrans({"\0": "\\0", "'": "\\'", "\\": "\\\\", "\x1a": "\\Z"})
 """The ``str.translate`` table that escapes special characters in MySQL string literals.
@@ -175,13 +175,18 @@ def _format_bytes(column: MySQLColumn, value: object) -> str | None:
 
 
 def _format_json(column: MySQLColumn, value: object) -> str | None:
+    text = _to_json_text(column, value)
+    return None if text is None else quote_string(text)
+
+
+def _to_json_text(column: MySQLColumn, value: object) -> str | None:
     if isinstance(value, str):
-        return quote_string(value)
+        return value
     if not needs_json_storage(value):
         return None
     try:
         text = orjson.dumps(value, json_default, orjson.OPT_PASSTHROUGH_DATACLASS)
-        return quote_string(to_json_text_rejecting_nan(value, text))
+        return to_json_text_rejecting_nan(value, text)
     except TypeError:
         return None
     except SerializationError as error:
@@ -257,19 +262,30 @@ class StatementColumns:
     """
 
     columns: tuple[str, ...]
+    encoder: MySQLRowEncoder | None = field(default=None, compare=False)
+    """The encoder that made the row's literals, for the columns that the table had then."""
 
 
 DELETION = StatementColumns(())
-"""An empty tuple of column names, which marks an encoded row as a deletion.
+"""An empty tuple of column names, which marks an encoded row as a deletion."""
 
-An encoded row is a pair (column names, SQL text). For a deletion, the text is a WHERE condition.
+EncodedRow: TypeAlias = tuple[StatementColumns, str, tuple[Any, ...]]
+"""A row that is ready to be written: its columns, its SQL text, and its immutable values.
+
+The text is ``(value, value)`` for an insert, and ``key = value`` for a deletion. The values are
+encoded again if the table is altered before the write.
 """
 
-EncodedRow: TypeAlias = tuple[StatementColumns, str]
-"""A row that is ready to be written: a pair of its columns and its SQL text.
+_IMMUTABLE_TYPES: Final = frozenset(
+    {type(None), bool, int, float, str, bytes, Decimal, datetime, date, time, timedelta, uuid.UUID}
+)
 
-The text is ``(value, value)`` for an insert, and ``key = value`` for a deletion.
-"""
+
+def _freeze(column: MySQLColumn, value: object) -> object:
+    """Return an immutable value that has the same literal as ``value``."""
+    value = to_builtin_scalar(value)
+    text = _to_json_text(column, value) if column.write is _format_json else None
+    return value if text is None else text
 
 
 def quote_identifier(name: str) -> str:
@@ -296,6 +312,7 @@ class MySQLRowEncoder:
         self._columns = {column.name: column for column in columns}
         self._row_bytes_max = row_bytes_max
         self._shapes: dict[tuple[str, ...], StatementColumns] = {}
+        self._deletion = StatementColumns((), self)
 
     def encode(self, value: object) -> EncodedRows:
         """Convert a yielded value to SQL literals."""
@@ -304,7 +321,7 @@ class MySQLRowEncoder:
             for item in to_rows_or_deletions(value)
         ]
         size_bytes = 0
-        for _, text in payload:
+        for _, text, _ in payload:
             try:
                 length = len(text.encode())
             except UnicodeEncodeError as error:
@@ -326,40 +343,65 @@ class MySQLRowEncoder:
         shape = self._shapes.get(names)
         if shape is None:
             self._validator.check_column_names(names)
-            shape = self._shapes[names] = StatementColumns(names)
+            shape = self._shapes[names] = StatementColumns(names, self)
         self._validator.check_required_values(row)
-        values = [format_literal(self._columns[name], value) for name, value in row.items()]
-        return shape, f"({','.join(values)})"
+        values = self._freeze_values(names, tuple(row.values()))
+        literals = map(format_literal, map(self._columns.__getitem__, names), values)
+        return shape, f"({','.join(literals)})", values
+
+    def _freeze_values(self, names: Sequence[str], values: tuple[Any, ...]) -> tuple[Any, ...]:
+        if _IMMUTABLE_TYPES.issuperset(map(type, values)):
+            return values
+        return tuple(map(_freeze, map(self._columns.__getitem__, names), values))
 
     def _encode_deletion(self, delete: Delete) -> EncodedRow:
+        key = self._validator.key
+        values = self._freeze_values(key, self._validator.extract_delete_key(delete))
         # Not as (a, b) IN ((1, 2)): MariaDB then reads and locks the whole table for a single key,
         # and fails to match strings if the column's character set differs from the session's.
-        texts = [
-            f"{quote_identifier(name)} = {format_literal(self._columns[name], value)}"
-            for name, value in zip(
-                self._validator.key, self._validator.extract_delete_key(delete), strict=True
-            )
-        ]
-        return DELETION, " AND ".join(texts)
+        return self._deletion, " AND ".join(map(self._format_equation, key, values)), values
 
-    def build_statements(self, yields: Sequence[EncodedRows]) -> Iterator[str]:
-        """Yield the statements that write the rows, in execution order."""
-        rows = (row for encoded in yields for row in encoded.payload)
-        for shape, members in groupby(rows, lambda row: row[0]):
-            write = self._build_delete if shape == DELETION else partial(self._build_insert, shape)
-            texts: list[str] = []
-            size_bytes = 0
-            for _, text in members:
-                # A character takes up to four bytes; statements are split well below the packet
-                # limit.
-                if (texts and size_bytes + len(text) > MYSQL_STATEMENT_BYTES_MAX) or (
-                    shape == DELETION and len(texts) == MYSQL_DELETIONS_MAX
-                ):
-                    yield write(texts)
-                    texts, size_bytes = [], 0
-                texts.append(text)
-                size_bytes += len(text)
-            yield write(texts)
+    def _format_equation(self, name: str, value: object) -> str:
+        return f"{quote_identifier(name)} = {format_literal(self._columns[name], value)}"
+
+    def adapt(self, encoded: EncodedRows) -> EncodedRows:
+        """Return a yielded value's rows for this encoder's columns, whichever encoder made them.
+
+        Raises:
+            SerializationError: a row does not fit these columns.
+        """
+        if isinstance(encoded.payload, UncheckedRows):
+            return self.encode(encoded.payload.unpack())
+        rows = cast("list[EncodedRow]", encoded.payload)
+        if not rows or rows[0][0].encoder is self:
+            return encoded
+        items: list[Row | Delete] = []
+        for shape, _, values in rows:
+            names = shape.columns
+            self._validator.check_columns_remain(names)
+            items.append(dict(zip(names, values, strict=True)) if names else Delete(values))
+        return self.encode(items)
+
+    def is_partial_update(self, row: EncodedRow) -> bool:
+        """Return whether a row is an upsert that omits a column."""
+        return bool(self._validator.key) and 0 < len(row[0].columns) < len(self._columns)
+
+    def build_update_and_lookup(self, row: EncodedRow) -> tuple[str, str]:
+        """Return the UPDATE statement for a row, and a query for the stored row with its key."""
+        names, key = row[0].columns, self._validator.key
+        equations = dict(zip(names, map(self._format_equation, names, row[2]), strict=True))
+        same = " AND ".join([equations.pop(name) for name in key])
+        first, table = quote_identifier(key[0]), quote_table_name(self._validator.table)
+        change = ", ".join(equations.values()) or f"{first} = {first}"
+        return (
+            f"UPDATE {table} SET {change} WHERE {same}",
+            f"SELECT 1 FROM {table} WHERE {same} FOR UPDATE",
+        )
+
+    def build_statement(self, rows: Sequence[EncodedRow]) -> str:
+        """Return the statement that writes one result of `split_into_statements`."""
+        shape, texts = rows[0][0], [row[1] for row in rows]
+        return self._build_delete(texts) if shape == DELETION else self._build_insert(shape, texts)
 
     def _build_insert(self, shape: StatementColumns, texts: Sequence[str]) -> str:
         names = ", ".join(map(quote_identifier, shape.columns))
@@ -376,3 +418,21 @@ class MySQLRowEncoder:
 
     def _build_delete(self, texts: Sequence[str]) -> str:
         return f"DELETE FROM {quote_table_name(self._validator.table)} WHERE {' OR '.join(texts)}"
+
+
+def split_into_statements(yields: Sequence[EncodedRows]) -> Iterator[list[EncodedRow]]:
+    """Yield the rows of each statement, in execution order."""
+    rows = (row for encoded in yields for row in encoded.payload)
+    for shape, members in groupby(rows, lambda row: row[0]):
+        rows_max = MYSQL_DELETIONS_MAX if shape == DELETION else None
+        batch: list[EncodedRow] = []
+        size_bytes = 0
+        for row in members:
+            # A character takes up to four bytes; statements are split well below the packet limit.
+            is_full = size_bytes + len(row[1]) > MYSQL_STATEMENT_BYTES_MAX or len(batch) == rows_max
+            if batch and is_full:
+                yield batch
+                batch, size_bytes = [], 0
+            batch.append(row)
+            size_bytes += len(row[1])
+        yield batch

@@ -21,13 +21,17 @@ from pymysql.constants import ER
 
 from onceflow import limits
 from onceflow.environment import env
-from onceflow.errors import ConfigError
+from onceflow.errors import ConfigError, ParticipantUnavailable
 from onceflow.observe.redaction import has_unescaped_url_credentials, redact_quoted_text
 from onceflow.sinks.sql_session import ErrorClassifier, SqlSession
 
 MySQLError = pymysql.MySQLError
 """The base class of all server and driver errors."""
 
+UNKNOWN_COLUMN: Final = ER.BAD_FIELD_ERROR
+WRONG_VALUE: Final = ER.TRUNCATED_WRONG_VALUE
+NO_DEFAULT: Final = ER.NO_DEFAULT_FOR_FIELD
+TABLE_ACCESS_DENIED: Final = ER.TABLEACCESS_DENIED_ERROR
 XAER_NOTA: Final = 1397
 LOCK_WAIT_TIMEOUT: Final = ER.LOCK_WAIT_TIMEOUT
 NO_SUCH_THREAD: Final = ER.NO_SUCH_THREAD
@@ -38,8 +42,7 @@ _DATA_ERRORS: Final = frozenset(
         *(ER.WARN_DATA_TRUNCATED, ER.TRUNCATED_WRONG_VALUE, ER.TRUNCATED_WRONG_VALUE_FOR_FIELD),
         *(ER.DATA_TOO_LONG, ER.NO_REFERENCED_ROW, ER.ROW_IS_REFERENCED, ER.NO_REFERENCED_ROW_2),
         *(ER.ROW_IS_REFERENCED_2, ER.DIVISION_BY_ZERO),
-        ER.BAD_FIELD_ERROR,  # a column that was dropped while the worker ran
-        1086,  # duplicate entry with its key's name, in older servers
+        ER.DUP_KEY,
         1118,  # a row longer than a page takes
         *(1172, 1242, 1329),  # too many or no rows for a variable or a comparison in a trigger
         1339,  # CASE without the value in a trigger
@@ -65,13 +68,20 @@ _STATE_DEPENDENT_ERRORS: Final = frozenset(
     {
         *(ER.DUP_ENTRY, ER.NO_REFERENCED_ROW, ER.NO_REFERENCED_ROW_2),
         *(ER.ROW_IS_REFERENCED, ER.ROW_IS_REFERENCED_2),
-        *(1086, 1172, 1242, 1329, 1339, 1586, 1644, 1859),
+        ER.NO_DEFAULT_FOR_FIELD,  # a partial update of a row that does not exist
+        *(ER.DUP_KEY, 1172, 1242, 1329, 1339, 1586, 1644, 1859),
     }
 )
 """The codes of errors that depend on the database's contents, not only on the row.
 
 Examples are a duplicate key, a missing foreign key, and an error from a trigger.
 """
+
+OMISSION_ERRORS: Final = frozenset({NO_DEFAULT, ER.BAD_NULL_ERROR, 3819, 4025})
+"""The codes of NOT NULL and CHECK violations, which an omitted column can cause."""
+
+READ_ONLY_ERRORS: Final = frozenset({ER.OPTION_PREVENTS_STATEMENT, 1792, 1836})
+"""The codes with which a read-only server, transaction or storage engine refuses a write."""
 
 _USER_SQLSTATE_CLASS: Final = "45"
 """The SQLSTATE class of user-defined errors (ISO/IEC 9075-4)."""
@@ -125,10 +135,12 @@ def _is_connection_rejected(error: MySQLError) -> bool:
 
 
 def _is_permanent_data_error(error: MySQLError) -> bool:
-    return get_error_code(error) in _DATA_ERRORS - _STATE_DEPENDENT_ERRORS
+    is_invalid = get_error_code(error) in _DATA_ERRORS - _STATE_DEPENDENT_ERRORS
+    return is_invalid or _is_unknown_column_error(error)
 
 
 def _is_unknown_column_error(error: MySQLError) -> bool:
+    # Only the sink rejects rows with this code. From the server, it means a broken trigger.
     return get_error_code(error) == ER.BAD_FIELD_ERROR
 
 
@@ -263,6 +275,20 @@ class MySQLSession(SqlSession[MySQLError]):
     def execute_update(self, statement: str) -> int:
         """Run a statement and return the server's count of affected rows."""
         return _execute_without_cursor(self.get_connection(), statement)
+
+    def check_writable(self) -> None:
+        """Raise if the server is read-only, which does not stop a privileged user's writes."""
+        [(mode,)] = self.execute("SELECT @@global.read_only")
+        if str(mode).upper() not in {"OFF", "0"}:
+            raise pymysql.OperationalError(
+                ER.OPTION_PREVENTS_STATEMENT, "the server is read-only and may be a replica"
+            )
+
+    def build_unavailable_error(self, error: MySQLError) -> ParticipantUnavailable:
+        if get_error_code(error) in READ_ONLY_ERRORS:
+            # The address may lead to a new primary now, but only for a new connection.
+            self.disconnect()
+        return super().build_unavailable_error(error)
 
     def holds_lock(self, lock: str) -> bool:
         """Return whether this connection holds the named lock, without asking the server."""

@@ -27,14 +27,13 @@ from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import FINISH_S_MAX, PARTICIPANT_LOCK_S_MAX, PREPARE_S_MAX
 from onceflow.output_name_suffix import add_name_suffix
 from onceflow.sinks.gid import Scope, derive_sink_name, format_gid, parse_gid, validate_sink_name
-from onceflow.sinks.mysql.row_encoding import MySQLRowEncoder
 from onceflow.sinks.mysql.session import (
     LOCK_WAIT_TIMEOUT,
+    READ_ONLY_ERRORS,
     XAER_NOTA,
     MySQLError,
     MySQLSession,
     get_error_code,
-    is_data_error,
     parse_dsn,
 )
 from onceflow.sinks.mysql.startup_checks import (
@@ -42,8 +41,10 @@ from onceflow.sinks.mysql.startup_checks import (
     check_server_supports_xa,
     create_sink_table,
 )
+from onceflow.sinks.mysql.table import MySQLTable
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant, Standing
 from onceflow.sinks.row_conversion import build_sink_not_open_error, resolve_key_columns
+from onceflow.sinks.sql_table import SqlTableSink, UncheckedRows
 
 _T = TypeVar("_T")
 
@@ -53,14 +54,8 @@ _FORMAT_ID: Final = 0x6F66
 Prepared transactions with another format id are never touched.
 """
 
-_PACKET_RESERVE_BYTES: Final = 65_536
-"""The number of bytes in a statement that are reserved for SQL keywords and names.
 
-A row's values may use the rest of the server's ``max_allowed_packet``.
-"""
-
-
-class MySQL(Participant):
+class MySQL(Participant, SqlTableSink):
     """A sink that writes rows to a MySQL or MariaDB table exactly once, with XA transactions.
 
     The fields of a row are the table's column names. Without `key`, rows are appended, and omitted
@@ -109,10 +104,15 @@ class MySQL(Participant):
         self._control_session = MySQLSession(parameters, 1)
         self.system = self._control_session.system
         self._attached_branch: BranchId | None = None
-        self._opened: tuple[Scope, MySQLRowEncoder, str] | None = None
+        self._opened: tuple[Scope, MySQLTable, str] | None = None
 
     def encode(self, value: object) -> EncodedRows:
-        return self._require_open()[1].encode(value)
+        if self._is_unchecked:
+            return UncheckedRows.pack(value, self._key, self._table).to_encoded_rows()
+        return self._require_open()[1].encoder.encode(value)
+
+    def refresh_columns(self) -> None:
+        self._require_open()[1].refresh(self._control_session)
 
     def open(self, scope: Scope) -> None:
         session = self._control_session
@@ -124,9 +124,8 @@ class MySQL(Participant):
             columns = validator.check_and_get_columns(self._create_table)
             validator.ensure_marker_table()
             [(packet_bytes,)] = session.execute("SELECT @@max_allowed_packet")
-        row_bytes_max = int(packet_bytes) - _PACKET_RESERVE_BYTES
-        encoder = MySQLRowEncoder(self._table, columns, self._key, row_bytes_max)
-        self._opened = (scope, encoder, validator.markers)
+        table = MySQLTable(self._write_session, self._table, columns, self._key, int(packet_bytes))
+        self._opened = (scope, table, validator.markers)
 
     def prepare(self, branch: BranchId, rows: Sequence[EncodedRows]) -> None:
         session, xid = self._write_session, self._format_xid(branch)
@@ -137,7 +136,9 @@ class MySQL(Participant):
         with session.time_limit(PREPARE_S_MAX):
             try:
                 self._start_xa_transaction(branch, xid)
-                self._write_rows(rows)
+                session.check_writable()
+                if rows:
+                    self._write_rows(rows, xid)
                 if session.execute_update(self._build_marker_update(branch)) == 0:
                     self._roll_back_open_xa_transaction(xid)
                     raise self._build_worker_fenced_error(branch)
@@ -145,13 +146,9 @@ class MySQL(Participant):
                 session.execute(f"XA PREPARE {xid}")
             except MySQLError as error:
                 self._roll_back_open_xa_transaction(xid)
-                if is_data_error(error):
-                    found = session.find_rejected_rows(
-                        "START TRANSACTION", rows, self._try_write_rows
-                    )
-                    raise session.build_rows_rejected_error(
-                        self._table, found or {None: error}
-                    ) from error
+                if get_error_code(error) in READ_ONLY_ERRORS:
+                    # Both connections must move to a new primary together.
+                    self._control_session.disconnect()
                 raise session.build_unavailable_error(error) from error
         self._attached_branch = branch
 
@@ -234,7 +231,7 @@ class MySQL(Participant):
         self._control_session.disconnect()
         self._attached_branch = None
 
-    def _require_open(self) -> tuple[Scope, MySQLRowEncoder, str]:
+    def _require_open(self) -> tuple[Scope, MySQLTable, str]:
         if self._opened is None:
             raise build_sink_not_open_error(f"sink of table {self._table}")
         return self._opened
@@ -260,16 +257,17 @@ class MySQL(Participant):
             self._write_session.acquire_named_lock(lock)
             self._write_session.execute(f"XA START {xid}")
 
-    def _write_rows(self, rows: Sequence[EncodedRows]) -> None:
-        for statement in self._require_open()[1].build_statements(rows):
-            if self._write_session.remaining_s < 0:
-                self._write_session.disconnect()
-                raise ParticipantUnavailable(
-                    f"MySQL ({self._write_session.where}) took longer than {PREPARE_S_MAX} s to "
-                    "write the rows of one transaction. The transaction is aborted and will be "
-                    "retried. Commit more often, or find out what slows the server down."
-                )
-            self._write_session.execute_update(statement)
+    def _write_rows(self, rows: Sequence[EncodedRows], xid: str) -> None:
+        """Write rows; if their data is rejected, roll back and raise `RowsRefused`."""
+        session, table = self._write_session, self._require_open()[1]
+        table.lock()
+        error = table.try_write(rows)
+        if error is not None:
+            self._roll_back_open_xa_transaction(xid)
+            found = session.find_rejected_rows(
+                "START TRANSACTION", table.lock, rows, table.try_write
+            )
+            raise session.build_rows_rejected_error(self._table, found or {None: error}) from error
 
     def _build_marker_update(self, branch: BranchId) -> str:
         """Return the SQL statement that records ``branch`` as the worker's last commit.
@@ -304,16 +302,6 @@ class MySQL(Participant):
             self._write_session.execute(f"XA ROLLBACK {xid}")
         except MySQLError:
             self._write_session.disconnect()
-
-    def _try_write_rows(self, rows: Sequence[EncodedRows]) -> MySQLError | None:
-        """Write rows, and return None. If the server rejects their data, return the error."""
-        try:
-            self._write_rows(rows)
-        except MySQLError as error:
-            if not is_data_error(error):
-                raise
-            return error
-        return None
 
     def _finish_xa_transaction(self, verb: str, branch: BranchId) -> MySQLError | None:
         """Run ``XA COMMIT`` or ``XA ROLLBACK`` (``verb``) for a prepared transaction.

@@ -183,6 +183,20 @@ class MySQLTableValidator:
 
         ``wanted`` maps the columns that the table must have to their SQL types.
         """
+        found = self._fetch_column_rows()
+        self._check_privileges(found)
+        columns = self._build_columns(found)
+        if wanted is not None:
+            self._check_declared_column_types(
+                {each[0]: (each[1], each[2]) for each in found}, wanted
+            )
+        return columns
+
+    def fetch_columns(self) -> list[MySQLColumn]:
+        """Return the writable columns, with only the checks on which correct writes depend."""
+        return self._build_columns(self._fetch_column_rows())
+
+    def _fetch_column_rows(self) -> list[tuple[Any, ...]]:
         self._check_table_is_innodb()
         found = self._session.execute(
             "SELECT COLUMN_NAME, DATA_TYPE, COLUMN_TYPE, IS_NULLABLE, COLUMN_DEFAULT, EXTRA,"
@@ -190,16 +204,13 @@ class MySQLTableValidator:
             " IF(DATA_TYPE = 'binary', CHARACTER_OCTET_LENGTH, 0)"
             f" FROM information_schema.COLUMNS WHERE {self._where} ORDER BY ORDINAL_POSITION"
         )
-        found = [each for each in found if not any(word in each[5].upper() for word in _GENERATED)]
-        self._check_privileges(found)
+        return [each for each in found if not any(word in each[5].upper() for word in _GENERATED)]
+
+    def _build_columns(self, found: Sequence[tuple[Any, ...]]) -> list[MySQLColumn]:
         auto_increment = {
             name for name, *_, extra, _, _, _ in found if "auto_increment" in extra.lower()
         }
         excluded = self._check_upsert_key({each[0] for each in found}, auto_increment)
-        if wanted is not None:
-            self._check_declared_column_types(
-                {each[0]: (each[1], each[2]) for each in found}, wanted
-            )
         columns: list[MySQLColumn] = []
         for name, data_type, type_name, nullable, default, _, decimals, _, padded_to in found:
             is_required = nullable == "NO" and default is None and name not in auto_increment
@@ -215,6 +226,8 @@ class MySQLTableValidator:
                     f"has a required column {name!r} of type {_to_str(type_name)}, which the sink "
                     "cannot write. Give the column a default, or allow NULL."
                 )
+        if not columns:
+            raise self._build_table_config_error("has no column that the sink can write.")
         return columns
 
     def _check_table_is_innodb(self) -> None:

@@ -13,6 +13,7 @@ does not wait forever.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain, repeat
 from typing import Any, Final, cast
 
 import psycopg
@@ -24,18 +25,23 @@ from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OnRefused, OutboxRun
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.postgresql.row_encoding import (
-    PostgreSQLRowEncoder,
     ShapedRow,
     ValidatedArrowTable,
     arrow_to_text_rows,
     build_text_row,
 )
-from onceflow.sinks.postgresql.session import PostgreSQLSession, format_error, is_data_error
+from onceflow.sinks.postgresql.session import PostgreSQLSession, format_error
 from onceflow.sinks.postgresql.startup_checks import ensure_internal_table, validate_sink_table
+from onceflow.sinks.postgresql.table import PostgreSQLTable
 from onceflow.sinks.postgresql.type_encoding import PostgreSQLColumn
-from onceflow.sinks.postgresql.writer import BEGIN, RowDataError, TableWriter
+from onceflow.sinks.postgresql.writer import BEGIN, RowDataError, attributing_errors_to_rows
 from onceflow.sinks.row_conversion import build_sink_not_open_error
-from onceflow.sinks.sql_outbox import SqlOutbox, decode_outbox_message, encode_outbox_messages
+from onceflow.sinks.sql_outbox import (
+    SqlOutbox,
+    encode_outbox_messages,
+    encode_unchecked_messages,
+    read_outbox_message,
+)
 
 _TABLES: Final = {
     "onceflow_target": "only_row int PRIMARY KEY CHECK (only_row = 1), identity text NOT NULL",
@@ -76,20 +82,30 @@ class PostgreSQLOutbox(SqlOutbox):
             on_error=OnRefused.DEAD_LETTER if on_error is None else on_error,
         )
         self.system = self._session.system
-        self._encoder: PostgreSQLRowEncoder | None = None
-        self._writer: TableWriter | None = None
+        self._opened: PostgreSQLTable | None = None
         self._is_writing = False
 
     # -- rows --
 
-    def encode(self, value: object) -> EncodedRows:
-        encoder = self._encoder
-        if encoder is None:
+    def _require_open(self) -> PostgreSQLTable:
+        if self._opened is None:
             raise build_sink_not_open_error(f"outbox sink of table {self._table}")
+        return self._opened
+
+    def refresh_columns(self) -> None:
+        self._require_open().refresh()
+
+    def encode(self, value: object) -> EncodedRows:
+        encoder = self._require_open().encoder
+        if self._is_unchecked:
+            return encode_unchecked_messages(encoder.pack_unchecked(value))
         payload = encoder.encode(value).payload
         if isinstance(payload, ValidatedArrowTable):
             payload = arrow_to_text_rows(payload.columns, payload.table)
-        return encode_outbox_messages(_to_text_rows(cast("list[ShapedRow]", payload)))
+        return encode_outbox_messages(
+            _to_text_rows(cast("list[ShapedRow]", payload)),
+            lambda pieces: (pieces, [encoder.get_type_codes(each.columns) for each in pieces]),
+        )
 
     def _decode_message(self, index: int, message: bytes) -> EncodedRows:
         """Decode an outbox message into rows for the table writer.
@@ -98,12 +114,15 @@ class PostgreSQLOutbox(SqlOutbox):
         fails.
         """
         try:
-            pieces = decode_outbox_message(message)
+            found = read_outbox_message(message)
         except SerializationError as error:
             raise self._roll_back_and_reject_rows(error, index) from error
+        if found.pieces is None:
+            return EncodedRows(0, len(message), found.unchecked_rows)
+        type_codes = chain(found.type_codes, repeat(""))
         rows = [
-            build_text_row(piece.columns, tuple(values), is_delete=piece.is_delete)
-            for piece in pieces
+            build_text_row(piece.columns, tuple(values), codes, is_delete=piece.is_delete)
+            for piece, codes in zip(found.pieces, type_codes, strict=False)
             for values in piece.rows
         ]
         return EncodedRows(len(rows), len(message), rows)
@@ -114,8 +133,7 @@ class PostgreSQLOutbox(SqlOutbox):
         session = self._session
         with session.connect_for_startup_checks(self._table):
             columns, identity = self._check_and_create_tables(), self._get_or_create_database_id()
-        self._encoder = PostgreSQLRowEncoder(self._table, columns, self._key)
-        self._writer = TableWriter(session, self._table, columns, self._key)
+            self._opened = PostgreSQLTable(session, self._table, columns, self._key)
         self._scope = scope.scope
         return identity
 
@@ -159,8 +177,10 @@ class PostgreSQLOutbox(SqlOutbox):
                 self._roll_back_write()
                 self._is_writing = True
                 self._session.execute(_BEGIN)
+                self._require_open().lock()
                 self._write_batches_and_offsets(runs)
-                self._session.execute("SET CONSTRAINTS ALL IMMEDIATE")
+                with attributing_errors_to_rows():
+                    self._session.execute("SET CONSTRAINTS ALL IMMEDIATE")
             except LaterVersion:
                 self._roll_back_write()
                 raise
@@ -172,9 +192,9 @@ class PostgreSQLOutbox(SqlOutbox):
                 raise self._roll_back_and_translate_error(error) from error
 
     def _write_message_batch(self, run: OutboxRun) -> None:
-        if self._writer is None:
-            raise build_sink_not_open_error(f"outbox sink of table {self._table}")
-        self._writer.write([self._decode_message(*each) for each in enumerate(run.messages)])
+        self._require_open().write(
+            [self._decode_message(*each) for each in enumerate(run.messages)]
+        )
 
     def commit(self) -> None:
         with self._session.time_limit(PREPARE_S_MAX):
@@ -186,11 +206,7 @@ class PostgreSQLOutbox(SqlOutbox):
                 raise self._roll_back_and_translate_error(error) from error
             self._is_writing = False
 
-    def _roll_back_and_translate_error(
-        self, error: psycopg.Error
-    ) -> RowsRefused | ParticipantUnavailable:
-        if is_data_error(error) and not self._session.is_lost():
-            return self._roll_back_and_reject_rows(error, None)
+    def _roll_back_and_translate_error(self, error: psycopg.Error) -> ParticipantUnavailable:
         self._roll_back_write()
         return self._build_unavailable_error(format_error(error))
 

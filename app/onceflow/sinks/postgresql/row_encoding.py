@@ -25,6 +25,7 @@ from onceflow.columns.record_batch import KEY_COLUMN, OFFSET_COLUMN, TIMESTAMP_C
 from onceflow.errors import SerializationError
 from onceflow.limits import COLUMNAR_ROWS_MIN, ROW_SHAPES_MAX
 from onceflow.sinks.participant import EncodedRows
+from onceflow.sinks.postgresql.retyping import get_type_code, retype_text
 from onceflow.sinks.postgresql.type_encoding import (
     UNQUOTED_KINDS,
     ColumnTypeCategory,
@@ -36,6 +37,7 @@ from onceflow.sinks.postgresql.type_encoding import (
     quote_array_element,
 )
 from onceflow.sinks.row_conversion import Delete, Row, RowValidator, to_rows_or_deletions
+from onceflow.sinks.sql_table import UncheckedRows
 
 BATCH_COLUMNS: Final = frozenset({KEY_COLUMN, OFFSET_COLUMN, TIMESTAMP_COLUMN})
 """The names of the key, offset and timestamp columns that ``RecordBatch.to_arrow`` adds.
@@ -74,6 +76,11 @@ class RowEncodingPlan:
     """
     string_indexes: tuple[int, ...]
     """The positions of the string values in a row. They are used to estimate the row's size."""
+    type_codes: str
+    """The type category for which each value is encoded, as one letter per column.
+
+    It is empty if the values are arbitrary text, which only the server can check.
+    """
 
     def estimate_bytes(self, values: tuple[Any, ...]) -> int:
         """Return the approximate size of a row."""
@@ -101,6 +108,7 @@ class ValidatedArrowTable:
 
     columns: tuple[str, ...]
     table: ArrowTable
+    type_codes: str
 
 
 def cache_encoding_plan(
@@ -124,6 +132,49 @@ class PostgreSQLRowEncoder:
         self._validator = RowValidator(table, self._columns, required, key)
         self._shapes: dict[tuple[tuple[str, ...], tuple[type, ...]], RowEncodingPlan] = {}
         self._delete_shapes: dict[tuple[type, ...], RowEncodingPlan] = {}
+        self.get_type_codes = lru_cache(ROW_SHAPES_MAX)(self._build_type_codes)
+
+    def _build_type_codes(self, names: tuple[str, ...]) -> str:
+        self._validator.check_columns_remain(names)
+        return "".join([get_type_code(self._columns[name]) for name in names])
+
+    def adapt(self, encoded: EncodedRows) -> EncodedRows:
+        """Return a yielded value's rows for this encoder's columns, whichever encoder made them.
+
+        Raises:
+            SerializationError: a row does not fit these columns.
+        """
+        payload = encoded.payload
+        if isinstance(payload, UncheckedRows):
+            return self.encode_rows(payload.unpack())
+        if isinstance(payload, ValidatedArrowTable):
+            if payload.type_codes == self.get_type_codes(payload.columns):
+                return encoded
+            payload = arrow_to_text_rows(payload.columns, payload.table, payload.type_codes)
+            encoded = encoded._replace(payload=payload)
+        for shape, _ in payload:
+            if shape.type_codes != self.get_type_codes(shape.columns):
+                return encoded._replace(payload=[self._retype_row(row) for row in payload])
+        return encoded
+
+    def _retype_row(self, row: ShapedRow) -> ShapedRow:
+        shape, values = row
+        if shape.type_codes in {"", self.get_type_codes(shape.columns)}:
+            return shape, values
+        try:
+            texts = [
+                None if value is None else retype_text(str(value), code, self._columns[name])
+                for name, code, value in zip(shape.columns, shape.type_codes, values, strict=True)
+            ]
+        except (ValueError, TypeError, OverflowError, IndexError) as error:
+            raise self._build_unwritable_value_error(error) from error
+        return build_text_row(shape.columns, tuple(texts), is_delete=shape.is_delete)
+
+    def pack_unchecked(self, value: object) -> UncheckedRows:
+        """Copy a yielded value without checking it against the columns."""
+        table = bulk_load_encoding.as_arrow_table(value)
+        rows = value if table is None else self._drop_batch_columns(table)
+        return UncheckedRows.pack(rows, self._validator.key, self._validator.table)
 
     def encode(self, value: object) -> EncodedRows:
         if type(value) is dict:
@@ -228,6 +279,7 @@ class PostgreSQLRowEncoder:
             values.count(None),
             tuple(conversions),
             tuple(texts),
+            self.get_type_codes(names),
         )
 
     def _get_converter_or_raise(self, name: str, python: type) -> Callable[[Any], str]:
@@ -246,15 +298,17 @@ class PostgreSQLRowEncoder:
             )
         return convert
 
-    def _encode_arrow(self, table: ArrowTable) -> EncodedRows:
+    def _drop_batch_columns(self, table: ArrowTable) -> ArrowTable:
         own = [n for n in table.column_names if n in self._columns or n not in BATCH_COLUMNS]
-        if len(own) < len(table.column_names):
-            table = table.select(own)
+        return table.select(own) if len(own) < len(table.column_names) else table
+
+    def _encode_arrow(self, table: ArrowTable) -> EncodedRows:
+        table = self._drop_batch_columns(table)
         types = bulk_load_encoding.get_column_types(table)
         names = tuple(types)
         self._validator.check_column_names(names)
         absent = bulk_load_encoding.find_columns_with_nulls(table)
-        self._validator.check_required_values({name: name for name in names if name not in absent})
+        self._validator.check_required_values({n: None if n in absent else n for n in names})
         converters = {
             name: self._get_converter_or_raise(name, python)
             for name, python in types.items()
@@ -264,37 +318,46 @@ class PostgreSQLRowEncoder:
             fitted = bulk_load_encoding.convert_columns_to_text(table, converters)
         except (ValueError, TypeError, OverflowError, SerializationError) as error:
             raise self._build_unwritable_value_error(error) from error
-        return EncodedRows(len(table), int(fitted.nbytes), ValidatedArrowTable(names, fitted))
+        validated = ValidatedArrowTable(names, fitted, self.get_type_codes(names))
+        return EncodedRows(len(table), int(fitted.nbytes), validated)
 
 
 def build_text_row(
-    columns: tuple[str, ...], texts: tuple[str | None, ...], *, is_delete: bool
+    columns: tuple[str, ...],
+    texts: tuple[str | None, ...],
+    type_codes: str = "",
+    *,
+    is_delete: bool,
 ) -> ShapedRow:
     """Pair a row of strings with the `RowEncodingPlan` that describes how to format it.
 
     Return ``(plan, texts)``. None in ``texts`` means NULL.
     """
-    return _get_text_row_plan(columns, tuple([text is None for text in texts]), is_delete), texts
+    nulls = tuple([text is None for text in texts])
+    return _get_text_row_plan(columns, nulls, type_codes, is_delete), texts
 
 
 @lru_cache(maxsize=ROW_SHAPES_MAX)
 def _get_text_row_plan(
     columns: tuple[str, ...],
     nulls: tuple[bool, ...],
+    type_codes: str,
     is_delete: bool,  # noqa: FBT001 - a fact, and part of the cache key
 ) -> RowEncodingPlan:
     template = "\t".join(["\\N%.0s" if is_null else "%s" for is_null in nulls])
-    return RowEncodingPlan(columns, is_delete, template, sum(nulls), (), ())
+    return RowEncodingPlan(columns, is_delete, template, sum(nulls), (), (), type_codes)
 
 
-def arrow_to_text_rows(columns: tuple[str, ...], table: ArrowTable) -> list[ShapedRow]:
+def arrow_to_text_rows(
+    columns: tuple[str, ...], table: ArrowTable, type_codes: str = ""
+) -> list[ShapedRow]:
     """Convert an Arrow table to a list with one ``(plan, texts)`` pair per row.
 
     ``texts`` holds the row's values as strings, with None for NULL. ``plan`` is the
     `RowEncodingPlan` that describes how to format them.
     """
     return [
-        build_text_row(columns, texts, is_delete=False)
+        build_text_row(columns, texts, type_codes, is_delete=False)
         for texts in bulk_load_encoding.table_to_text_rows(table)
     ]
 

@@ -9,7 +9,7 @@ Only this sink and the demo import psycopg. This module must never import Faust.
 from __future__ import annotations
 
 import re
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from typing import Any, Final, TypeAlias, TypeVar
 
 import psycopg
@@ -17,7 +17,7 @@ from psycopg import conninfo, pq
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError
-from onceflow.limits import CONNECT_S_MAX
+from onceflow.limits import CONNECT_S_MAX, SINK_OPEN_S_MAX
 from onceflow.observe.redaction import has_unescaped_url_credentials, redact_quoted_text
 from onceflow.sinks.sql_session import ErrorClassifier, SqlSession
 
@@ -30,13 +30,36 @@ _DATA_CLASSES: Final = ("20", "21", "22", "23", "38", "44", "45", "54", "P0")
 Source: https://www.postgresql.org/docs/current/errcodes-appendix.html
 """
 
-_COLUMN_ERRORS: Final = ("42703", "42804", "428C9")
-"""The SQLSTATEs that mean the table was altered while the worker was running.
+_UNDEFINED_COLUMN: Final = "42703"
+"""The SQLSTATE with which the sink rejects a row whose column has been dropped.
 
-They report that a column is missing, has another type, or is now a generated column.
+The sink sends only existing columns. So from the server, this error means that a trigger is broken.
 """
 
-_PERMANENT_DATA_STATES: Final = ("22", "23502", "23514", "44", "54", "42601", *_COLUMN_ERRORS)
+_STORAGE_LIMIT_FILES: Final = frozenset({"varsup.c", "multixact.c", "md.c", "bufmgr.c"})
+"""The server's source files that report exhausted transaction ids, or a table of maximum size.
+
+These errors have the same SQLSTATE as a row that is too large.
+"""
+
+ANY_READ_ONLY_DEFAULT: Final = (
+    "EXISTS (SELECT FROM pg_db_role_setting"
+    " WHERE strpos(setconfig::text, 'default_transaction_read_only') > 0)"
+)
+"""A cheap SQL condition that is false if `check_read_only_default` would find nothing."""
+
+_READ_ONLY_DEFAULT: Final = """
+    SELECT CASE WHEN split_part(entry, '=', 2)::bool THEN
+        (SELECT source <> 'client' FROM pg_settings WHERE name = 'default_transaction_read_only')
+    END
+    FROM pg_db_role_setting, unnest(setconfig) AS entry
+    WHERE starts_with(entry, 'default_transaction_read_only=')
+      AND setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
+      AND setrole IN (0, quote_ident(session_user)::regrole::oid)
+    ORDER BY setrole DESC, setdatabase DESC LIMIT 1"""
+"""Returns true if ALTER DATABASE or ALTER ROLE would make a new connection read-only."""
+
+_PERMANENT_DATA_STATES: Final = ("22", "23502", "23514", "44", "54", "42601", _UNDEFINED_COLUMN)
 """The SQLSTATE prefixes of errors that depend only on the rejected row itself.
 
 Errors from unique keys, foreign keys and triggers are excluded: they may depend on other rows.
@@ -83,12 +106,19 @@ is treated as unreachable. The only consequence is a different exit code of the 
 _PORTS: Final = re.compile(r"[\d,\s]*")
 """Matches a valid ``port`` parameter: a comma-separated list with one port per host."""
 
+_CONNECT_S_MIN: Final = 2
+"""The shortest connection timeout that libpq supports."""
+
 _WAIT_S: Final = 0.1
 """How often a waiting call checks its deadline."""
 
 
 class PostgreSQLCallTimedOut(psycopg.OperationalError):
     """A call exceeded its timeout; its outcome is unknown."""
+
+
+class MissingRowError(psycopg.DataError):
+    """A partial update found no stored row. A retry succeeds once the row has been inserted."""
 
 
 class _DeadlineConnection(psycopg.Connection[tuple[Any, ...]]):
@@ -106,7 +136,12 @@ class _DeadlineConnection(psycopg.Connection[tuple[Any, ...]]):
         timeout: float | None = None,
     ) -> _T:
         del interval, timeout  # psycopg's own timeouts are for each wait, not for a whole call
-        return super().wait(self._run_until_deadline(gen), _WAIT_S)
+        try:
+            return super().wait(self._run_until_deadline(gen), _WAIT_S)
+        except psycopg.errors.ReadOnlySqlTransaction:
+            # Another host may be the primary now, and only a new connection finds it.
+            self.pgconn.finish()
+            raise
 
     def _run_until_deadline(self, gen: Generator[Any, Any, _T]) -> Generator[Any, Any, _T]:
         try:
@@ -180,23 +215,62 @@ class PostgreSQLSession(SqlSession[psycopg.Error]):
         )
         super().__init__("PostgreSQL", where, params.get("dbname") or "", ERROR_CLASSIFIER)
         self._connection: _DeadlineConnection | None = None
+        self._failed_at_s: dict[str, float] = {}
 
     def get_connection(self) -> _DeadlineConnection:
         if self._connection is None or self._connection.closed:
-            within_s = max(2, min(self._parameters["connect_timeout"], int(self.remaining_s)))
-            parameters: dict[str, Any] = {**self._parameters, "connect_timeout": within_s}
-            self._connection = _DeadlineConnection.connect(
-                autocommit=True, prepare_threshold=None, **parameters
-            )
+            self._connection = self._connect()
         self._connection.deadline = self._deadline_s
         return self._connection
 
+    def _connect(self) -> _DeadlineConnection:
+        """Connect to the first host that accepts writes, trying recently failed hosts last.
+
+        Silent hosts can use up the time of a call. The next call then continues with the others.
+        """
+        hosts = conninfo.conninfo_attempts(self._parameters)
+        hosts.sort(key=lambda host: self._failed_at_s.get(_describe_host(host), 0.0))
+        # The worker's start has only one call, in which every host must get its turn.
+        share_s = min(self._parameters["connect_timeout"], SINK_OPEN_S_MAX // len(hosts))
+        within_s = max(_CONNECT_S_MIN, int(share_s))
+        failures: list[str] = []
+        for host in hosts:
+            left_s = max(_CONNECT_S_MIN, int(self.remaining_s))
+            parameters: dict[str, Any] = {**host, "connect_timeout": min(within_s, left_s)}
+            try:
+                return _DeadlineConnection.connect(
+                    autocommit=True, prepare_threshold=None, **parameters
+                )
+            except psycopg.OperationalError as error:
+                if len(hosts) == 1:
+                    raise
+                # A slow host that got only the rest of the time keeps its turn.
+                if left_s >= within_s or not failures:
+                    self._failed_at_s[_describe_host(host)] = env.monotonic()
+                failures.append(f"{_describe_host(host)}: {format_error(error)}")
+            if self.remaining_s <= 0:
+                break
+        raise psycopg.OperationalError("; ".join(failures))
+
+    def check_read_only_default(self) -> None:
+        """Disconnect and raise if the database or the role has been made read-only.
+
+        The server applies such a setting only to new connections.
+        """
+        if self.execute(_READ_ONLY_DEFAULT) == [(True,)]:
+            self.disconnect()
+            raise psycopg.errors.ReadOnlySqlTransaction(
+                "the database or the role is read-only (default_transaction_read_only)"
+            )
+
     def execute(self, statement: str, values: Sequence[object] = ()) -> _ResultRows:
-        """Run a statement, and return its rows.
+        """Run one or more statements, and return the rows of the last statement.
 
         If ``values`` is given, a literal ``%`` in the statement must be written as ``%%``.
         """
         cursor = self.get_connection().execute(statement.encode(), values or None)
+        while cursor.nextset():
+            continue
         return cursor.fetchall() if cursor.description else []
 
     def execute_for_status(self, statement: str) -> str:
@@ -226,15 +300,19 @@ class PostgreSQLSession(SqlSession[psycopg.Error]):
         return self._connection is None or self._connection.broken or self._connection.closed
 
 
+def _describe_host(attempt: Mapping[str, object]) -> str:
+    return " ".join(f"{n}={attempt[n]}" for n in ("host", "hostaddr", "port") if attempt.get(n))
+
+
 def is_data_error(error: psycopg.Error) -> bool:
     """Return whether the rows caused the error, so that a retry would fail too."""
-    if error.sqlstate == _SEQUENCE_EXHAUSTED:
+    if error.sqlstate == _SEQUENCE_EXHAUSTED or error.diag.source_file in _STORAGE_LIMIT_FILES:
         return False
     state_class = (error.sqlstate or "")[:2]
     # Without an SQLSTATE the driver itself rejected a value, such as a NUL byte in a string.
     return (
         isinstance(error, psycopg.DataError)
-        or error.sqlstate in {_SYNTAX_ERROR, *_COLUMN_ERRORS}
+        or error.sqlstate == _SYNTAX_ERROR
         or state_class in _DATA_CLASSES
         or (
             _IMPLEMENTATION_CLASSES.match(state_class) is not None
@@ -251,12 +329,13 @@ def _is_connection_rejected(error: psycopg.Error) -> bool:
 
 
 def _is_permanent_data_error(error: psycopg.Error) -> bool:
+    if isinstance(error, MissingRowError):
+        return False
     return error.sqlstate is None or error.sqlstate.startswith(_PERMANENT_DATA_STATES)
 
 
 def _is_column_mismatch_error(error: psycopg.Error) -> bool:
-    # An error with a context comes from a trigger, so it may depend on the values.
-    return error.sqlstate in _COLUMN_ERRORS and not error.diag.context
+    return error.sqlstate == _UNDEFINED_COLUMN
 
 
 def format_error(error: psycopg.Error) -> str:

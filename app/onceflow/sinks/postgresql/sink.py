@@ -25,8 +25,7 @@ from onceflow.output_name_suffix import add_name_suffix
 from onceflow.sinks.gid import Scope, derive_sink_name, format_gid, parse_gid, validate_sink_name
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant, Standing
 from onceflow.sinks.postgresql.outbox import PostgreSQLOutbox
-from onceflow.sinks.postgresql.row_encoding import PostgreSQLRowEncoder
-from onceflow.sinks.postgresql.session import PostgreSQLSession, format_error, is_data_error
+from onceflow.sinks.postgresql.session import PostgreSQLSession, format_error
 from onceflow.sinks.postgresql.startup_checks import (
     MARKER_COLUMNS,
     MARKERS,
@@ -34,13 +33,15 @@ from onceflow.sinks.postgresql.startup_checks import (
     ensure_internal_table,
     validate_sink_table,
 )
-from onceflow.sinks.postgresql.writer import BEGIN, RowDataError, TableWriter, find_rejected_rows
+from onceflow.sinks.postgresql.table import PostgreSQLTable, find_rejected_rows
+from onceflow.sinks.postgresql.writer import BEGIN, RowDataError, attributing_errors_to_rows
 from onceflow.sinks.row_conversion import build_sink_not_open_error, resolve_key_columns
+from onceflow.sinks.sql_table import SqlTableSink
 
 _T = TypeVar("_T")
 
 
-class PostgreSQL(Participant):
+class PostgreSQL(Participant, SqlTableSink):
     """A sink that writes rows to a PostgreSQL table exactly once.
 
     The fields of a row are the table's column names. Without `key`, rows are appended, and omitted
@@ -133,10 +134,16 @@ class PostgreSQL(Participant):
         self._session = PostgreSQLSession(dsn)
         self.system = self._session.system
         self._markers = ""
-        self._opened: tuple[Scope, PostgreSQLRowEncoder, TableWriter] | None = None
+        self._opened: tuple[Scope, PostgreSQLTable] | None = None
 
     def encode(self, value: object) -> EncodedRows:
-        return self._require_open()[1].encode(value)
+        encoder = self._require_open()[1].encoder
+        if self._is_unchecked:
+            return encoder.pack_unchecked(value).to_encoded_rows()
+        return encoder.encode(value)
+
+    def refresh_columns(self) -> None:
+        self._require_open()[1].refresh()
 
     def open(self, scope: Scope) -> None:
         session = self._session
@@ -146,18 +153,19 @@ class PostgreSQL(Participant):
                 session, self._table, self._key, self._create_table
             )
             self._markers = ensure_internal_table(session, schema, MARKERS, MARKER_COLUMNS)
-        encoder = PostgreSQLRowEncoder(self._table, columns, self._key)
-        writer = TableWriter(session, self._table, columns, self._key)
-        self._opened = (scope, encoder, writer)
+            self._opened = (scope, PostgreSQLTable(session, self._table, columns, self._key))
 
     def prepare(self, branch: BranchId, rows: Sequence[EncodedRows]) -> None:
-        session, writer, gid = self._session, self._require_open()[2], self._format_gid(branch)
+        session, table, gid = self._session, self._require_open()[1], self._format_gid(branch)
         with session.time_limit(PREPARE_S_MAX):
             try:
                 self._begin_transaction(gid)
-                writer.write(rows)
+                if rows:
+                    table.lock()
+                    table.write(rows)
                 self._advance_marker_row(branch)
-                self._prepare_transaction(gid)
+                with attributing_errors_to_rows():
+                    self._prepare_transaction(gid)
             except RowDataError as row_error:
                 raise self._roll_back_and_reject_rows(
                     row_error.error, row_error.culprit, rows
@@ -171,9 +179,6 @@ class PostgreSQL(Participant):
                     "pg_prepared_xacts."
                 ) from error
             except psycopg.Error as error:
-                # Deferred constraints are checked by PREPARE itself.
-                if is_data_error(error) and not session.is_lost():
-                    raise self._roll_back_and_reject_rows(error, None, rows) from error
                 self._session.roll_back()
                 raise session.build_unavailable_error(error) from error
 
@@ -265,7 +270,7 @@ class PostgreSQL(Participant):
         with self._session.time_limit(FINISH_S_MAX):
             return self._session.call_with_retries(attempt, should_retry)
 
-    def _require_open(self) -> tuple[Scope, PostgreSQLRowEncoder, TableWriter]:
+    def _require_open(self) -> tuple[Scope, PostgreSQLTable]:
         if self._opened is None:
             raise build_sink_not_open_error(f"sink of table {self._table}")
         return self._opened
@@ -327,7 +332,7 @@ class PostgreSQL(Participant):
         self, error: psycopg.Error, culprit: int | None, rows: Sequence[EncodedRows]
     ) -> RowsRefused:
         self._session.roll_back()
-        found = find_rejected_rows(self._require_open()[2], rows, self._session)
+        found = find_rejected_rows(self._require_open()[1], rows, self._session)
         return self._session.build_rows_rejected_error(self._table, found or {culprit: error})
 
     def _list_prepared_transactions(self) -> list[BranchId]:

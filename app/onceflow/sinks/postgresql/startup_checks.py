@@ -45,10 +45,16 @@ _COLUMNS: Final = """
            CASE WHEN b.oid IS NULL THEN format_type(t.oid, a.atttypmod)
                 ELSE format_type(b.oid, t.typtypmod) END,
            coalesce(nullif(b.typname, ''), t.typname), coalesce(b.typcategory, t.typcategory),
-           a.attnotnull OR t.typnotnull, a.atthasdef OR a.attidentity <> '',
+           a.attnotnull OR t.typnotnull,
+           a.atthasdef OR a.attidentity <> '' OR t.typdefault IS NOT NULL,
            has_column_privilege(a.attrelid, a.attnum, 'INSERT'),
            has_column_privilege(a.attrelid, a.attnum, 'UPDATE'),
            a.attidentity = 'a',
+           t.typtype = 'd'
+           OR EXISTS (SELECT FROM pg_constraint k WHERE k.conrelid = a.attrelid
+                      AND k.contype = 'c' AND k.conkey && ARRAY[a.attnum, 0::int2])
+           OR EXISTS (SELECT FROM pg_attribute g WHERE g.attrelid = a.attrelid
+                      AND g.attgenerated <> ''),
            CASE WHEN c.collname = 'default' THEN ''
                 ELSE coalesce(quote_ident(s.nspname) || '.' || quote_ident(c.collname), '') END,
            coalesce(e.typname, '')
@@ -177,6 +183,15 @@ def validate_sink_table(
     return check.check_and_get_columns(create_table), check.fetch_schema_name()
 
 
+def fetch_columns(
+    session: PostgreSQLSession, table: str, key: Sequence[str]
+) -> list[PostgreSQLColumn]:
+    """Return the columns that the sink may write; raise `ConfigError` if the key is unusable."""
+    check = _TableValidator(session, table, key)
+    oid = check.fetch_oid()
+    return check.build_columns(oid, session.execute(_COLUMNS, [oid]))
+
+
 class _TableValidator:
     """Checks that a PostgreSQL table is suitable for a sink."""
 
@@ -196,7 +211,7 @@ class _TableValidator:
 
         ``wanted`` lists the required columns, as ``{column name: SQL type}``.
         """
-        oid = self._fetch_oid()
+        oid = self.fetch_oid()
         self._check_table_kind(oid)
         found = self._session.execute(_COLUMNS, [oid])
         self._check_privileges(oid, found)
@@ -204,6 +219,10 @@ class _TableValidator:
             self._check_declared_column_types(
                 {name: type_name for name, type_name, *_ in found}, wanted
             )
+        return self.build_columns(oid, found)
+
+    def build_columns(self, oid: int, found: Sequence[tuple[Any, ...]]) -> list[PostgreSQLColumn]:
+        """Convert catalog rows to the writable columns, and check the sink's key."""
         if self._key:
             # Only COPY can set a GENERATED ALWAYS identity column, so upserts must omit it.
             found = self._exclude_identity_columns(found)
@@ -218,6 +237,7 @@ class _TableValidator:
                 is_required=bool(not_null and not defaulted),
                 collation=collation,
                 element=classify_column_type(element, ""),
+                is_checked=is_checked,
             )
             for (
                 name,
@@ -229,6 +249,7 @@ class _TableValidator:
                 not_null,
                 defaulted,
                 *_,
+                is_checked,
                 collation,
                 element,
             ) in found
@@ -240,11 +261,11 @@ class _TableValidator:
         [(name,)] = self._session.execute(
             "SELECT n.nspname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace"
             " WHERE c.oid = %s",
-            [self._fetch_oid()],
+            [self.fetch_oid()],
         )
         return str(name)
 
-    def _fetch_oid(self) -> int:
+    def fetch_oid(self) -> int:
         [(oid,)] = self._session.execute(
             "SELECT to_regclass(%s)::oid", [quote_table_name(self._table)]
         )

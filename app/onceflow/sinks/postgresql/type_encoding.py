@@ -214,6 +214,8 @@ class PostgreSQLColumn:
     """The SQL name of the column's collation; empty for the database's default."""
     element: ColumnTypeCategory = ColumnTypeCategory.OTHER
     """The type category of the elements, if the column is an array."""
+    is_checked: bool = False
+    """Whether a CHECK constraint or a generated column may depend on this column."""
 
 
 ROUNDING_KINDS: Final = frozenset(

@@ -4,6 +4,9 @@ If the sink has no key, the rows are loaded with COPY. If the sink has a key, th
 one array per column, and the server unnests the arrays. The last row of each key then replaces or
 deletes the stored row.
 
+INSERT ... ON CONFLICT checks the row that it would insert, even if the key exists. So rows that
+omit a column with a constraint first update the stored rows, and only the rest is inserted.
+
 Upserts do not use COPY with a staging table, for three reasons. First, prepared transactions cannot
 use temporary tables. Second, a permanent staging table leaves one dead row for each written row.
 Third, creating and dropping a table takes 3 ms per transaction.
@@ -20,8 +23,9 @@ These are the microseconds per row, measured on PostgreSQL 15 with ten columns::
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
-from itertools import accumulate
+from collections.abc import Generator, Iterable, Sequence
+from contextlib import contextmanager
+from itertools import accumulate, groupby
 from typing import Final
 
 import psycopg
@@ -37,7 +41,12 @@ from onceflow.sinks.postgresql.row_encoding import (
     format_copy_text,
     split_into_statements,
 )
-from onceflow.sinks.postgresql.session import PostgreSQLSession, is_data_error
+from onceflow.sinks.postgresql.session import (
+    MissingRowError,
+    PostgreSQLSession,
+    format_error,
+    is_data_error,
+)
 from onceflow.sinks.postgresql.startup_checks import quote_table_name
 from onceflow.sinks.postgresql.type_encoding import (
     UNQUOTED_KINDS,
@@ -47,7 +56,7 @@ from onceflow.sinks.postgresql.type_encoding import (
 from onceflow.sinks.row_conversion import quote_identifier
 
 BEGIN: Final = (
-    "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE;"
+    "BEGIN ISOLATION LEVEL READ COMMITTED;"
     f" SET LOCAL lock_timeout = {round(1000 * PARTICIPANT_LOCK_S_MAX)};"
     f" SET LOCAL statement_timeout = {round(1000 * PREPARE_S_MAX)};"
     # A worker that stalls between statements loses its locks.
@@ -95,6 +104,8 @@ class TableWriter:
         self._table = quote_table_name(table)
         self._columns = {column.name: column for column in columns}
         self._key = tuple(key)
+        self._required = {column.name for column in columns if column.is_required}
+        self._constrained = self._required | {each.name for each in columns if each.is_checked}
 
     def write(self, rows: Sequence[EncodedRows]) -> None:
         """Write the rows in the session's open transaction.
@@ -155,28 +166,34 @@ class TableWriter:
         return batch.find_yielded_value_for_row(int(found[1]) - 1) if found else None
 
     def _upsert_and_delete_rows(self, batch: StatementBatch) -> None:
-        deleted_keys = [row for shape, row in batch.rows if shape.is_delete]
-        if deleted_keys:
-            self._delete_by_keys(deleted_keys)
         if batch.tables:
             bare = {name for name in batch.columns if self._columns[name].kind in UNQUOTED_KINDS}
             self._upsert(
                 batch.columns, bulk_load_encoding.encode_array_literals(batch.tables, bare), []
             )
-        elif batch.columns:
-            flags = (
-                ["t" if shape.is_delete else "f" for shape, _ in batch.rows] if deleted_keys else []
-            )
-            self._upsert(
-                batch.columns, self._build_array_literals(batch.columns, batch.rows), flags
-            )
+        elif self._required.issubset(batch.columns):
+            self._apply_last_row_of_each_key(batch.columns, batch.rows)
+        else:
+            # A later deletion must not hide that a row was missing when it was to be updated.
+            for _, rows in groupby(batch.rows, lambda row: row[0].is_delete):
+                self._apply_last_row_of_each_key(batch.columns, list(rows))
+
+    def _apply_last_row_of_each_key(self, columns: Sequence[str], rows: list[ShapedRow]) -> None:
+        deletions = [row for row in rows if row[0].is_delete]
+        if deletions:
+            self._delete_by_keys(deletions)
+        if len(deletions) < len(rows):
+            flags = ["t" if shape.is_delete else "f" for shape, _ in rows] if deletions else []
+            self._upsert(columns, self._build_array_literals(columns, rows), flags)
 
     def _build_array_literals(self, columns: Sequence[str], rows: Sequence[ShapedRow]) -> list[str]:
         """Convert rows to one array literal per column.
 
         A deletion has values only in the key columns, and NULL in the other columns.
         """
-        kinds = [self._columns[name].kind for name in columns]
+        # Arbitrary text needs quotes even in a number column: "1,2" must not become two values.
+        is_typed = all(shape.type_codes for shape in {shape for shape, _ in rows})
+        kinds = [self._columns[n].kind if is_typed else ColumnTypeCategory.TEXT for n in columns]
         key_indexes = [self._key.index(name) if name in self._key else None for name in columns]
         plain = [
             tuple([None if key_index is None else row[key_index] for key_index in key_indexes])
@@ -189,18 +206,14 @@ class TableWriter:
             for kind, values in zip(kinds, zip(*plain, strict=True), strict=True)
         ]
 
-    def _delete_by_keys(self, keys: Sequence[tuple[object, ...]]) -> None:
-        kinds = [self._columns[name].kind for name in self._key]
+    def _delete_by_keys(self, deletions: Sequence[ShapedRow]) -> None:
         arrays = ", ".join(f"%s::{self._get_array_type(name)}" for name in self._key)
         names = ", ".join(map(_quote_for_query, self._key))
         same = " AND ".join(
             f"t.{_quote_for_query(name)} = {self._format_unnested_column(name)}"
             for name in self._key
         )
-        literals = [
-            format_array_literal(kind, values)
-            for kind, values in zip(kinds, zip(*keys, strict=True), strict=True)
-        ]
+        literals = self._build_array_literals(self._key, deletions)
         self._session.execute(
             f"DELETE FROM {_escape_percent(self._table)} AS t USING unnest({arrays}) AS u ({names})"
             f" WHERE {same}",
@@ -234,18 +247,51 @@ class TableWriter:
             f"{self._format_unnested_column(name)} AS {_quote_for_query(name)}" for name in columns
         )
         last = (
-            f"SELECT DISTINCT ON ({key}) {names}{flag} FROM (SELECT "
+            f"SELECT DISTINCT ON ({key}) * FROM (SELECT "
             f"{selected}{flag}, "
             f"onceflow_number FROM unnest({', '.join(arrays)}) WITH ORDINALITY"
             f" AS u ({names}{flag}, onceflow_number)) AS typed"
             f" ORDER BY {key}, onceflow_number DESC"
         )
-        self._session.execute(
-            f"INSERT INTO {_escape_percent(self._table)} ({names}) SELECT {names} FROM ({last}) AS "
-            f"last{condition} ON CONFLICT ({key}) DO "
-            + (f"UPDATE SET {change}" if change else "NOTHING"),
-            literals,
+        source = f"({last}) AS last{condition}"
+        update = ""
+        if not self._constrained.issubset(columns):
+            update, source = self._split_off_updates(columns, source)
+        try:
+            self._session.execute(
+                f"{update}INSERT INTO {_escape_percent(self._table)} ({names})"
+                f" SELECT {names} FROM {source} ON CONFLICT ({key}) DO "
+                + (f"UPDATE SET {change}" if change else "NOTHING"),
+                literals,
+            )
+        except psycopg.errors.NotNullViolation as error:
+            if self._required.issubset(columns) or error.diag.column_name in columns:
+                raise
+            raise MissingRowError(
+                f"there is no row to update, and none can be inserted: {format_error(error)}"
+            ) from error
+
+    def _split_off_updates(self, columns: Sequence[str], source: str) -> tuple[str, str]:
+        """Return a WITH clause that updates stored rows, and a FROM clause with the other rows."""
+        table = _escape_percent(self._table)
+        same = " AND ".join(f"t.{name} = r.{name}" for name in map(_quote_for_query, self._key))
+        changed = [_quote_for_query(name) for name in columns if name not in self._key]
+        # The lookup locks the stored rows in key order, so none is deleted before its update.
+        # RETURNING would not do instead, because a trigger may skip a redundant update.
+        clause = (
+            f"WITH onceflow_rows AS MATERIALIZED (SELECT *, EXISTS (SELECT FROM {table} AS t WHERE"
+            f" {same} FOR NO KEY UPDATE) AS onceflow_found FROM (SELECT * FROM {source}) AS r) "
         )
+        rest = "onceflow_rows WHERE NOT onceflow_found"
+        if changed:
+            change = ", ".join(f"{name} = r.{name}" for name in changed)
+            clause += (
+                f", onceflow_updated AS (UPDATE {table} AS t SET {change}"
+                f" FROM onceflow_rows AS r WHERE onceflow_found AND {same} RETURNING 1) "
+            )
+            # The count makes the updates run first, because they may free a unique value.
+            rest += " AND (SELECT count(*) FROM onceflow_updated) >= 0"
+        return clause, rest
 
     def _get_array_type(self, name: str) -> str:
         column = self._columns[name]
@@ -277,30 +323,15 @@ class RowDataError(Exception):
         self.culprit = culprit
 
 
-def find_rejected_rows(
-    writer: TableWriter, rows: Sequence[EncodedRows], session: PostgreSQLSession
-) -> dict[int | None, psycopg.Error]:
-    """Find out which yielded values PostgreSQL rejects.
-
-    The search makes trial writes, and rolls them back. It has a time limit, so the result may
-    be incomplete.
-
-    ``rows`` has one item for each value that an agent yielded. The result maps the index of
-    each rejected item to its error.
-    """
-
-    def try_write_rows(part: Sequence[EncodedRows]) -> psycopg.Error | None:
-        try:
-            writer.write(part)
-        except RowDataError as row_error:
-            return row_error.error
-        return None
-
-    # The first pass ignores deferred constraints, because later rows may satisfy them.
-    found = session.find_rejected_rows(BEGIN, rows, try_write_rows)
-    return found or session.find_rejected_rows(
-        f"{BEGIN}; SET CONSTRAINTS ALL IMMEDIATE", rows, try_write_rows
-    )
+@contextmanager
+def attributing_errors_to_rows() -> Generator[None]:
+    """Raise `RowDataError` for a data error in the block, which checks deferred constraints."""
+    try:
+        yield
+    except psycopg.Error as error:
+        if is_data_error(error):
+            raise RowDataError(error, None) from error
+        raise
 
 
 def _find_index_of_unencodable_value(batch: StatementBatch) -> int | None:

@@ -232,7 +232,7 @@ def test_an_unopened_or_misconfigured_sink_is_rejected(path):
         SQLite(path / "none" / "x.db", table="t").open(SCOPE)
 
 
-def test_an_expression_error_is_attributed_to_its_row_but_a_missing_column_is_not(path):
+def test_an_expression_error_is_attributed_to_its_row_as_is_a_dropped_column(path):
     applied = Applied(path, table="t", create_table={"id": "INT", "j": "TEXT"})
     other = sqlite3.connect(path, isolation_level=None)
     other.execute("CREATE INDEX by_name ON t (json_extract(j, '$.name'))")
@@ -240,9 +240,10 @@ def test_an_expression_error_is_attributed_to_its_row_but_a_missing_column_is_no
         applied.apply({"id": 1, "j": "{}"}, {"id": 2, "j": "{"})
     assert refused.value.culprit == 1
     other.execute("ALTER TABLE t DROP COLUMN id")
-    with pytest.raises(ParticipantUnavailable, match="no column named id"):
+    with pytest.raises(RowsRefused, match='no longer has a writable column "id"'):
         applied.apply({"id": 1, "j": "{}"})
     other.execute("ALTER TABLE t ADD COLUMN id INT")
+    applied.sink.refresh_columns()
     applied.apply({"id": 1, "j": "{}"})
     assert applied.rows() == [("{}", 1)]
     other.close()

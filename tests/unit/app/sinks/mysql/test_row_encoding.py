@@ -19,6 +19,7 @@ from onceflow.sinks.mysql.row_encoding import (
     get_literal_formatter,
     quote_identifier,
     quote_table_name,
+    split_into_statements,
 )
 from onceflow.sinks.mysql.session import parse_dsn
 
@@ -134,7 +135,8 @@ def writer(*, key=("k",), row_bytes_max=1_000) -> MySQLRowEncoder:
 
 
 def statements(rows: MySQLRowEncoder, *values) -> list[str]:
-    return list(rows.build_statements([rows.encode(value) for value in values]))
+    batches = split_into_statements([rows.encode(value) for value in values])
+    return [rows.build_statement(batch) for batch in batches]
 
 
 def test_consecutive_rows_of_the_same_columns_go_into_one_statement_in_order():
