@@ -37,6 +37,7 @@ CHANGES = [
     (1, {"before": ANN, "after": {"id": 1, "name": "anna"}, "op": "u"}),
     (2, {"before": BOB, "after": None, "op": "d"}),
     (2, None),
+    (1, {"op": "u", "before": None, "after": {"id": 1, "name": "__debezium_unavailable_value"}}),
 ]
 AS_JSON = ('key_serializer="avro", value_serializer="avro"', 'key_serializer="json"')
 
@@ -120,7 +121,7 @@ async def test_orders_are_joined_with_the_rows_of_the_database(program, tmp_path
 
 
 async def test_changes_are_replicated_to_another_database(program, postgres_place, tmp_path):
-    postgres_place.sql("CREATE TABLE customers (id bigint PRIMARY KEY, name text)")
+    postgres_place.sql("CREATE TABLE customers (id bigint PRIMARY KEY, name text NOT NULL)")
     database = ("host=warehouse dbname=reports", postgres_place.dsn())
     module = program("debezium.md", AS_JSON, database, block=3)
     async with TopologyDriver(module.app, tmp_path, sinks="real") as driver:
