@@ -196,7 +196,10 @@ def test_a_record_that_crashes_its_process_gets_the_failure_action_without_an_ex
     assert len(ends) == 4, running.tails()
     assert "crashed the worker on" in worker.tail()
     assert "processed first after a restart" in worker.tail()
-    running.start("w", ONCEFLOW_ON_RETRIES_EXHAUSTED="dead_letter", **environ)
+    # The stop has reset the count, so that a fixed agent would get the record.
+    environ["ONCEFLOW_ON_RETRIES_EXHAUSTED"] = "dead_letter"
+    assert [running.start("w", **environ).wait() for _ in range(3)] == ends[:3]
+    running.start("w", **environ)
     assert outputs(running, len(VALUES)) == expected(VALUES)
     [(value, headers)] = dead_letters(running)
     assert value == b'"kill"'
