@@ -36,10 +36,10 @@ locked, and only after RocksDB has closed them.
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
-from collections.abc import Generator, Iterable, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
@@ -51,6 +51,7 @@ import orjson
 from onceflow.environment import env
 from onceflow.errors import ConfigError, StorageFailed, TaskCorrupted
 from onceflow.limits import STORE_CLOCK_SKEW_MS
+from onceflow.state.data_files import translate_os_errors
 from onceflow.state.rocksdb_database import (
     RocksDatabase,
     StoreMemoryBudget,
@@ -282,9 +283,14 @@ def require_writable_directory(path: Path, chosen_by: str) -> None:
     """
     try:
         path.mkdir(parents=True, exist_ok=True)
-        with TemporaryFile(dir=path):
-            pass
+        with TemporaryFile(dir=path, buffering=0) as probe:
+            probe.write(b"0")  # A full disk still accepts an empty file.
     except OSError as error:
+        if error.errno in {errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO}:
+            raise StorageFailed(
+                f"The directory {path} cannot be written: {error.strerror}. Nothing was started. "
+                f"Free up space or replace the disk, or choose another directory with {chosen_by}."
+            ) from error
         raise ConfigError(
             f"The directory {path} cannot be written by user {os.geteuid()} of group "
             f"{os.getegid()}: {error.strerror}. Nothing was started. Mount a volume there that "
@@ -304,7 +310,7 @@ class StoreDirectory:
 
     def __init__(self, path: Path) -> None:
         self.path: Final = path
-        with _translate_os_errors(path):
+        with translate_os_errors(path):
             self._marker_fd = self._acquire_lock()
 
     def find_rebuild_reason(self) -> RebuildReason | None:
@@ -344,7 +350,7 @@ class StoreDirectory:
 
         The lock is held on the marker file. So that file is reset instead of deleted.
         """
-        with _translate_os_errors(self.path):
+        with translate_os_errors(self.path):
             for entry in sorted(self.path.iterdir()):
                 if entry.name == MARKER_NAME:
                     continue
@@ -357,7 +363,7 @@ class StoreDirectory:
     def remove(self) -> None:
         """Remove the directory itself and release the lock."""
         self.wipe()
-        with _translate_os_errors(self.path):
+        with translate_os_errors(self.path):
             (self.path / MARKER_NAME).unlink()
             self.path.rmdir()
         self.release()
@@ -393,7 +399,7 @@ class StoreDirectory:
         return marker_fd
 
     def _read_marker_file(self) -> dict[str, object]:
-        with _translate_os_errors(self.path):
+        with translate_os_errors(self.path):
             text = os.pread(self._marker_fd, 65_536, 0)
         try:
             contents: object = orjson.loads(text)
@@ -403,25 +409,13 @@ class StoreDirectory:
 
     def _write_marker_file(self, contents: dict[str, object]) -> None:
         """Overwrite the JSON file that marks this directory as a state store."""
-        with _translate_os_errors(self.path):
+        with translate_os_errors(self.path):
             text = orjson.dumps(contents)
             # Write in place, because replacing the file would lose its lock. If a crash leaves it
             # half written, the store is rebuilt.
             os.ftruncate(self._marker_fd, 0)
             os.pwrite(self._marker_fd, text, 0)
             os.fsync(self._marker_fd)
-
-
-@contextmanager
-def _translate_os_errors(path: Path) -> Generator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise StorageFailed(
-            f"The state store directory {path} cannot be used: {error}. No data is lost, because "
-            "the state is in Kafka. Check that the data directory exists, belongs to this user and "
-            "has free space, then start the worker again."
-        ) from error
 
 
 class OpenedStoreDatabase(NamedTuple):

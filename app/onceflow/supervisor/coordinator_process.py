@@ -21,6 +21,7 @@ from onceflow.coordinator.cluster_state_machine import ClusterStateMachine
 from onceflow.coordinator.connection_options import DEFAULT_CLUSTER, translate_cluster_errors
 from onceflow.errors import ConfigError, InvariantViolation, OnceflowError
 from onceflow.limits import COORDINATOR_HOST_STOP_S
+from onceflow.state.data_files import translate_os_errors
 from onceflow.supervisor.embedded_coordinator import ADDRESS_FILE, EXIT_NOT_NEEDED, HOST
 from onceflow.supervisor.parent_watchdog import terminate_when_supervisor_exits
 from onceflow_consensus.server import ServerOptions, run_process, start_member
@@ -101,7 +102,8 @@ async def _run_node(directory: Path, port: int) -> None:
             "workers continue processing without the coordinator's transaction log."
         ) from error
     address_file = directory / ADDRESS_FILE
-    address_file.write_text(f"{HOST}:{port}\n", "utf-8")
+    with translate_os_errors(address_file):
+        address_file.write_text(f"{HOST}:{port}\n", "utf-8")
     try:
         await _wait_for_stop_or_failure(ended, member)
     finally:

@@ -330,7 +330,7 @@ def run(
         runtime.clients.config = replace(runtime.clients.config, bootstrap_servers=broker)
     if coordinator is not None and needs_coordinator(app) and app.conf.version > 1:
         # This settles the choice of the directory before the worker leaves any data of its own.
-        find_coordinator_directory(app).mkdir(parents=True, exist_ok=True)
+        require_writable_directory(find_coordinator_directory(app), "APP_DATADIR")
     if datadir is not None:
         set_without_warning(app.conf, "datadir", datadir)
     if coordinator is not None and needs_coordinator(app):

@@ -12,16 +12,21 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import msgspec
 import orjson
 
 from onceflow.decisions.rescale_plan import RescaledTopic
-from onceflow.environment import token_hex
 from onceflow.errors import DataAtRisk
 from onceflow.ids import NO_TOPIC_ID, is_same_topic
 from onceflow.limits import TOPICS_CHECK_INTERVAL_S
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+from onceflow.state.data_files import read_file, replace_file
 
 if TYPE_CHECKING:
     from onceflow.kafka.admin import TopicDescription
+
+log = EventLogger(__name__)
 
 FILE_NAME = "topics.json"
 _FORMAT = 1
@@ -107,24 +112,34 @@ class _StoredClusterAndTopicIds:
     topics: dict[str, tuple[str, int]]
 
 
+class _FileHeader(msgspec.Struct):
+    format: int
+
+
 def _read_stored_topic_ids(path: Path) -> _StoredClusterAndTopicIds:
-    if not path.exists():
+    content = read_file(path)
+    if content is None:
         return _StoredClusterAndTopicIds(None, {})
-    content = orjson.loads(path.read_bytes())
-    if content.get("format") != _FORMAT:
-        raise DataAtRisk(
-            f"{path} was written by another version of onceflow (format {content.get('format')}; "
-            f"this version reads format {_FORMAT}). No records were processed. Run the version "
-            "that wrote the file, or verify that the topics have not changed and remove it."
+    try:
+        version = msgspec.json.decode(content, type=_FileHeader).format
+        if version == _FORMAT:
+            return msgspec.json.decode(content, type=_StoredClusterAndTopicIds)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        log.warning(
+            LogEvent.DATA_FILE_DAMAGED,
+            path=str(path),
+            error=str(error),
+            meaning="the file is written again; the topics are still checked against the ids in "
+            "the offset backup topic, as with an empty data directory",
         )
-    topics = {name: (topic_id, count) for name, (topic_id, count) in content["topics"].items()}
-    return _StoredClusterAndTopicIds(content["cluster_id"], topics)
+        return _StoredClusterAndTopicIds(None, {})
+    raise DataAtRisk(
+        f"{path} was written by another version of onceflow (format {version}; "
+        f"this version reads format {_FORMAT}). No records were processed. Run the version "
+        "that wrote the file, or verify that the topics have not changed and remove it."
+    )
 
 
 def _write_stored_topic_ids(path: Path, pinned: _StoredClusterAndTopicIds) -> None:
-    """Replace the file atomically, so that a crash leaves either the old or the new version."""
     content = {"format": _FORMAT, "cluster_id": pinned.cluster_id, "topics": pinned.topics}
-    path.parent.mkdir(parents=True, exist_ok=True)
-    fresh = path.with_suffix(f".{token_hex(4)}")
-    fresh.write_bytes(orjson.dumps(content, option=orjson.OPT_INDENT_2 | orjson.OPT_SORT_KEYS))
-    fresh.replace(path)
+    replace_file(path, orjson.dumps(content, option=orjson.OPT_INDENT_2 | orjson.OPT_SORT_KEYS))

@@ -1,0 +1,54 @@
+"""Reads and writes the small files in a data directory, and explains failures of its disk."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from onceflow.environment import token_hex
+from onceflow.errors import StorageFailed
+
+
+@contextmanager
+def translate_os_errors(path: Path) -> Generator[None]:
+    """Convert an `OSError` of the ``with`` block to a `StorageFailed` that names ``path``."""
+    try:
+        yield
+    except OSError as error:
+        raise StorageFailed(
+            f"{path} cannot be used: {error}. No data is lost, because the state is in Kafka. "
+            "Check that the data directory exists, belongs to this user and has free space, then "
+            "start the worker again."
+        ) from error
+
+
+def read_file(path: Path) -> bytes | None:
+    """Return the contents of a file, or None if it does not exist."""
+    with translate_os_errors(path), suppress(FileNotFoundError):
+        return path.read_bytes()
+    return None
+
+
+def replace_file(path: Path, contents: bytes) -> None:
+    """Write a file so that even a power failure leaves either the old or the new version."""
+    fresh = path.with_suffix(f".{token_hex(4)}")
+    with translate_os_errors(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            fresh.write_bytes(contents)
+            _sync(fresh)
+            fresh.replace(path)
+        finally:
+            fresh.unlink(missing_ok=True)
+    with suppress(OSError):  # Some network file systems cannot sync a directory.
+        _sync(path.parent)
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
