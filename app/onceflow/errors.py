@@ -8,7 +8,8 @@ message says what happened, what it means for the data, and what to do.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 
 
 class OnceflowError(Exception):
@@ -252,8 +253,8 @@ class StorageFailed(OnceflowError):
 class TaskCorrupted(OnceflowError):
     """A local state store cannot be trusted.
 
-    The store has to be deleted and restored from its changelog. The worker does that itself if it
-    finds the problem while opening the store.
+    The store has to be deleted and restored from its changelog. The worker does that itself,
+    either at once or at its next start. No record counts as failed.
     """
 
 
@@ -278,6 +279,12 @@ class InvariantViolation(Exception):
     exit_code = 4
 
 
+violation_listener: ContextVar[Callable[[InvariantViolation], None] | None] = ContextVar(
+    "violation_listener", default=None
+)
+"""A function that `invariant` calls before it raises, where user code could catch the error."""
+
+
 def invariant(condition: object, message: str, **numbers: object) -> None:
     """Raise `InvariantViolation` if ``condition`` is false, which stops the worker.
 
@@ -292,4 +299,7 @@ def invariant(condition: object, message: str, **numbers: object) -> None:
     """
     if not condition:
         details = ", ".join(f"{name}={value!r}" for name, value in numbers.items())
-        raise InvariantViolation(f"{message} ({details})" if details else message)
+        violation = InvariantViolation(f"{message} ({details})" if details else message)
+        if (listener := violation_listener.get()) is not None:
+            listener(violation)
+        raise violation

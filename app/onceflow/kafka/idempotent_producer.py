@@ -17,6 +17,7 @@ from confluent_kafka._types import HeadersType
 
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
+from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig, build_producer_config
 from onceflow.kafka.errors import ProducerFull, classify_error, translate_kafka_errors
 from onceflow.kafka.records import Headers
@@ -64,6 +65,22 @@ def enqueue_record(
         ) from error
     except KafkaException as error:
         raise classify_error(error.args[0], f"produce to {topic}") from error
+
+
+def try_send_record(
+    config: ClientConfig, partition: Partition, record: tuple[bytes, bytes], timeout_s: float
+) -> None:
+    """Send a (key, value) pair with a new producer, and block for at most ``timeout_s``.
+
+    The record may be lost or duplicated.
+    """
+    # Idempotence would first have to wait for a producer id.
+    settings = build_producer_config(config, None) | {"enable.idempotence": False}
+    with translate_kafka_errors(f"produce to {partition.topic}"):
+        producer = env.kafka_client(Producer, settings)
+        producer.produce(partition.topic, record[1], record[0], partition.number)
+        if producer.flush(timeout_s):
+            producer.purge()
 
 
 _Reports = deque[tuple[asyncio.Future[DeliveryReport], DeliveryReport | Exception]]

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import traceback
 from collections.abc import Callable, Generator, Iterable
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from time import monotonic, sleep  # noqa: TID251 - RocksDB's own threads run in real time
 from typing import Final, NoReturn, TypeVar, cast
@@ -55,6 +55,8 @@ from onceflow.errors import (
 
 _LOCKED = ("lock hold by current process", "While lock file")
 _MISSING = "No such file or directory"
+_UNREADABLE = ("While pread", "Input/output error")
+"""The parts of the error for a bad sector. A restart would read the same sector again."""
 
 
 def translate_rocksdb_error(error: Exception, path: Path) -> Exception:
@@ -74,7 +76,8 @@ def translate_rocksdb_error(error: Exception, path: Path) -> Exception:
         return error
     if any(mark in text for mark in _LOCKED):
         return build_store_locked_error(path, text)
-    if text.startswith("IO error") and _MISSING not in text:
+    is_file_lost = _MISSING in text or all(mark in text for mark in _UNREADABLE)
+    if text.startswith("IO error") and not is_file_lost:
         return StorageFailed(
             f"The state store {path} cannot be read or written: {text}. No data is lost: the store "
             "keeps its last successful write, and later changes are in Kafka. Free disk space or "
@@ -83,8 +86,8 @@ def translate_rocksdb_error(error: Exception, path: Path) -> Exception:
             "the changelog."
         )
     return TaskCorrupted(
-        f"The state store {path} is damaged: {text}. It must be wiped and restored from the "
-        "changelog, which has all committed state. If this happens again, check the disk."
+        f"The state store {path} is damaged: {text}. It is wiped and restored from the "
+        "changelog when a worker next opens it. If this happens again, check the disk."
     )
 
 
@@ -370,10 +373,20 @@ class _OpenTableMap(dict[str, _Value]):
 
 
 class RocksDatabase:
-    """An open RocksDB database, with one column family per table and one for metadata."""
+    """An open RocksDB database, with one column family per table and one for metadata.
+
+    Attributes:
+        on_failure: A function that receives each error of a read or write before it is raised.
+        damage: The description of the first damage found, or None. A damaged database accepts no
+            more writes, because they could follow a write that it has lost.
+        writes_begun, writes_ended: Counts of the writes. A restore writes on another thread.
+    """
 
     def __init__(self, path: Path, tables: Iterable[str], budget: StoreMemoryBudget) -> None:
         self.path: Final = path
+        self.on_failure: Callable[[OnceflowError], None] | None = None
+        self.damage: str | None = None
+        self.writes_begun = self.writes_ended = 0
         self.families: Final[_OpenTableMap[Rdict]] = _OpenTableMap()
         self.handles: Final[_OpenTableMap[ColumnFamily]] = _OpenTableMap()
         self._write_options: Final = WriteOptions()
@@ -393,6 +406,15 @@ class RocksDatabase:
         self.is_open = True
         env.register_database(self)
 
+    def report_error(self, error: Exception) -> Exception:
+        """Pass an error from rocksdict to ``on_failure``, and return the error to raise."""
+        explained = translate_rocksdb_error(error, self.path)
+        if isinstance(explained, TaskCorrupted):
+            self.damage = self.damage or str(explained)
+        if isinstance(explained, OnceflowError) and self.on_failure is not None:
+            self.on_failure(explained)
+        return explained
+
     def add_table(self, table: str, budget: StoreMemoryBudget) -> ColumnFamily:
         """Create a table's column family unless it exists, and return its handle."""
         if table not in self.handles:
@@ -400,7 +422,7 @@ class RocksDatabase:
             try:
                 family = self._rdict.create_column_family(name, budget.build_rocksdb_options())
             except Exception as error:
-                raise translate_rocksdb_error(error, self.path) from error
+                raise self.report_error(error) from error
             self.families[table] = family
             self.handles[table] = self._rdict.get_column_family_handle(name)
         return self.handles[table]
@@ -414,10 +436,14 @@ class RocksDatabase:
 
     def write(self, batch: WriteBatch) -> None:
         """Write a batch atomically across column families. The write holds the GIL."""
+        if self.damage is not None:
+            raise TaskCorrupted(self.damage)
+        self.writes_begun += 1
         try:
             self._rdict.write(batch, self._write_options)
         except Exception as error:
-            raise translate_rocksdb_error(error, self.path) from error
+            raise self.report_error(error) from error
+        self.writes_ended += 1
 
     def wait_until_flushed(self) -> None:
         """Wait until the running flush has written all tables to disk.
@@ -425,7 +451,7 @@ class RocksDatabase:
         The wait ends after STORE_CLOSE_S_MAX at the latest.
         """
         until_s = monotonic() + limits.STORE_CLOSE_S_MAX
-        while self._has_unflushed_rows() and monotonic() < until_s:
+        while self.damage is None and self._has_unflushed_rows() and monotonic() < until_s:
             sleep(_FLUSH_STEP_S)
 
     def wait_idle(self) -> None:
@@ -452,13 +478,20 @@ class RocksDatabase:
         """Close the database, flushing unflushed column families one by one. Idempotent."""
         self.is_open = False
         self.handles.clear()
-        for family in self.families.values():
-            family.close()
+        opened = [*self.families.values(), self._rdict]
         self.families.clear()
+        # Each one must be closed even if another fails, or the file lock would remain.
+        with ExitStack() as closing:
+            for each in reversed(opened):
+                closing.callback(self._close_rdict, each)
+
+    def _close_rdict(self, rdict: Rdict) -> None:
         try:
-            self._rdict.close()
+            rdict.close()
         except Exception as error:
-            raise translate_rocksdb_error(error, self.path) from error
+            explained = self.report_error(error)
+            if self.damage is None:  # The unflushed rows of a damaged database do not matter.
+                raise explained from error
 
 
 def _read_int_property(family: Rdict, name: str) -> int:

@@ -2,20 +2,21 @@
 
 At a damaged block, rocksdict's ``items()`` and ``keys()`` simply stop, without an error (seen
 with 0.3.29). A scan could therefore silently miss rows. To detect this, each scan ends with a
-check: a RocksDB iterator seeks to the last key that the scan returned, and moves one step
-further. The iterator's status then reports any damage.
+check: a RocksDB iterator seeks past the last key that the scan returned. The iterator's status then
+reports any damage. If the error was transient, the iterator finds a row that the scan missed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
+from pathlib import Path
 from typing import NamedTuple, cast
 from weakref import WeakSet
 
 from rocksdict import Rdict, RdictIter, ReadOptions
 
-from onceflow.errors import TaskCorrupted
-from onceflow.state.rocksdb_database import BLOOM_BITS, RocksDatabase, translate_rocksdb_error
+from onceflow.errors import OnceflowError, StorageFailed, TaskCorrupted
+from onceflow.state.rocksdb_database import BLOOM_BITS, RocksDatabase
 from onceflow.state.store_directory import StoreDirectory
 
 _INDEX_SHARE = 0.01
@@ -48,6 +49,10 @@ class StoreReader:
         TaskCorrupted: a block is damaged. Close the store and open it again: it then starts empty,
             reports the reason, and is restored.
         StorageFailed: the disk failed. Stop the worker.
+
+    Attributes:
+        on_failure: A function that receives the store and each of these errors, also of a write,
+            before the error is raised.
     """
 
     def __init__(self, directory: StoreDirectory, database: RocksDatabase) -> None:
@@ -55,13 +60,24 @@ class StoreReader:
         self._database = database
         self._families = database.families
         self._scans: WeakSet[Generator[object, None, None]] = WeakSet()
+        self._is_marked_damaged = False
+        self.on_failure: Callable[[StoreReader, OnceflowError], None] | None = None
+        database.on_failure = self._report_failure
+
+    @property
+    def path(self) -> Path:
+        return self._directory.path
+
+    @property
+    def is_open(self) -> bool:
+        return self._database.is_open
 
     def get(self, table: str, key: bytes) -> bytes | None:
         """Return the committed value of ``key``, or None."""
         try:
             value: bytes | None = self._families[table].get(key)
         except Exception as error:
-            raise self._translate_error(error) from error
+            raise self._database.report_error(error) from error
         return value
 
     def get_many(self, table: str, keys: list[bytes]) -> list[bytes | None]:
@@ -73,7 +89,7 @@ class StoreReader:
         try:
             return cast("list[bytes | None]", self._families[table].get(wanted))
         except Exception as error:
-            raise self._translate_error(error) from error
+            raise self._database.report_error(error) from error
 
     def scan(
         self, table: str, start: bytes | None = None, stop: bytes | None = None
@@ -106,7 +122,7 @@ class StoreReader:
         try:
             return _seek_first_key(self._families[table], start)
         except Exception as error:
-            raise self._translate_error(error) from error
+            raise self._database.report_error(error) from error
 
     def last_key(self, table: str, limit: bytes | None = None) -> bytes | None:
         """Return the highest key of a table, or None if there is no key.
@@ -116,7 +132,7 @@ class StoreReader:
         try:
             return _seek_last_key(self._families[table], limit)
         except Exception as error:
-            raise self._translate_error(error) from error
+            raise self._database.report_error(error) from error
 
     def read_table_sizes(self) -> dict[str, TableStorageStats]:
         """Return the sizes of each table."""
@@ -125,43 +141,67 @@ class StoreReader:
                 table: _read_column_family_stats(family) for table, family in self._families.items()
             }
         except Exception as error:
-            raise self._translate_error(error) from error
+            raise self._database.report_error(error) from error
 
     def _scan(
         self, family: Rdict, start: bytes | None, stop: bytes | None
     ) -> Generator[tuple[bytes, bytes], None, None]:
-        last = start
+        last, writes = None, self._database.writes_ended
         try:
             rows = family.items(from_key=start, read_opt=_build_read_options_with_upper_bound(stop))
             for row in cast("Iterator[tuple[bytes, bytes]]", rows):
                 last = row[0]
                 yield row
-            _raise_if_scan_ended_early(family, last, stop)
+            self._check_scan_is_complete(
+                family, start if last is None else last + b"\0", stop, writes
+            )
         except Exception as error:
-            raise self._translate_error(error) from error
+            rows = None  # The traceback keeps this frame, and an iterator keeps RocksDB's lock.
+            raise self._database.report_error(error) from error
 
     def _scan_keys(
         self, family: Rdict, start: bytes | None, stop: bytes | None
     ) -> Generator[bytes, None, None]:
-        last = start
+        last, writes = None, self._database.writes_ended
         try:
             keys = family.keys(from_key=start, read_opt=_build_read_options_with_upper_bound(stop))
             for last in cast("Iterator[bytes]", keys):
                 yield last
-            _raise_if_scan_ended_early(family, last, stop)
+            self._check_scan_is_complete(
+                family, start if last is None else last + b"\0", stop, writes
+            )
         except Exception as error:
-            raise self._translate_error(error) from error
+            keys = None  # as in `_scan`
+            raise self._database.report_error(error) from error
 
-    def _translate_error(self, error: Exception) -> Exception:
-        """Convert an error from rocksdict to an onceflow error.
+    def _check_scan_is_complete(
+        self, family: Rdict, start: bytes | None, stop: bytes | None, writes: int
+    ) -> None:
+        """Raise an error unless the range that a finished scan has left over is empty.
 
-        If the store is damaged, this is recorded in its directory, so that the next open rebuilds
-        the store.
+        ``writes`` is the database's count of ended writes when the scan began.
         """
-        explained = translate_rocksdb_error(error, self._database.path)
-        if isinstance(explained, TaskCorrupted):
-            self._directory.mark_damaged(str(explained))
-        return explained
+        cursor = family.iter(_build_read_options_with_upper_bound(stop))
+        cursor.seek(start or b"")
+        key = _read_cursor_key(cursor)
+        is_missed = key is not None and (stop is None or key < stop)
+        if is_missed and writes == self._database.writes_begun:
+            raise TaskCorrupted(
+                f"A scan of the state store {self.path} ended before its last row, because a read "
+                "failed. The store is restored from the changelog when a worker next opens it. If "
+                "this happens again, check the disk."
+            )
+
+    def _report_failure(self, error: OnceflowError) -> None:
+        """Call ``on_failure``. Damage is first recorded, so that the next open rebuilds."""
+        if isinstance(error, TaskCorrupted) and not self._is_marked_damaged:
+            self._is_marked_damaged = True
+            try:
+                self._directory.mark_damaged(str(error))
+            except StorageFailed as unwritable:
+                error = unwritable
+        if self.on_failure is not None:
+            self.on_failure(self, error)
 
 
 def _build_read_options_with_upper_bound(stop: bytes | None) -> ReadOptions:
@@ -169,25 +209,6 @@ def _build_read_options_with_upper_bound(stop: bytes | None) -> ReadOptions:
     if stop is not None:
         options.set_iterate_upper_bound(stop)
     return options
-
-
-def _raise_if_scan_ended_early(family: Rdict, last: bytes | None, stop: bytes | None) -> None:
-    """Raise the RocksDB error that cut a scan short, if there was one.
-
-    A scan that hits an error, such as a damaged block, ends as if there were no more keys.
-    To reveal the error, this function seeks to ``last``, moves to the next key, and checks
-    the iterator's status.
-
-    ``last`` is the last key that the scan reached. ``stop`` is the scan's upper bound.
-    """
-    cursor = family.iter(_build_read_options_with_upper_bound(stop))
-    if last is None:
-        cursor.seek_to_first()
-    else:
-        cursor.seek(last)
-        if cursor.valid():
-            cursor.next()
-    cursor.status()
 
 
 def _seek_first_key(family: Rdict, start: bytes | None) -> bytes | None:

@@ -27,7 +27,7 @@ afterwards. This module imports neither a Kafka client nor Faust.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -298,7 +298,8 @@ class TaskStore(StoreReader):
             return
         batch = WriteBatch(raw_mode=True)
         batch.put(FLUSHED_ROW, encode_number(self._dirty_since_ms))
-        with self._budget.force_flush_on_write():
+        # The damage has been reported, and the caller may be writing to another store.
+        with self._budget.force_flush_on_write(), suppress(TaskCorrupted):
             self._write(batch, {}, None)
         self._dirty_since_ms = None
 
@@ -397,11 +398,7 @@ class TaskStore(StoreReader):
         self, batch: WriteBatch, changes: Mapping[str, TableChanges], now_ms: int | None
     ) -> None:
         """Write ``batch`` to RocksDB, and then update the changelog offsets in memory."""
-        try:
-            self._database.write(batch)
-        except TaskCorrupted as error:
-            self._directory.mark_damaged(str(error))
-            raise
+        self._database.write(batch)
         for table, change in changes.items():
             if change.position is not None:
                 self._metadata.positions[table] = change.position

@@ -283,6 +283,7 @@ def create_client_factories(log: MemoryLog) -> ClientFactories:
         describe_consumer_group,
         find_blocked_partitions,
         prefetch_cluster_id,
+        send_record=lambda *_: None,  # Only a later worker would read the record.
     )
 
 

@@ -51,6 +51,8 @@ class PendingAssignmentChanges:
         The set may include a partition that the worker was still taking over. Invariant: a
         transaction is committed only while this set is empty.
         """
+        self.is_restore_due = False
+        """Whether all partitions must be taken over again, because a state store is damaged."""
         self.stopping = False
         """Whether the worker was asked to stop (``StopRequested``). The flag is never reset."""
         self.release_chance = CleanHandoverPossibility.POSSIBLE

@@ -245,6 +245,12 @@ class CommitStateMachine:
         self._requests.stopping = True
         return self._handle_rebalance_or_stop()
 
+    def _on_store_damaged(self, _: ev.StoreDamaged) -> list[EpochEffect]:
+        self._requests.is_restore_due = True
+        if self.state in {EpochState.OPEN, *UNDECIDED}:
+            return self._abort_epoch()
+        return self._handle_rebalance_or_stop()
+
     def _handle_rebalance_or_stop(self) -> list[EpochEffect]:
         """Carry out a pending rebalance or stop request, or work toward doing so.
 
@@ -357,6 +363,10 @@ class CommitStateMachine:
         if requests.stopping:
             return [*effects, *self._stop_worker()]
         requests.release_chance = CleanHandoverPossibility.POSSIBLE
+        if requests.is_restore_due:
+            requests.is_restore_due = False
+            requests.joining |= self._claimed.keys()
+            effects += self._forget_partitions(set(self._claimed))
         return [
             *effects,
             *(
@@ -824,6 +834,7 @@ class CommitStateMachine:
         ((EpochState.OPEN, *UNDECIDED), ev.PartitionsLost, _on_partitions_lost_before_commit),
         (BUSY, ev.PartitionsLost, _on_partitions_lost_while_ending_txn),
         (LIVE, ev.StopRequested, _on_stop_requested),
+        (LIVE, ev.StoreDamaged, _on_store_damaged),
         ((EpochState.TAKING_OVER,), ev.TakeoverCompleted, _on_takeover_completed),
         ((EpochState.OPEN,), ev.CommitDue, _start_drain),
         ((EpochState.OPEN,), ev.SingleRecordAttemptDue, _on_single_record_attempt_due),

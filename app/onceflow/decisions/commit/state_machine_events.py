@@ -157,6 +157,10 @@ class StopRequested(Struct, frozen=True):
     """
 
 
+class StoreDamaged(Struct, frozen=True):
+    """A state store is damaged, so the worker must restore its state in a new takeover."""
+
+
 # Taking over.
 
 
@@ -398,6 +402,7 @@ EpochEvent = (
     | RevokeTimedOut
     | PartitionsLost
     | StopRequested
+    | StoreDamaged
     | TakeoverCompleted
     | CommitDue
     | SingleRecordAttemptDue

@@ -369,6 +369,7 @@ class Agent(faust.Agent):
         runtime = get_runtime(self.app)
         undo_until_s = runtime.failures.undo_until_s.get(self.name, 0.0)
         aborts = runtime.failures.aborts
+        runtime.failures.watch_invariants()
         try:
             await (with_savepoints(coro, runtime.gate, undo_until_s) if undo_until_s else coro)
         except asyncio.CancelledError as error:

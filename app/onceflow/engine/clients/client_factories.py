@@ -16,7 +16,7 @@ from onceflow.kafka.changelog_reader import ReaderPool, fetch_next_timestamps
 from onceflow.kafka.committed_offsets import CommittedOffsetReader
 from onceflow.kafka.configuration import ClientConfig, ClientHooks
 from onceflow.kafka.hanging_transactions import BlockedPartitionsReport, find_blocked_partitions
-from onceflow.kafka.idempotent_producer import NonTransactionalProducer
+from onceflow.kafka.idempotent_producer import NonTransactionalProducer, try_send_record
 from onceflow.kafka.producer import TransactionalProducer
 from onceflow.limits import TAKEOVER_RETRY_S
 from onceflow.observe.log_events import LogEvent
@@ -49,6 +49,9 @@ class ClientFactories(NamedTuple):
         [KafkaAdmin, str, Collection[str], dict[Partition, int]], Awaitable[BlockedPartitionsReport]
     ] = find_blocked_partitions
     prefetch: Callable[[KafkaAdmin, Iterable[str]], Awaitable[None]] = prefetch_metadata
+    send_record: Callable[[ClientConfig, Partition, tuple[bytes, bytes], float], None] = (
+        try_send_record
+    )
 
 
 KAFKA_FACTORIES = ClientFactories(

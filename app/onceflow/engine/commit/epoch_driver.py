@@ -31,6 +31,7 @@ from onceflow.environment import env
 from onceflow.errors import (
     DataAtRisk,
     Fenced,
+    InvariantViolation,
     OutcomeUnknown,
     RecordError,
     SerializationError,
@@ -139,6 +140,7 @@ class EpochDriver:
         An exception here stops the worker.
         """
         inbox = self.inbox
+        self.failures.watch_invariants()  # for window and timer callbacks
         try:
             while not inbox.stopped.is_set():
                 while inbox.events:
@@ -420,7 +422,9 @@ class EpochDriver:
         - Any other error: the producer is reported as unusable.
         """
         commit_epoch, txn_errors = self.machine.commit_epoch, self.txn_errors
-        if isinstance(error, (ProducerFull, StaleAttempt)):
+        if isinstance(error, InvariantViolation):
+            self.context.fail(error)
+        elif isinstance(error, (ProducerFull, StaleAttempt)):
             log.warning(LogEvent.EPOCH_ABORTED, commit_epoch=commit_epoch, error=str(error))
             self.inbox.post(ev.SendFailed(commit_epoch, ev.SendFailureKind.ABORTABLE))
         elif not isinstance(error, TransactionAborted):
@@ -462,7 +466,8 @@ class EpochDriver:
         read = [at.partition for at in self.intake.inputs.busy]
         self.gate.close(self.machine.committed_offsets, read)
         if self.gate.is_drained():
-            self._report_in_flight_records_done()
+            with self.failures.stores.abandon_if_damaged():
+                self._report_in_flight_records_done()
         else:
             self._wait_task = self.inbox.spawn(self._wait_for_in_flight_records())
 
@@ -474,7 +479,8 @@ class EpochDriver:
         except TimeoutError:
             self.failures.on_commit_wait_timeout(self.machine.commit_epoch)
             return
-        self._report_in_flight_records_done()
+        with self.failures.stores.abandon_if_damaged():
+            self._report_in_flight_records_done()
 
     def _report_in_flight_records_done(self) -> None:
         offsets: dict[Partition, Offset] = dict(self.machine.committed_offsets)
@@ -499,11 +505,16 @@ class EpochDriver:
 
     async def _start_producing_epoch_output(self, effect: fx.ProduceEpochOutputs) -> None:
         """Start producing the output that precedes a commit, such as changelog records."""
+
+        async def produce() -> None:
+            with self.failures.stores.abandon_if_damaged():
+                await self._produce_epoch_output(effect)
+
         if self.work.may_run_user_callbacks():
             # A separate task lets a partition revocation cancel the window and timer callbacks.
-            self._wait_task = self.inbox.spawn(self._produce_epoch_output(effect))
+            self._wait_task = self.inbox.spawn(produce())
         else:
-            await self._produce_epoch_output(effect)
+            await produce()
 
     async def _produce_epoch_output(self, effect: fx.ProduceEpochOutputs) -> None:
         started_s = env.monotonic()
@@ -573,7 +584,8 @@ class EpochDriver:
         self.sender.attach_transaction(
             self.txn_errors.sends.wrap_transaction(self.work.clients.transaction)
         )
-        self.work.on_gate_opened()
+        with self.failures.stores.abandon_if_damaged():
+            self.work.on_gate_opened()
         if self._closed_at_s:
             self.transactions.phases["closed"] = env.monotonic() - self._closed_at_s
             self._closed_at_s = 0.0

@@ -64,6 +64,7 @@ class OpenEpoch:
 
     def __post_init__(self) -> None:
         self.gate = self.sender.gate
+        self._store_failures = self.membership.failures.stores
         self.sealed: EpochStoreChanges | None = None
 
     def on_gate_opened(self) -> None:
@@ -179,7 +180,8 @@ class OpenEpoch:
         sealed, self.sealed = self.sealed, None
         if sealed is not None:
             sealed.attach_changelog_offsets()
-            self.tasks.apply(sealed, held)
+            with self._store_failures.abandon_if_damaged():
+                self.tasks.apply(sealed, held)
             for topic, records in sealed.records.items():
                 self.context.metrics.update(metric_definitions.RECORDS_PRODUCED, records, topic)
         self.standby.before_table_changes_cleared()
@@ -191,7 +193,8 @@ class OpenEpoch:
             *self._get_writable_tables_and_aggregates(),
             *self.state_registry.table_joins,
         ):
-            source.settle()
+            with self._store_failures.abandon_if_damaged():
+                source.settle()
         trim_partition_caches(parts, int(self.context.settings.state_memory_bytes) // 2)
         return rows
 
@@ -217,7 +220,8 @@ class OpenEpoch:
         for cursor in self.gate.cursors:
             cursor.reset()
         self.intake.requeue_uncommitted()
-        await self.tasks.backfill.write_to_tables()
+        with self._store_failures.abandon_if_damaged():
+            await self.tasks.backfill.write_to_tables()
         await self.membership.hooks.replace_actors()
 
     def rewind_cursors(

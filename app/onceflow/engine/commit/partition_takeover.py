@@ -11,13 +11,17 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, assert_never
 
+from msgspec.structs import replace
+
 from onceflow.decisions.commit import partition_takeover as td
 from onceflow.decisions.commit import prepared_txn_recovery as bs
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.commit.offset_metadata_codec import (
+    PROBATION_ATTEMPTS,
     CommittedOffset,
     OffsetBackupRecord,
+    compute_attempt_count_on_takeover,
     offsets_expired_error,
 )
 from onceflow.decisions.commit.state_machine_effects import BeginPartitionTakeover
@@ -43,6 +47,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.commit.group_membership import GroupMembership
     from onceflow.engine.delivery.prepared_txn_resolution import InDoubtTransactionResolver
+    from onceflow.engine.failures.exit_records import ExitRecorder
     from onceflow.engine.intake.topic_registry import TopicRegistry
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
@@ -65,6 +70,7 @@ class PartitionTakeoverDriver:
     membership: GroupMembership
     tasks: TaskManager
     offset_backup: OffsetBackup
+    exits: ExitRecorder
     branch_resolver: InDoubtTransactionResolver
     checks: Sequence[Callable[[], Awaitable[None]]]
     effect: BeginPartitionTakeover
@@ -100,9 +106,12 @@ class PartitionTakeoverDriver:
         try:
             while True:
                 try:
-                    return await self.clients.retry_transient_errors(self._run_takeover_steps)
+                    with self.membership.failures.stores.abandon_if_damaged():
+                        await self.clients.retry_transient_errors(self._run_takeover_steps)
                 except OffsetsPending as pending:
                     log_pending_offsets(self.context, pending)
+                else:
+                    return
         except asyncio.CancelledError:
             await self.tasks.close(self.effect.partitions)
 
@@ -186,6 +195,8 @@ class PartitionTakeoverDriver:
                     self.state_registry.table_joins, self.context.partition_counts, starts
                 )
                 self.tasks.liveness_files.register(self.context.incarnation)
+                self.exits.has_claimed = True
+                starts = self._discount_recorded_exits(starts)
                 self.context.crash_if_configured(CrashPoint.BEFORE_CLAIM)
                 self.membership.failures.policy.on_partitions_taken_over(starts)
                 delays_ms = {each: at.delay_ms for each, at in backups.items()}
@@ -212,6 +223,18 @@ class PartitionTakeoverDriver:
                         await self.branch_resolver.reports.report_contradiction(heuristic)
                 finally:
                     self.context.fail(error)
+
+    def _discount_recorded_exits(
+        self, starts: Mapping[Partition, ev.PartitionStartPosition]
+    ) -> dict[Partition, ev.PartitionStartPosition]:
+        """Return ``starts`` without the attempts of last owners that have not crashed."""
+        exited, corrected = self.exits.find_exited_workers(), dict(starts)
+        for partition, start in starts.items():
+            if start.attempts and start.last_owner in exited:
+                marker = self._markers[partition].marker
+                attempts = compute_attempt_count_on_takeover(marker, exited)
+                corrected[partition] = replace(start, attempts=attempts)
+        return corrected
 
     def _detect_topic_changes(
         self, starts: Mapping[Partition, ev.PartitionStartPosition]
@@ -324,6 +347,7 @@ class PartitionTakeoverDriver:
             for partition, start in starts.items()
             if partition.topic in self.state_registry.materialized_topics
             or start.is_new
+            or start.attempts >= PROBATION_ATTEMPTS  # for the recorded exits
             or (self.context.has_event_time and start.watermark is not None)
         )
         # The first takeover always reads the topic, for its topic ids and partition counts.

@@ -19,6 +19,7 @@ import asyncio
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from onceflow.decisions.commit import state_machine_events as ev
@@ -51,6 +52,7 @@ from onceflow.engine.execution.record_event import (
     identify_failure_suspects,
 )
 from onceflow.engine.execution.savepoints import RecordUndoLog
+from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.execution.stream_reader import (
     AckMode,
     DeliveredRecords,
@@ -60,6 +62,12 @@ from onceflow.engine.execution.stream_reader import (
     SuspectedFailureRecords,
 )
 from onceflow.engine.execution.topic_subscription import SubscribedTopic, explain_decode_error
+from onceflow.engine.failures.error_origin import (
+    ATTEMPT_ERRORS,
+    FATAL_ERRORS,
+    find_engine_error,
+    is_outage,
+)
 from onceflow.engine.failures.poison_pill_search import PoisonPillIsolator
 from onceflow.engine.failures.skip_without_abort import (
     AgentRecordFailure,
@@ -69,17 +77,12 @@ from onceflow.engine.failures.skip_without_abort import (
 )
 from onceflow.environment import env
 from onceflow.errors import (
-    ConfigError,
-    DataAtRisk,
-    Fenced,
-    InvariantViolation,
     OnceflowError,
-    OutcomeUnknown,
     RecordError,
     RowsRefused,
     StaleAttempt,
     TransactionAborted,
-    Unreachable,
+    violation_listener,
 )
 from onceflow.ids import AttemptId, CommitEpoch, Offset, OnRetriesExhausted, Partition
 from onceflow.limits import REFUSED_BACKOFF_S, RETRY_BACKOFF_S_MAX, WATCH_S
@@ -91,14 +94,9 @@ from onceflow.text_sanitizing import format_error
 
 if TYPE_CHECKING:
     from onceflow.engine.failures.dead_letters import DeadLetterWriter
+    from onceflow.engine.failures.store_failures import StoreFailureHandler
 
 log = EventLogger(__name__)
-
-_FATAL_ERRORS = (ConfigError, DataAtRisk, InvariantViolation)
-"""The errors that stop the worker, because no record causes them and no retry helps."""
-
-_ATTEMPT_ERRORS = (StaleAttempt, TransactionAborted, OutcomeUnknown, Fenced)
-"""The errors that abort the current transaction, so that its records are reprocessed."""
 
 _UNDO_S = 60.0
 """For how many seconds an agent takes savepoints after one of its records has failed.
@@ -165,6 +163,7 @@ class FailureHandler(EpochListener):
     policy: FailurePolicy
     dead_letters: DeadLetterWriter
     isolation: PoisonPillIsolator
+    stores: StoreFailureHandler
     back_off_partition: Callable[[Partition], None]
     waits_for_kafka: Callable[[], bool]
 
@@ -181,6 +180,19 @@ class FailureHandler(EpochListener):
             self.context, self.gate, self.inbox, self.policy, self.dead_letters
         )
         self.gate.on_missing_time = self._on_missing_event_time
+
+    def watch_invariants(self) -> None:
+        """Stop the worker at a violation in this asyncio task, even if user code catches it."""
+        violation_listener.set(partial(mark_attempt_uncommittable, self.gate))
+
+    @property
+    def is_attempt_void(self) -> bool:
+        """Whether a store or the transaction has failed, so that no record may be blamed."""
+        return self.gate.rejected is not None or self.stores.has_damaged_store
+
+    def is_caused_by_record(self, error: BaseException) -> bool:
+        """Return whether the error policy applies to an exception of the application's code."""
+        return not self.is_attempt_void and find_engine_error(error) is None
 
     def _on_missing_event_time(self, batch: InFlightBatch, agent: str) -> None:
         """Handle a record that has no event time. ``batch`` contains only that record."""
@@ -202,6 +214,8 @@ class FailureHandler(EpochListener):
     def _handle_unreadable_record(
         self, batch: InFlightBatch, index: int, agent: str, error: Exception
     ) -> None:
+        if self.stores.has_damaged_store:  # A codec or a timestamp extractor may read a table.
+            return
         offset = batch.run.offsets[index]
         text = self.dead_letters.store_error(batch.partition, offset, agent, error)
         failure = RecordFailure(
@@ -228,22 +242,32 @@ class FailureHandler(EpochListener):
         there has been another abort since, no record is blamed for the error. The instance is
         about to be replaced, and its records will be read again.
         """
+        if self.stores.has_damaged_store:
+            # Only an abort replaces the agent instance, and there is none between two epochs.
+            is_replaced = aborts != self.aborts or self.gate.rejected or reader.get_in_flight()
+            if not is_replaced:
+                self.context.fail(error)
+        elif not self.is_caused_by_record(error):
+            self._handle_engine_error(reader, find_engine_error(error) or error)
+        elif aborts in {None, self.aborts}:
+            self._attribute_error_to_record(reader, error)
+
+    def _handle_engine_error(self, reader: StreamReader, error: BaseException) -> None:
+        """Abort the transaction or stop the worker after an error that no record has caused."""
         if isinstance(error, StaleAttempt):
             self._on_stale_attempt_error(reader, error)
-            return
-        if isinstance(error, _ATTEMPT_ERRORS):
-            self.inbox.on_send_rejected(error)
-            return
-        if isinstance(error, _FATAL_ERRORS):
+        elif isinstance(error, FATAL_ERRORS):
             self.context.fail(error)
-            return
-        if isinstance(error, Unreachable) and (held := reader.get_in_flight()) is not None:
+        elif isinstance(error, ATTEMPT_ERRORS):
+            self.inbox.on_send_rejected(error)
+        elif self.gate.rejected is not None:
+            self.inbox.on_send_rejected(self.gate.rejected)
+        elif (held := reader.get_in_flight()) is not None:
             self._abort_for_outage(held.batch.attempt_id, error)
-            return
-        # After a newer abort, no record is blamed: the agent instance is about to be replaced, and
-        # its records will be read again.
-        if aborts in {None, self.aborts}:
-            self._attribute_error_to_record(reader, error)
+        elif any(each.in_progress and each.owner == reader.agent for each in self.gate.cursors):
+            self._abort_for_outage(self.gate.attempt_id, error)
+        else:
+            self.context.fail(error)
 
     def try_skip_current_record(self, reader: StreamReader, error: Exception) -> RecordEvent | None:
         """Try to dead-letter or skip an agent's current record without aborting the transaction.
@@ -252,7 +276,7 @@ class FailureHandler(EpochListener):
         the agent.
         """
         held = reader.get_in_flight()
-        if held is None or isinstance(error, (*_FATAL_ERRORS, *_ATTEMPT_ERRORS, Unreachable)):
+        if held is None or not self.is_caused_by_record(error):
             return None
         fault = AgentRecordFailure(
             SuspectedFailureRecords(reader.agent, held.batch.attempt_id, held.culprits),
@@ -505,10 +529,14 @@ class FailureHandler(EpochListener):
             return False
         return not task.done() or task.exception() is None
 
-    def _abort_for_outage(self, attempt_id: AttemptId, error: Unreachable) -> None:
+    def _abort_for_outage(self, attempt_id: AttemptId, error: BaseException) -> None:
         """Abort the transaction because a required service is down. No record is blamed."""
-        self.on_client_error(error)
+        self._report_outage(error)
         self.inbox.post(ev.RecordFailed(attempt_id, REFUSED_BACKOFF_S))
+
+    def _report_outage(self, error: BaseException) -> None:
+        self.context.transient_errors.record(error)
+        log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
 
     def _on_reader_task_failed(
         self, reader: StreamReader, held: list[RecordEvent], error: BaseException
@@ -521,11 +549,8 @@ class FailureHandler(EpochListener):
         if self._is_error_handled(error, attempt_id):
             return
         self._mark_error_handled(error)
-        if isinstance(error, (*_FATAL_ERRORS, *_ATTEMPT_ERRORS)):
+        if not self.is_caused_by_record(error):
             self.on_agent_error(reader, error)
-            return
-        if isinstance(error, Unreachable):
-            self._abort_for_outage(held[0].batch.attempt_id, error)
             return
         first, last = held[0], held[-1]
         culprits = FailureOffsetRange(
@@ -577,7 +602,7 @@ class FailureHandler(EpochListener):
         """
         suspected = narrow_to_failed_record(suspected, error)
         _, attempt_id, culprits = suspected
-        if attempt_id is not self.gate.attempt_id:
+        if attempt_id is not self.gate.attempt_id or self.stores.has_damaged_store:
             return None
         failure = self._report_failure(suspected, error, kind)
         verdict = self.policy.handle_failure(failure)
@@ -603,6 +628,14 @@ class FailureHandler(EpochListener):
         self.context.transient_errors.record(error)
         return build_record_failure(suspected, error, kind, text.reason)
 
+    def try_excuse_failed_call(self, error: BaseException) -> bool:
+        """Return whether an async call has met an outage, and is repeated without being counted."""
+        cause = find_engine_error(error)
+        is_excused = is_outage(cause) or self.stores.has_damaged_store
+        if is_excused:
+            self._report_outage(cause or error)
+        return is_excused
+
     def on_failure_before_writes(
         self,
         suspected: SuspectedFailureRecords,
@@ -620,8 +653,8 @@ class FailureHandler(EpochListener):
               retry needs no abort, because the record has no effects to undo.
             - None if the error is fatal. This method has then already stopped the worker.
         """
-        if isinstance(error, _FATAL_ERRORS):
-            self.context.fail(error)
+        if isinstance(cause := find_engine_error(error), FATAL_ERRORS):
+            self.context.fail(cause)
             return None
         return self.policy.handle_failure_without_side_effects(
             self._report_failure(suspected, error, kind), tried
@@ -747,6 +780,8 @@ class FailureHandler(EpochListener):
         transaction is retried instead. If ``retries_max`` retries in a row fail too, this method
         stops the worker.
         """
+        if self.stores.has_damaged_store:
+            return
         log.error(
             LogEvent.RECORD_FAILED, commit_epoch=self.inbox.machine.commit_epoch, error=str(error)
         )
@@ -824,8 +859,7 @@ class FailureHandler(EpochListener):
         if isinstance(error, TransactionAborted) or self.context.transient_errors.is_transient(
             error
         ):
-            self.context.transient_errors.record(error)
-            log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
+            self._report_outage(error)
         else:
             self.context.fail(error)
 

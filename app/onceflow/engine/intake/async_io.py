@@ -55,6 +55,7 @@ from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError
 from onceflow.ids import AttemptId, Partition
 from onceflow.kafka.records import RecordRun
+from onceflow.limits import REFUSED_BACKOFF_S
 from onceflow.observe import metric_definitions
 
 if TYPE_CHECKING:
@@ -310,7 +311,9 @@ class AgentAsyncCallRunner:
             self._manager.failures,
             self._manager.context.settings.retry_backoff_ms / 1000,
         )
-        if len(records) == 1:
+        if failures.try_excuse_failed_call(error):
+            after_s = max(after_s, REFUSED_BACKOFF_S)
+        elif len(records) == 1:
             [(offset, record)] = records.items()
             record.tried += 1
             suspected = SuspectedFailureRecords(

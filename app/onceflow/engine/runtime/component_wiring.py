@@ -39,8 +39,10 @@ from onceflow.engine.execution.commit_event_queue import CommitEventInbox, Epoch
 from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
 from onceflow.engine.execution.tracing import RecordTracerHolder
 from onceflow.engine.failures.dead_letters import DeadLetterWriter
+from onceflow.engine.failures.exit_records import ExitRecorder
 from onceflow.engine.failures.failure_handler import FailureHandler, resolve_failure_options
 from onceflow.engine.failures.rejected_sends import RejectedSendTracker
+from onceflow.engine.failures.store_failures import StoreFailureHandler
 from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandler
 from onceflow.engine.intake.async_io import AsyncCallManager
 from onceflow.engine.intake.record_intake import RecordIntake
@@ -92,9 +94,7 @@ class EngineComponents:
             incarnation=new_worker_instance_id(env.token_bytes),
             changelog_topics=self.state_registry.list_changelog_topics,
             schema_topics=self.topic_registry.schema_topics,
-            exit_with_error=lambda error, code: exit_on_fatal_error(
-                self.context, self.sender, self.inbox, error, code
-            ),
+            exit_with_error=self._exit_with_error,
         )
         self.produced: set[str] = set()
         # The driver is created at worker startup; the callbacks that use it run only later.
@@ -121,6 +121,13 @@ class EngineComponents:
             self.intake.waits,
             self.tasks.watermarks,
         )
+
+    def _exit_with_error(self, error: BaseException, exit_code: int) -> None:
+        try:
+            if not isinstance(error, MemoryError):  # A poison pill may have exhausted the memory.
+                self.exits.record_exit()
+        finally:
+            exit_on_fatal_error(self.context, self.sender, self.inbox, error, exit_code)
 
     def _create_clients(
         self, bootstrap_servers: str, replication_factor: Callable[[int | None], int]
@@ -172,6 +179,19 @@ class EngineComponents:
             sources=self.state_registry.list_state_sources,
         )
         self.replicas = GlobalReplicaManager(stores=self.stores, clients=clients, fail=context.fail)
+        self.store_failures = StoreFailureHandler(
+            context=context,
+            gate=self.gate,
+            inbox=self.inbox,
+            is_replica=lambda store: any(r.store is store for r in self.replicas.by_table.values()),
+        )
+        self.stores.on_store_failed = self.store_failures.on_store_failed
+        self.exits = ExitRecorder(
+            context=context,
+            clients=clients,
+            offset_backup=self.offset_backup,
+            get_directory=lambda: self.stores.directory,
+        )
 
     def _create_input_components(self) -> None:
         """Create the components that queue polled records and handle failed records."""
@@ -205,6 +225,7 @@ class EngineComponents:
             policy=policy,
             dead_letters=dead_letters,
             isolation=self.intake.isolation,
+            stores=self.store_failures,
             back_off_partition=lambda partition: self.epochs.back_off_partition(partition),  # noqa: PLW0108
             waits_for_kafka=self.waits_for_kafka,
         )
@@ -499,6 +520,7 @@ class EngineComponents:
             membership=self.membership,
             tasks=self.tasks,
             offset_backup=self.offset_backup,
+            exits=self.exits,
             branch_resolver=self.branches,
             checks=self.claim_checks,
             effect=effect,

@@ -514,6 +514,8 @@ class QueryService(EpochListener):
         task = self.tasks.open.get(TaskId(target.partition_count, number))
         if task is None or number not in target.source.parts:
             return False
+        if self.membership.failures.stores.has_damaged_store:  # The stores may lack a commit.
+            return False
         inputs = task.partitions
         return inputs <= self.membership.assigned and self.inbox.machine.owns_partitions(inputs)
 

@@ -450,7 +450,8 @@ class EngineRuntime(EngineComponents):
             return
         self._seen, self._housekeeping_s = seen, now_s
         self._trim_repartition_topics()
-        self.tasks.heartbeat()
+        with self.store_failures.abandon_if_damaged():
+            self.tasks.heartbeat()
         self.stall_detector.check(now_s)
         self.status.sample_lag()
         self._update_metrics_if_stale(_METRICS_REFRESH_S)
@@ -523,6 +524,9 @@ class EngineRuntime(EngineComponents):
         await self.queries.stop()
         if self.inbox.is_running:
             await self.inbox.cancel_jobs()
+            machine = self.inbox.machine
+            if machine.committed_offsets or machine.branch.left_unreleased:
+                await asyncio.to_thread(self.exits.record_exit)
         await self.intake.calls.stop()
         self.context.schemas.close()
         await self.replicas.stop()

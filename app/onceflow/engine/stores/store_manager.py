@@ -39,7 +39,7 @@ from onceflow.engine.clients.topic_creation import (
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.stores.static_member_id import StaticMemberId
 from onceflow.environment import env
-from onceflow.errors import DataAtRisk, TopologyError
+from onceflow.errors import DataAtRisk, OnceflowError, TopologyError
 from onceflow.ids import Incarnation
 from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
@@ -52,6 +52,7 @@ from onceflow.state.open_file_budget import (
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.rocksdb_database import StoreMemoryBudget
 from onceflow.state.store_directory import StoreDirectory
+from onceflow.state.store_reader import StoreReader
 from onceflow.state.task_store import StoreIdentity, TaskStore
 
 if TYPE_CHECKING:
@@ -88,6 +89,7 @@ class StoreManager:
     ) -> None:
         """Create the manager. ``sources`` returns the application's tables and aggregates."""
         self.restored = 0
+        self.on_store_failed: Callable[[StoreReader, OnceflowError], None] | None = None
         self._context = context
         self._sources = sources
         self._clients = clients
@@ -174,8 +176,7 @@ class StoreManager:
                 self._compute_open_files_per_store(),
                 self._families_max,
             )
-        self.directory.mkdir(parents=True, exist_ok=True)
-        return TaskStore.open(
+        store = TaskStore.open(
             self.directory / name,
             identity,
             tables,
@@ -183,6 +184,8 @@ class StoreManager:
             now_ms=wall_ms(),
             trusted_for_ms=self._delete_retention_ms // 2,
         )
+        store.on_failure = self.on_store_failed
+        return store
 
     def _compute_open_files_per_store(self) -> int:
         """Return how many RocksDB files each store may keep open.

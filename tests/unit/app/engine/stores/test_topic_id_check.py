@@ -4,7 +4,7 @@ import orjson
 import pytest
 
 from onceflow.engine.stores.topic_id_check import FILE_NAME, TopicIdGuard
-from onceflow.errors import DataAtRisk
+from onceflow.errors import DataAtRisk, StorageFailed
 from onceflow.kafka.admin import TopicDescription
 from onceflow.operate.reset.execute import remove_stores
 
@@ -17,6 +17,24 @@ def test_a_first_start_pins_and_the_next_one_agrees(tmp_path):
     TopicIdGuard(tmp_path, "shop").check("cluster-a", described())
     TopicIdGuard(tmp_path, "shop").check("cluster-a", described())
     assert orjson.loads((tmp_path / FILE_NAME).read_bytes())["topics"] == {"orders": ["id-1", 4]}
+
+
+@pytest.mark.parametrize(
+    "content",
+    [b"", b"\0\0", b"[]", b"{}", b'{"format": 1}', b'{"format": 1, "cluster_id": "\xff"}', b'{"fo'],
+)
+def test_a_damaged_file_is_reported_and_written_again(tmp_path, caplog, content):
+    (tmp_path / FILE_NAME).write_bytes(content)
+    TopicIdGuard(tmp_path, "shop").check("cluster-a", described())
+    assert "data_file_damaged" in caplog.text
+    with pytest.raises(DataAtRisk, match="recreated"):
+        TopicIdGuard(tmp_path, "shop").check("cluster-a", described("id-2"))
+
+
+def test_an_unreadable_file_is_named(tmp_path):
+    (tmp_path / FILE_NAME).mkdir()
+    with pytest.raises(StorageFailed, match=FILE_NAME):
+        TopicIdGuard(tmp_path, "shop").check("cluster-a", described())
 
 
 def test_a_recreated_topic_is_rejected_with_advice(tmp_path):
