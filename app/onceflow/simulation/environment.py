@@ -42,6 +42,8 @@ class SimulatedEnvironment(Environment):
             it, a loop that computes until a deadline would never reach the deadline.
         on_reach: Callbacks that run when the engine reaches a named point, such as a step of a
             commit. They receive the point's name, and run on the thread that reached it.
+        databases: The state stores that have been opened. Some may be closed by now.
+        on_database_opened: Callbacks that receive each state store when it has been opened.
         limits: Maps the name of an engine limit to the value that overrides it in the simulation.
         loses_buffered_writes: Whether killing a process may lose the unflushed writes of its state
             stores.
@@ -56,6 +58,8 @@ class SimulatedEnvironment(Environment):
         self.hostname = lambda: "simulated-host"
         self.clock_read_s = 0.000001
         self.on_reach: list[Callable[[str], None]] = []
+        self.databases: list[LocalDatabase] = []
+        self.on_database_opened: list[Callable[[LocalDatabase], None]] = []
         self.limits = {"sqlite_busy_ms": 0}  # SQLite would wait for a lock in real time
         self.loses_buffered_writes = True
         self._scheduler = scheduler
@@ -118,6 +122,9 @@ class SimulatedEnvironment(Environment):
 
     def register_database(self, database: LocalDatabase) -> None:
         self._scheduler.current.on_exit.append(partial(self._simulate_state_store_crash, database))
+        self.databases = [*(each for each in self.databases if each.is_open), database]
+        for listener in self.on_database_opened:
+            listener(database)
 
     def _simulate_state_store_crash(self, database: LocalDatabase) -> None:
         """Close the state store of a killed process, and leave its files as a crash would."""

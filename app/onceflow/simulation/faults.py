@@ -23,6 +23,7 @@ from onceflow.limits import COMMIT_S_MAX
 from onceflow.simulation.kafka import Fate
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase
+from onceflow.simulation.store_damage import StoreDamage
 from onceflow.simulation.worker import SimulatedWorker
 
 
@@ -52,6 +53,8 @@ class FaultKind(StrEnum):
     When the fault begins, the worker is killed and the copy is taken. When the fault ends, the
     worker is killed again and the copy is restored.
     """
+    DAMAGED_STORE = "damaged_store"
+    """A read of one of the worker's state stores finds a damaged block."""
     COMMIT_REQUEST_LOST = "commit_request_lost"
     COMMIT_RESPONSE_LOST = "commit_response_lost"
     COMMIT_REQUEST_LATE = "commit_request_late"
@@ -107,6 +110,9 @@ If no worker reaches that step (the crash point) in time, the fault is injected 
 SKEW_S: Final = 20.0
 """The number of seconds by which a clock fault sets a worker's wall clock ahead or back."""
 
+_GOOD_READS: Final = (0, 0, 1, 2, 3, 5, 8, 13, 21, 55)
+"""How many reads may succeed before a store is damaged."""
+
 _LOSS: Final = 0.1
 _SLOW_ROW_S: Final = 1.5
 _AT_POINT_PROBABILITY: Final = 0.7
@@ -119,6 +125,7 @@ The shortest is less than a commit interval. The longest is more than a session 
 _LONG_DURATIONS_S: Final = {
     FaultKind.PAUSE: (0.2, 1.0, 4.0, 8.0, 12.0, 12.0, 35.0),
     FaultKind.SLOW_SINK: (1.0, 12.0, 30.0),
+    FaultKind.DAMAGED_STORE: (4.0,),
     FaultKind.STALE_DISK: (0.2, 1.0, 2.0, 4.0),
     FaultKind.NETWORK_PARTITION: (0.02, 0.2, 1.0, 4.0, 8.0, 12.0),
     FaultKind.LONG_BROKER_OUTAGE: (20.0, 40.0, 70.0, 130.0, 320.0),
@@ -245,6 +252,10 @@ class _FaultInjector:
                 ), nothing
             case FaultKind.STALE_DISK:
                 return worker.back_up_disk, worker.restore_disk
+            case FaultKind.DAMAGED_STORE:
+                random = self._simulation.scheduler.get_random(f"damage {self._fault.at_s}")
+                damage = StoreDamage(self._simulation, worker, random.choice(_GOOD_READS))
+                return damage.arm, damage.disarm
             case FaultKind.PAUSE:
                 return worker.pause, worker.resume
             case (

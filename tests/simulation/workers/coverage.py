@@ -77,6 +77,7 @@ REQUIRED = (
     "log.partitions_lost",
     "log.producer_spent",
     "log.record_skipped",
+    "log.store_damaged",
     "point.duplicate_dropped",
     "point.expired_entry_overwritten",
     "point.expiry_postponed",
@@ -86,7 +87,9 @@ REQUIRED = (
     "program.bounded_run",
     "program.due_windows_left",
     "program.failure.hang",
+    "program.failure.swallowed.TaskCorrupted",
     "program.failure.timeout",
+    "program.failure.wrapped.TaskCorrupted",
     "program.foreign_key_join",
     "program.query_answered",
     "program.state_set",
@@ -95,6 +98,7 @@ REQUIRED = (
     "sink.response_lost",
     "sink.rows_refused",
     *(f"sink.timeout.{sink}" for sink in (Sink.TWO_PHASE, Sink.OUTBOX)),
+    "store.read_failed",
 )
 
 UPGRADE_PATHS = (

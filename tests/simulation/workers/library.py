@@ -154,6 +154,13 @@ class Service:
     def receive(self, version: int) -> None:
         self.received[version] += 1
 
+    def swallow(self, error: Exception) -> None:
+        self.events[f"swallowed.{type(error).__name__}"] += 1
+
+    def wrap(self, error: Exception) -> Exception:
+        self.events[f"wrapped.{type(error).__name__}"] += 1
+        return RuntimeError(f"a step has failed: {error}")
+
     async def sleep(self, name: str) -> None:
         """Suspend for a while, or not at all. Each call with the same name draws again."""
         if self._draw(f"sleep {name}") < self._sleep_share:

@@ -24,6 +24,7 @@ from simulation.workers.model import (
     PLAIN_TABLES,
     TTL_STEPS,
     Agent,
+    Error,
     Plan,
     Sink,
     Source,
@@ -223,7 +224,16 @@ def _is_sentinel_given_up(ledger: Ledger, agent: Agent | None, letter: DeadLette
 SLOWEST_RECORD_S = 3
 """How long a record or a list can take without a fault, with the resolution of the timeout."""
 
+PROGRAM_ERRORS = {
+    Error.VALUE_ERROR: "ValueError",
+    Error.OS_ERROR: "OSError",
+    Error.TIMEOUT: "TimeoutError",
+    Error.HANG: "TimeoutError",
+}
+"""What the error of a dead letter contains if the program has failed some of its attempts."""
+
 HARMLESS_TO_OWNERS = (
+    *(FaultKind.DAMAGED_STORE, FaultKind.SINK_OUTAGE),
     *(FaultKind.GARBAGE_COLLECTION, FaultKind.CLOCK_AHEAD, FaultKind.CLOCK_BEHIND),
     *(FaultKind.LOSSY_SINK, FaultKind.COMMIT_REQUEST_LOST, FaultKind.COMMIT_RESPONSE_LOST),
 )
@@ -237,12 +247,14 @@ def _may_be_dead_lettered(
         return _is_malformed(ledger, delivery)
     if agent.on_error == "skip":
         return False
-    if _always_fails(ledger, agent, delivery):
-        return True
-    if _is_caused_by_faults(ledger.plan, agent, letter.error):
+    if _always_fails(ledger, agent, delivery) or _is_caused_by_faults(
+        ledger.plan, agent, letter.error
+    ):
         return True
     failure = failure_of(agent, delivery.id)
     if failure is None or not _reaches_steps(ledger, agent, delivery):
+        return False
+    if PROGRAM_ERRORS[failure.error] not in letter.error:
         return False
     # An agent that fails on 16 records in a row gets no more retries.
     letters = sum(each.agent == agent.name for each in ledger.dead_letters)

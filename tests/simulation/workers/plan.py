@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
-from onceflow.simulation.faults import draw_faults
+from onceflow.simulation.faults import FaultKind, draw_faults
 from onceflow.simulation.scheduler import START_WALL_S
 from simulation.workers.model import (
     AGGREGATES,
@@ -130,6 +130,9 @@ def _draw_free_plan(rng: Random, seed: int) -> Plan:
         cleanups_s=tuple(sorted(rng.uniform(0, 3 * duration_s) for _ in range(rng.randrange(3)))),
         faults=tuple(draw_faults(rng, workers, duration_s)) if rng.random() < 0.8 else (),
     )
+    if (disk_rng := Random(f"disk {seed}")).random() < 0.15:
+        damage = draw_faults(disk_rng, workers, duration_s, [FaultKind.DAMAGED_STORE])
+        plan = replace(plan, faults=(*plan.faults, *damage))
     plan = replace(plan, limits=_draw_limits(Random(f"limits {seed}")))
     if rng.random() < 0.2 and _has_only_own_readers(plan):
         plan = replace(plan, settings=plan.settings | {"on_error": "skip"})

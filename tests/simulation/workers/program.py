@@ -15,6 +15,7 @@ from textwrap import indent
 from types import CodeType
 from typing import Any
 
+from onceflow.simulation.faults import FaultKind
 from onceflow.simulation.sinks import SimulatedDatabase
 from simulation.workers.library import Service, failure_place
 from simulation.workers.model import (
@@ -40,6 +41,7 @@ from simulation.workers.templates import (
     DEDUPLICATE_CODE,
     EXPIRY_ROW_CODE,
     GROUP_BY_CODE,
+    HANDLER_CODE,
     HEADER,
     LOOP_CODE,
     SINK_CODE,
@@ -225,7 +227,7 @@ def _agent(plan: Plan, version: Version, agent: Agent) -> str:
             places.remove(step)
             steps.append(f'await service.attempt(item, "{step}")')
         if step in STEP_CODE and agent.table(step) not in version.omitted:
-            steps.append(STEP_CODE[step].format(table=agent.table(step)))
+            steps.append(_with_handler(plan, STEP_CODE[step].format(table=agent.table(step))))
     each_item = f'for item in items("{agent.name}", "{agent.key_field}", values):\n'
     updates = [f"{agent.table(step)}.update(batch)\n" for step in agent.steps if step in AGGREGATES]
     received = f"service.receive({version.number})\n"
@@ -243,6 +245,14 @@ def _agent(plan: Plan, version: Version, agent: Agent) -> str:
         + indent(_stream_operation(plan, agent) + loop, " " * 4)
         + "\n"
     )
+
+
+def _with_handler(plan: Plan, code: str) -> str:
+    """Let a step swallow or replace its exceptions, in most plans that damage a store."""
+    handler = HANDLER_CODE[plan.seed % len(HANDLER_CODE)]
+    if not handler or all(each.kind is not FaultKind.DAMAGED_STORE for each in plan.all_faults):
+        return code
+    return f"try:\n{indent(code, ' ' * 4)}\nexcept Exception as error:\n    {handler}"
 
 
 def _stream_operation(plan: Plan, agent: Agent) -> str:

@@ -7,7 +7,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import partial
 
-from onceflow.errors import Unreachable
+from onceflow.engine.failures.store_failures import REBUILDS_MAX
+from onceflow.errors import StorageFailed, TaskCorrupted, Unreachable
 from onceflow.simulation.faults import FaultKind, inject_faults
 from onceflow.simulation.kafka import CommittedTransaction
 from onceflow.simulation.simulation import GuaranteeViolation, Simulation
@@ -141,6 +142,10 @@ class _Run:
     def _is_expected_exit(self, ended: WorkerExit) -> bool:
         stopping = [agent.name for agent in self._plan.agents if agent.on_error == "stop"]
         message = str(ended.error)
+        if isinstance(ended.error, TaskCorrupted):
+            return "/global-" in message and "simulated" in message
+        if isinstance(ended.error, StorageFailed):
+            return self._simulation.scheduler.paths["store.read_failed"] > REBUILDS_MAX
         if isinstance(ended.error, Unreachable) and ended.was_starting:
             is_sink = "simulated database" in message
             outage = FaultKind.SINK_OUTAGE if is_sink else FaultKind.LONG_BROKER_OUTAGE

@@ -28,6 +28,8 @@ flags = dict({flags}) if has_flags else {{}}
 app = onceflow.App("{app_id}", {settings}, **membership, **flags)
 out = app.topic("out", key_type=str, value_serializer="json")"""
 
+HANDLER_CODE = ("", "service.swallow(error)", "raise service.wrap(error) from None")
+
 SINK_CODE = {
     Sink.TWO_PHASE: 'two_phase_sink = databases["two_phase"].sink("two_phase")',
     Sink.OUTBOX: 'outbox_sink = databases["outbox"].sink("outbox")',

@@ -180,4 +180,13 @@ _STRONG_READ = Mutation(
     ),
 )
 
-MUTATIONS = (*_CARRIED_RECORDS, *_FAILING_RECORDS, *_EVENT_TIME, _STRONG_READ)
+_STORE_ERRORS = (
+    Mutation(
+        "damaged-store-fails-record",
+        "An agent's read of a damaged store counts as a failure of its record.",
+        Edit("engine.stores.store_manager", "store.on_failure = self.on_store_failed", "pass"),
+        Edit("engine.failures.error_origin", "StorageFailed, TaskCorrupted)", "StorageFailed)"),
+    ),
+)
+
+MUTATIONS = (*_CARRIED_RECORDS, *_STORE_ERRORS, *_FAILING_RECORDS, *_EVENT_TIME, _STRONG_READ)
