@@ -16,6 +16,7 @@ LEVELS = {"debug", "info", "warning", "error", "critical", "exception"}
 LEVELS_KEPT = {
     "critical": "worker_failed invariant_violated heuristic_outcome",
     "error": """
+        store_damaged
         record_failed record_dead_lettered records_given_up outbox_refused
         window_close_failed partitions_held_back branch_in_doubt coordinator_refused
         stands_still
@@ -26,6 +27,7 @@ LEVELS_KEPT = {
         sensor_failed table_read_ahead tls_not_used
         kafka_unreachable producer_spent incarnation_replaced table_key_split table_key_elsewhere
         table_rows_elsewhere record_key_elsewhere record_skipped record_passed_on
+        data_file_damaged
         records_left_behind partitions_lost partitions_settling store_rebuilt open_files_few
         private_fields_omitted broker_feature_missing authentication_failed token_refresh_failed
         rows_in_clear changelog_config table_wait_over table_keys_changed table_begins_late

@@ -53,7 +53,7 @@ def run_worker(program, disk, before=""):
         "ONCEFLOW_BROKER": program.bootstrap,
     }
     with subprocess.Popen(
-        ["/bin/sh", "-c", f"{before}exec env {command.replace('/mnt/new-disk', str(disk))}"],
+        ["/bin/sh", "-c", f"{before}exec env {command.replace('new-disk', str(disk))}"],
         cwd=program.directory,
         env=os.environ | environ,
         stdout=subprocess.PIPE,

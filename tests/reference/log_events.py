@@ -13,7 +13,7 @@ FIRSTS = {
     LogEvent.HTTP_LISTENING: "HTTP servers",
     LogEvent.WORKER_STARTED: "Worker lifecycle",
     LogEvent.PARTITIONS_ASSIGNED: "Partitions and tasks",
-    LogEvent.STORE_REBUILT: "State, keys and windows",
+    LogEvent.DATA_FILE_DAMAGED: "State, keys and windows",
     LogEvent.EPOCH_ABORTED: "Kafka topics and transactions",
     LogEvent.PARTICIPANTS_OPENED: "Sinks",
     LogEvent.COORDINATOR_CONNECTED: "Coordinator",

@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import traceback
 from collections.abc import Callable, Generator, Iterable
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from time import monotonic, sleep  # noqa: TID251 - RocksDB's own threads run in real time
 from typing import Final, NoReturn, TypeVar, cast
@@ -480,8 +480,9 @@ class RocksDatabase:
         self.handles.clear()
         opened = [*self.families.values(), self._rdict]
         self.families.clear()
-        # Each one must be closed even if another fails, or the file lock would remain.
-        with ExitStack() as closing:
+        # Each one must be closed even if another fails, or the file lock would remain. Damage
+        # has been reported, and the unflushed rows then do not matter.
+        with suppress(TaskCorrupted), ExitStack() as closing:
             for each in reversed(opened):
                 closing.callback(self._close_rdict, each)
 
@@ -489,9 +490,7 @@ class RocksDatabase:
         try:
             rdict.close()
         except Exception as error:
-            explained = self.report_error(error)
-            if self.damage is None:  # The unflushed rows of a damaged database do not matter.
-                raise explained from error
+            raise self.report_error(error) from error
 
 
 def _read_int_property(family: Rdict, name: str) -> int:
