@@ -899,7 +899,7 @@ It is a quarter of the brokers' default limit. It also limits the size of a poll
 OUTBOX_POLL_RECORDS = 2_000
 """Maximum messages per poll when an outbox topic is applied to a database.
 
-The messages of one poll are written in one database transaction. That takes SQLite about 20 ms, so
+A database transaction has at most the messages of one poll. That takes SQLite about 20 ms, so
 other writers of the file are not blocked for long.
 """
 
@@ -910,7 +910,7 @@ The consumer may take up to this long to notice a new partition.
 """
 
 OUTBOX_MEASURE_S = 5.0
-"""How often an outbox topic is checked and its lag is measured."""
+"""How often an outbox topic and its progress rows are checked, and its lag is measured."""
 
 OUTBOX_STOP_S = 3.0
 """How long a stopping worker keeps applying committed outbox messages to the database.

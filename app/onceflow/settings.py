@@ -370,6 +370,11 @@ class Settings(BaseModel):
     wrong values if state_history or min.compaction.lag.ms was lower in the past.
     """
 
+    outbox_retention: Annotated[str, Field(pattern=r"^[1-9][0-9]{0,4}[smhd]$")] = "24h"
+    """How long an outbox topic keeps rows after they were written to the database (units: s, m, h,
+    d). If the database loses rows in a failover or a restore within that time, workers deliver
+    them again. The brokers need disk space for these rows."""
+
     coordinator: str | None = None
     """Addresses at which clients reach the coordinator cluster, as "host:port,host:port". One
     reachable node is enough. The cluster logs the transactions of two-phase-commit sinks. If

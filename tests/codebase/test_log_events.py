@@ -24,6 +24,7 @@ LEVELS_KEPT = {
     "warning, error": "participant_unavailable offsets_pending topic_missing",
     "warning": """
         epoch_aborted outcome_unknown replies_interrupted prepare_failed fenced
+        outbox_redelivering outbox_abandoned
         sensor_failed table_read_ahead tls_not_used
         kafka_unreachable producer_spent incarnation_replaced table_key_split table_key_elsewhere
         table_rows_elsewhere record_key_elsewhere record_skipped record_passed_on

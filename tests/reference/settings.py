@@ -27,6 +27,7 @@ GROUPS = {
     ),
     "Schema Registry": "schema_registry schema_registry_token schema_registry_tls schema_subjects "
     "schema_registration",
+    "Sinks": "outbox_retention",
     "Coordinator cluster": "coordinator coordinator_cluster coordinator_tls coordinator_token_file",
     "Kafka clients": "kafka topic_ids",
     "Fault injection": "crash_point",

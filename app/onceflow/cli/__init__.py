@@ -78,6 +78,9 @@ COMMANDS: dict[str, _CommandModuleAndHelp] = {
         "onceflow.cli.dlq", "List, inspect and replay dead-letter records."
     ),
     "agent": _CommandModuleAndHelp("onceflow.cli.agent_pause", "Pause or resume an agent."),
+    "outbox": _CommandModuleAndHelp(
+        "onceflow.cli.outbox", "Inspect outbox sinks, and set where their delivery resumes."
+    ),
     "reset": _CommandModuleAndHelp(
         "onceflow.cli.reset", "Reset the offsets and state of a stopped application."
     ),

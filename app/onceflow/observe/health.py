@@ -78,6 +78,7 @@ class HealthReason(StrEnum):
     AUTHENTICATION_FAILING = "authentication_failing"
     KAFKA_UNREACHABLE = "kafka_unreachable"
     NOT_ACTIVE = "not_active"
+    OUTBOX_STALLED = "outbox_stalled"
 
 
 _ADVICE = {
@@ -110,6 +111,10 @@ _ADVICE = {
     ),
     HealthReason.KAFKA_UNREACHABLE: (
         "check the brokers and the network; the worker resumes by itself, and no data is lost"
+    ),
+    HealthReason.OUTBOX_STALLED: (
+        "check the sink's database, and participant_unavailable in the log; the rows wait in "
+        "Kafka, and delivery resumes by itself"
     ),
     HealthReason.NOT_ACTIVE: (
         "send requests to the active version; 'onceflow upgrade status' shows the roles"
@@ -169,6 +174,7 @@ class _ReportedHealth:
     fatal: str | None = None
     stands: str = ""
     disconnected: str = ""
+    outbox_stalls: dict[str, str] = field(default_factory=dict[str, str])
     role: UpgradeRole | None = None
 
 
@@ -274,6 +280,11 @@ class WorkerHealth:
         """Record why the worker is stalled; "" if it is not."""
         with self._lock:
             self._facts.stands = redact_text(why)
+
+    def set_outbox_stall(self, sink: str, why: str) -> None:
+        """Record why an outbox sink makes no progress; "" if it does."""
+        with self._lock:
+            self._facts.outbox_stalls[sink] = why
 
     def set_outage_reason(self, why: str) -> None:
         """Record why the worker is waiting for Kafka. Pass "" if there is no outage."""
@@ -418,6 +429,11 @@ class WorkerHealth:
             )
         if facts.stands:
             reasons.append(_build_health_reason_entry("worker", HealthReason.STALLED, facts.stands))
+        reasons += [
+            _build_health_reason_entry(f"sink {sink}", HealthReason.OUTBOX_STALLED, why)
+            for sink, why in facts.outbox_stalls.items()
+            if why
+        ]
         if not facts.assigned:
             why = f"no partitions assigned yet, worker is {facts.worker_state.value}"
             reasons.append(_build_health_reason_entry("worker", HealthReason.NOT_ASSIGNED, why))

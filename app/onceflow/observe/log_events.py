@@ -528,6 +528,21 @@ class LogEvent(StrEnum):
     else, usually the previous owner of the partition. The worker reads it again and continues from
     there."""
 
+    OUTBOX_REDELIVERING = "outbox_redelivering"
+    """warning: The database of an outbox sink has lost committed rows, as after a failover or a
+    restore. It had the messages of ``partition`` before ``delivered_offset``, and now has only
+    those before ``offset``. The worker delivers the missing rows again.
+
+    Action: None for this sink. Check what other writers have lost in that database.
+    """
+
+    OUTBOX_ABANDONED = "outbox_abandoned"
+    """warning: The outbox ``topic`` of a renamed or removed sink has undelivered rows.
+
+    Action: Run the application with the sink name ``sink`` until the rows are delivered, or
+    delete the topic to discard them.
+    """
+
     OUTBOX_REFUSED = "outbox_refused"
     """error: The target database of an outbox sink rejected a row because of the row's data. The
     row is stored in that database's ``onceflow_refused`` table and copied to the dead-letter

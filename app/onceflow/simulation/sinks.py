@@ -66,6 +66,7 @@ class _DatabaseRequest(Generic[T]):
     effect: Callable[[], T]
     can_be_late: bool = False
     rows: int = 0
+    timeout_s: float = PREPARE_S_MAX
     is_cancelled: bool = False
     result: T | None = None
     error: Exception | None = None
@@ -256,8 +257,8 @@ class SimulatedDatabase:
         """Send a request, and block until its response arrives or the connection breaks."""
         scheduler, client = self._scheduler, self._scheduler.current
         if work_s := request.rows * self.row_s:
-            scheduler.sleep(min(work_s, PREPARE_S_MAX))
-            if work_s > PREPARE_S_MAX:
+            scheduler.sleep(min(work_s, request.timeout_s))
+            if work_s > request.timeout_s:
                 scheduler.count_path(f"sink.timeout.{self.name}")
                 raise ParticipantUnavailable(f"a statement in database {self.name} timed out")
         responded = scheduler.create_event()
@@ -418,6 +419,17 @@ class SimulatedOutboxSink(OutboxSink):
     def progress(self) -> Mapping[int, Progress]:
         return self._database.call(_DatabaseRequest(lambda: dict(self._tables.progress)))
 
+    def replace_progress(self, number: int, expected: Progress | None, new: Progress) -> bool:
+        def compare_and_set() -> None:
+            if self._tables.progress.get(number) == expected:
+                self._tables.progress[number] = new
+
+        self._database.call(_DatabaseRequest(compare_and_set))
+        return True
+
+    def is_target_empty(self) -> bool:
+        return self._database.call(_DatabaseRequest(lambda: not self._database.rows))
+
     def write(self, runs: Sequence[OutboxRun]) -> None:
         self._transaction = None
         database, runs = self._database, list(runs)
@@ -436,6 +448,7 @@ class SimulatedOutboxSink(OutboxSink):
 
         request = _DatabaseRequest(check_progress_and_decode_rows)
         request.rows = sum(_count_rows(run.messages) for run in runs)
+        request.timeout_s = max((run.timeout_s for run in runs), default=PREPARE_S_MAX)
         self._transaction = (runs, database.call(request))
 
     def commit(self) -> None:

@@ -31,6 +31,7 @@ from typing import NamedTuple, Self
 
 from onceflow.decisions.outbox_progress import Progress
 from onceflow.errors import ConfigError, ParticipantUnavailable, invariant
+from onceflow.limits import PREPARE_S_MAX
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.participant import EncodedRows
 
@@ -77,6 +78,8 @@ class OutboxRun:
         refusal: None for a normal batch. Otherwise the batch has one message, which the target
             system has rejected for this reason. The sink must store that message as rejected,
             instead of applying it.
+        timeout_s: The seconds that `write` may take. It exceeds 8 only for a single message, after
+            single messages have timed out.
     """
 
     number: int
@@ -86,6 +89,7 @@ class OutboxRun:
     offsets: Sequence[int]
     messages: Sequence[bytes]
     refusal: str | None = None
+    timeout_s: float = PREPARE_S_MAX
 
     def __post_init__(self) -> None:
         """Check that the offsets and the messages are consistent."""
@@ -288,6 +292,50 @@ class OutboxSink(ABC):
         Raises:
             ParticipantUnavailable: The target is unavailable. The messages may be copied again.
         """
+
+    def replace_progress(self, number: int, expected: Progress | None, new: Progress) -> bool:
+        """Set a progress row in a transaction of its own, if the row has the expected value.
+
+        Implementing this method is optional. Workers use it to create the rows before the first
+        delivery, so that they recover by themselves if the target loses that delivery.
+        `onceflow outbox resume` uses it to correct a row.
+
+        Args:
+            number: The partition number.
+            expected: The present value, or None for a missing row. If it differs, do nothing.
+            new: The value to store.
+
+        Returns:
+            True if the method is implemented, even if it did nothing. The default returns False.
+
+        Raises:
+            ParticipantUnavailable: The target is unavailable. The worker retries.
+        """
+        del number, expected, new
+        return False
+
+    def is_target_empty(self) -> bool:
+        """Return True if the target certainly has none of the sink's output rows.
+
+        Implementing this method is optional, and the default returns False. If a progress row has
+        disappeared, workers deliver the outbox again to an empty target, and otherwise exit.
+
+        Raises:
+            ParticipantUnavailable: The target is unavailable. The worker retries.
+        """
+        return False
+
+    def read_all_progress(self) -> Mapping[tuple[str, str], Mapping[int, Progress]] | None:
+        """Return the progress rows of all applications and sinks, by scope and sink name.
+
+        Implementing this method is optional, and the default returns None. It requires
+        `replace_progress`. Workers use the result to detect a renamed sink or another Kafka
+        cluster.
+
+        Raises:
+            ParticipantUnavailable: The target is unavailable. The worker retries.
+        """
+        return None
 
     def delete_bookkeeping(self) -> bool:
         """Delete the outbox offsets that this application's sink has stored in the target.

@@ -20,7 +20,13 @@ from typing import Any, Final
 import msgspec
 
 from onceflow.decisions.outbox_progress import Progress
-from onceflow.errors import LaterVersion, ParticipantUnavailable, RowsRefused, SerializationError
+from onceflow.errors import (
+    DataAtRisk,
+    LaterVersion,
+    ParticipantUnavailable,
+    RowsRefused,
+    SerializationError,
+)
 from onceflow.limits import OUTBOX_MESSAGE_BYTES_MAX, OUTBOX_UNTOLD_MAX
 from onceflow.output_name_suffix import add_name_suffix
 from onceflow.sinks.gid import derive_sink_name, validate_sink_name
@@ -213,13 +219,57 @@ class SqlOutbox(OutboxSink, SqlTableSink):
     def _roll_back_write(self) -> None:
         """Roll back the open transaction, if there is one."""
 
+    @abstractmethod
+    def _is_missing_table_error(self, error: BaseException | None) -> bool:
+        """Return whether an error of the driver says that a table does not exist."""
+
     def progress(self) -> dict[int, Progress]:
-        rows = self._execute_in_own_transaction(
-            f"SELECT number, topic_id, next_offset FROM {self._progress_table}"
-            " WHERE scope = ? AND sink = ?",
-            [self._scope, self.name],
-        )
-        return {number: Progress(topic_id, offset) for number, topic_id, offset in rows}
+        key = self._scope, self.name
+        return self._select_progress("WHERE scope = ? AND sink = ?", key).get(key, {})
+
+    def read_all_progress(self) -> dict[tuple[str, str], dict[int, Progress]]:
+        return self._select_progress("", ())
+
+    def _select_progress(
+        self, condition: str, values: Sequence[object]
+    ) -> dict[tuple[str, str], dict[int, Progress]]:
+        try:
+            rows = self._execute_in_own_transaction(
+                "SELECT scope, sink, number, topic_id, next_offset"
+                f" FROM {self._progress_table} {condition}",
+                values,
+            )
+        except ParticipantUnavailable as error:
+            if not self._is_missing_table_error(error.__cause__):
+                raise
+            raise DataAtRisk(
+                f"The table onceflow_progress has disappeared from {self._place}, so it is unknown "
+                "which rows the database has. No more rows will be written. Restore the table, or "
+                "follow app/docs/disaster-recovery.md."
+            ) from error
+        found: dict[tuple[str, str], dict[int, Progress]] = {}
+        for scope, sink, number, topic_id, offset in rows:
+            found.setdefault((scope, sink), {})[number] = Progress(topic_id, offset)
+        return found
+
+    def replace_progress(self, number: int, expected: Progress | None, new: Progress) -> bool:
+        self._execute_in_own_transaction(*self._build_progress_update(number, expected, new))
+        return True
+
+    def _build_progress_update(
+        self, number: int, expected: Progress | None, new: Progress
+    ) -> tuple[str, list[object]]:
+        """Return the statement and the values for a compare-and-set of a progress row."""
+        values: list[object] = [*new, self._scope, self.name, number, *(expected or ())]
+        if expected is None:
+            return (
+                f"INSERT INTO {self._progress_table} (topic_id, next_offset, scope, sink, number)"
+                " VALUES (?, ?, ?, ?, ?) ON CONFLICT DO NOTHING"
+            ), values
+        return (
+            f"UPDATE {self._progress_table} SET topic_id = ?, next_offset = ? WHERE scope = ?"
+            " AND sink = ? AND number = ? AND topic_id = ? AND next_offset = ?"
+        ), values
 
     def _write_batches_and_offsets(self, runs: Sequence[OutboxRun]) -> None:
         """Write batches of outbox messages and their new offsets in the open transaction."""
@@ -237,25 +287,15 @@ class SqlOutbox(OutboxSink, SqlTableSink):
 
         Raise `ProgressMoved` if the stored offset is not the expected one.
         """
-        row = [self._scope, self.name, run.number, run.topic_id]
-        if run.expected is None:
-            changed = self._execute_update(
-                f"INSERT INTO {self._progress_table} (scope, sink, number, topic_id, next_offset)"
-                " VALUES (?, ?, ?, ?, ?) ON CONFLICT DO NOTHING",
-                [*row, run.next_offset],
-            )
-        else:
-            changed = self._execute_update(
-                f"UPDATE {self._progress_table} SET next_offset = ? WHERE scope = ? AND sink = ?"
-                " AND number = ? AND topic_id = ? AND next_offset = ?",
-                [run.next_offset, *row, run.expected],
-            )
-        if changed != 1:
+        expected = None if run.expected is None else Progress(run.topic_id, run.expected)
+        new = Progress(run.topic_id, run.next_offset)
+        if self._execute_update(*self._build_progress_update(run.number, expected, new)) != 1:
             self._roll_back_write()
             raise ProgressMoved(
                 f"the progress row in {self._place} for partition {run.number} of the outbox of "
                 f"{self.name} is not at the expected offset {run.expected}: another worker is "
-                "applying this partition. No rows were written twice."
+                "applying this partition, or the database has lost commits. No rows were written "
+                "twice."
             )
 
     def _store_rejected_message(self, run: OutboxRun, reason: str) -> None:
@@ -263,7 +303,7 @@ class SqlOutbox(OutboxSink, SqlTableSink):
         self._execute_update(
             f"INSERT INTO {self._rejected_table}"
             " (scope, sink, topic_id, number, log_offset, error, message)"
-            " VALUES (?, ?, ?, ?, ?, ?, ?)",
+            " VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING",
             [*location, reason.replace("\0", ""), run.messages[0]],
         )
 

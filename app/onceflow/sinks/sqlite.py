@@ -21,8 +21,8 @@ import math
 import os
 import re
 import sqlite3
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -306,6 +306,9 @@ _TABLES: Final = """
         message BLOB NOT NULL, is_told INTEGER NOT NULL DEFAULT 0,
         PRIMARY KEY (scope, sink, topic_id, number, log_offset))"""
 
+_STEPS_PER_CHECK: Final = 1_000_000
+"""The SQLite instructions between two checks of a deadline: some tens of milliseconds."""
+
 _INTERNAL_TABLES: Final = ("onceflow_target", "onceflow_progress", "onceflow_refused")
 
 _WITH_FOREIGN_KEYS: Final = "PRAGMA foreign_keys = ON"
@@ -567,12 +570,30 @@ class SQLite(SqlOutbox):
     def _execute_update(self, statement: str, values: Sequence[object]) -> int:
         return self._get_connection().execute(statement, values).rowcount
 
+    def _is_missing_table_error(self, error: BaseException | None) -> bool:
+        return str(error).startswith("no such table")
+
+    def is_target_empty(self) -> bool:
+        query = f"SELECT 1 FROM {quote_identifier(self._table)} LIMIT 1"  # noqa: S608 - quoted
+        return not self._execute_in_own_transaction(query, ())
+
+    @contextmanager
+    def _time_limit(self, seconds: float) -> Generator[None]:
+        """Interrupt the statements of the block after ``seconds``."""
+        connection, deadline_s = self._get_connection(), env.monotonic() + seconds
+        connection.set_progress_handler(lambda: env.monotonic() > deadline_s, _STEPS_PER_CHECK)
+        try:
+            yield
+        finally:
+            connection.set_progress_handler(None, 0)
+
     def write(self, runs: Sequence[OutboxRun]) -> None:
         try:
             self._roll_back_write()
             self._get_connection().execute("BEGIN IMMEDIATE")
             self.refresh_columns()
-            self._write_batches_and_offsets(runs)
+            with self._time_limit(max((run.timeout_s for run in runs), default=0.0)):
+                self._write_batches_and_offsets(runs)
         except (LaterVersion, RowsRefused):
             self._roll_back_write()
             raise

@@ -88,6 +88,7 @@ def test_defaults_are_those_of_the_design():
         "run_records": 2_000,
         "keep_past": "off",
         "verify_past": "on",
+        "outbox_retention": "24h",
         "topic_ids": "required",
         "coordinator": None,
         "coordinator_cluster": "onceflow",

@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.commit.group_membership import GroupMembership
     from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
+    from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.delivery.sink_loss_detection import SinkLossDetector
     from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandler
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
@@ -99,12 +100,14 @@ class KafkaTransactionRunner:
     offset_backup: OffsetBackup
     sink_losses: SinkLossDetector
     checkpointer: ReplayCheckpointer
+    outbox_sinks: OutboxSinks
     txn_errors: TransactionErrorHandler
 
     def __post_init__(self) -> None:
         self.phases: dict[str, float] = {}
         self.begun = CommitEpoch(0)
         self._is_reported = False
+        self._outbox_records: list[tuple[bytes, bytes | None]] = []
 
     async def begin(self, effect: fx.BeginTransaction) -> None:
         """Begin the next Kafka transaction.
@@ -193,6 +196,11 @@ class KafkaTransactionRunner:
         `flush_and_commit` times out.
         """
         thread = self.clients.transaction_thread
+        pending = self.inbox.machine.pending_transaction
+        # These are built on the event loop, because outbox delivery continues during the commit.
+        self._outbox_records = self.outbox_sinks.build_metadata_records(
+            is_release=pending is not None and pending.kind is TransactionPurpose.RELEASE
+        )
         # The thread gets both calls at once: on a busy machine it takes milliseconds to return to
         # the event loop in between. The first has its own timeout, because it alone may never
         # return.
@@ -265,6 +273,7 @@ class KafkaTransactionRunner:
         due += [(backup.topic, entry.value, entry.key, 0) for entry in metadata]
         histories = self.sink_losses.build_records(effect.offsets)
         due += [(backup.topic, value, key, 0) for key, value in histories]
+        due += [(backup.topic, value, key, 0) for key, value in self._outbox_records]
         if is_claim and backup.is_enabled:
             upgrade = self.context.upgrade
             for entry in (

@@ -8,25 +8,27 @@ and writes the data in the same database transaction. So a message cannot be wri
 while a partition's old and new owner run concurrently.
 
 After a failure, the writer relies on nothing in its memory. It reads the progress row again, and
-checks the offset against the topic.
+checks the offset against the topic. It also reads the row every few seconds, because a database can
+lose commits in a failover or a restore. Applied messages stay in the topic for
+``outbox_retention``, so the writer then simply continues from the earlier offset.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.decisions.outbox_progress import (
-    OutboxPartitionBounds,
-    Progress,
-    find_progress_mismatch,
-    split_around_rejected_message,
-)
+from onceflow.decisions.outbox_batch_size import OutboxBatchSizer
+from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
+from onceflow.decisions.outbox_progress import Progress, split_around_rejected_message
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.delivery.outbox_checkpoints import OutboxCheckpointStore
+from onceflow.engine.delivery.outbox_progress_check import RECOVERY_ADVICE, OutboxProgressChecker
 from onceflow.engine.delivery.two_phase_participants import STUCK_FACTOR
 from onceflow.engine.failures.dead_letters import ROWS, SINK, build_dead_letter_headers
 from onceflow.environment import env
@@ -41,7 +43,8 @@ from onceflow.errors import (
 )
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.blocking_call_thread import BlockingCallThread
-from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
+from onceflow.kafka.changelog_reader import ChangelogReader
+from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import (
     ADMIN_S_MAX,
@@ -76,12 +79,16 @@ log = EventLogger(__name__)
 
 T = TypeVar("T")
 
+OUTBOX_STALL_S = 30.0
+"""A worker is not ready if committed rows have waited this long without any delivery."""
+
 
 class OutboxState:
     """Tracks how much of an outbox topic this worker has written to the sink's database.
 
     Fields:
         topic_id: Kafka's id of the outbox topic. It is empty until it has been fetched.
+        scope: identifies the application and its Kafka cluster.
         identity: the id of the target database. Every outbox message has this id as its key.
         partition_numbers: the outbox partitions that this worker writes to the database.
         progress: maps each partition number to the offset that the database has stored for it (the
@@ -90,11 +97,16 @@ class OutboxState:
             Unlike ``progress``, this offset also advances over Kafka's control records.
         pending_ms: the timestamp of the oldest message that was read but is not yet written.
         failing_since_s: the monotonic time at which the database began to fail.
+        advanced_s: the monotonic time at which the writer last delivered rows or had none.
+        expired: the offsets before which messages may be deleted. The database has just confirmed
+            that it has their rows.
         thread: the thread that runs all calls to the sink, except ``encode``.
     """
 
-    def __init__(self, sink: OutboxSink, topic: str) -> None:
+    def __init__(self, sink: OutboxSink, topic: str, checkpoints: OutboxCheckpointStore) -> None:
         self.sink = sink
+        self.checkpoints = checkpoints
+        self.scope = ""
         self.topic = topic
         self.topic_id = ""
         self.identity = b""
@@ -103,6 +115,8 @@ class OutboxState:
         self.read_to: dict[int, int] = {}
         self.pending_ms: int | None = None
         self.failing_since_s: float | None = None
+        self.advanced_s = env.monotonic()
+        self.expired: dict[int, int] = {}
         self.thread = BlockingCallThread(f"onceflow-{sink.name}")
 
     async def call_sink(
@@ -114,6 +128,10 @@ class OutboxState:
             OutcomeUnknown: the call is stuck; the worker must exit.
         """
         return await self.thread.run(operation, *arguments, timeout_s=timeout_s * STUCK_FACTOR)
+
+    async def read_progress(self) -> dict[int, Progress]:
+        """Return a copy of the sink's progress rows."""
+        return dict(await self.call_sink(self.sink.progress))
 
     @property
     def partitions(self) -> list[Partition]:
@@ -140,7 +158,8 @@ class OutboxDeadLetterSender:
     2. This class sends a copy to the dead-letter topic, in the next Kafka transaction.
     3. After the commit, it marks the stored message as sent.
 
-    A crash between steps 2 and 3 may cause the copy to be sent twice.
+    The transaction of step 2 also records the message's offset (`OutboxCheckpointStore`). So no
+    second copy is sent after a crash before step 3, or if the database loses the mark.
 
     The copy has the original key and value. To retry the message, send the copy to the topic
     and partition that its headers specify.
@@ -188,7 +207,11 @@ class OutboxDeadLetterSender:
         # Query only our partitions: the result has a size limit, and other partitions could fill
         # it.
         found = await outbox.call_sink(outbox.sink.untold, outbox.partition_numbers)
-        waiting = [each for each in found if each.place not in self._sent]
+        unsent = [each for each in found if each.place not in self._sent]
+        copied = [each for each in unsent if self._has_committed_copy(each)]
+        if copied:
+            await outbox.call_sink(outbox.sink.told, copied)
+        waiting = [each for each in unsent if each not in copied]
         try:
             for message in waiting[:capacity]:
                 self._sent[message.place] = (
@@ -200,6 +223,21 @@ class OutboxDeadLetterSender:
             return
         if len(found) < OUTBOX_UNTOLD_MAX and len(waiting) <= capacity:
             self._needs_rescan = False
+
+    def _has_committed_copy(self, message: RefusedMessage) -> bool:
+        index = self.outbox.checkpoints.find_dead_lettered(message.number, [message.offset])
+        return index is not None and is_same_topic(message.topic_id, self.outbox.topic_id)
+
+    def list_copies_in_transaction(self) -> list[tuple[int, int]]:
+        """Return the partition number and offset of each message that this transaction copies."""
+        if not self._sent:
+            return []
+        futures = {each.future for each in self.sender.in_epoch}
+        return [
+            (message.number, message.offset)
+            for message, future in self._sent.values()
+            if future in futures and is_same_topic(message.topic_id, self.outbox.topic_id)
+        ]
 
     async def _mark_committed_copies(self) -> None:
         """Mark rejected messages as copied, once Kafka has committed their dead-letter records.
@@ -245,7 +283,7 @@ class OutboxDeadLetterSender:
 
 
 class OutboxMonitor:
-    """Measures the lag of an outbox topic, and deletes messages that the sink has stored.
+    """Measures the lag of an outbox topic, and deletes messages whose retention has ended.
 
     The monitor also detects if the topic was deleted or recreated. It runs in its own asyncio
     task, so it keeps working while the sink's database is down.
@@ -258,7 +296,7 @@ class OutboxMonitor:
         self._trimmed_s = env.monotonic()
 
     async def run(self) -> None:
-        """Periodically measure the outbox topic's lag, and delete delivered messages.
+        """Periodically measure the outbox topic's lag, and delete expired messages.
 
         The loop runs every few seconds, and keeps retrying while brokers are unavailable.
         """
@@ -277,19 +315,30 @@ class OutboxMonitor:
         partitions = [Partition(outbox.topic, number) for number in read_to]
         if not partitions:
             self._update_metrics(0, 0.0)
+            self._report_stall(0)
             return
         topic = (await admin.describe_topics([outbox.topic])).get(outbox.topic)
         if topic is None or not is_same_topic(topic.topic_id, outbox.topic_id):
             raise DataAtRisk(
                 f"The outbox topic {outbox.topic} was deleted while the worker was running. "
                 f"Committed rows that had not yet been written to {outbox.sink.where} are lost, "
-                "and no more rows will be written. Restore the topic, or give the sink a new name "
-                "and refill its table from scratch."
+                f"and no more rows will be written. {RECOVERY_ADVICE}"
             )
         ends = await admin.fetch_end_offsets(partitions)
         lag = sum(max(0, end - read_to[p.number]) for p, end in ends.items())
         behind_s = outbox.time_lag_s() if lag else 0.0
         self._update_metrics(lag, behind_s)
+        self._report_stall(lag)
+
+    def _report_stall(self, lag: int) -> None:
+        outbox, now_s = self.outbox, env.monotonic()
+        if not lag:
+            outbox.advanced_s = now_s
+        stalled_s = now_s - outbox.advanced_s
+        why = f"rows are waiting in the outbox, and none was delivered for {stalled_s:.0f} s"
+        self.context.health.set_outbox_stall(
+            outbox.sink.name, why if stalled_s > OUTBOX_STALL_S else ""
+        )
 
     def _update_metrics(self, lag: int, behind_s: float) -> None:
         update, name = self.context.metrics.update, self.outbox.sink.name
@@ -298,16 +347,15 @@ class OutboxMonitor:
         update(metric_definitions.OUTBOX_TIME_LAG, behind_s, name)
 
     async def _delete_applied_records(self) -> None:
-        now_s = env.monotonic()
-        if now_s - self._trimmed_s < TRIM_INTERVAL_S:
+        outbox, now_s = self.outbox, env.monotonic()
+        expired, outbox.expired = outbox.expired, {}
+        if not expired or now_s - self._trimmed_s < TRIM_INTERVAL_S:
             return
         self._trimmed_s = now_s
-        done = {
-            Partition(self.outbox.topic, number): at.offset
-            for number, at in self.outbox.progress.items()
-            if at is not None
-        }
-        await self.clients.features.delete_records(done)
+        await self.clients.features.delete_records(
+            {Partition(outbox.topic, number): offset for number, offset in expired.items()}
+        )
+        outbox.checkpoints.record_trim(expired)
 
 
 class OutboxSinkWriter(OutboxState):
@@ -321,25 +369,44 @@ class OutboxSinkWriter(OutboxState):
         sender: OutputRecordSender,
         sink: OutboxSink,
         topic: str,
+        checkpoints: OutboxCheckpointStore,
     ) -> None:
-        super().__init__(sink, topic)
+        super().__init__(sink, topic, checkpoints)
         self.context = context
         self.clients = clients
         self.inbox = inbox
         self.partition_count = 0
         self._source = ""
         self._reader: ChangelogReader | None = None
-        self._dead_letters = OutboxDeadLetterSender(context, sender, self)
+        self.dead_letters = OutboxDeadLetterSender(context, sender, self)
         self._monitor = OutboxMonitor(context, clients, self)
         self._tasks: list[asyncio.Task[None]] = []
         self._wait_s = PARTICIPANT_RETRY_S
         self._failed_reads = 0
-        self._advanced = asyncio.Event()
+        self._checker = OutboxProgressChecker(clients, self)
+        self._sizer = OutboxBatchSizer()
+        self._verified_s = env.monotonic()
+        self._verifications: list[asyncio.Future[bool]] = []
 
     async def open(self, scope: Scope) -> None:
         """Open the sink. Any error of `OutboxSink.open` is propagated."""
         opened = self.call_sink(self.sink.open, scope, timeout_s=SINK_OPEN_S_MAX)
         self.identity = (await opened).encode()
+        self.scope = scope.scope
+
+    async def check_before_start(self, declared: Collection[str]) -> None:
+        """Check the sink's progress before the worker adds messages to the outbox.
+
+        ``declared`` has the names of all outbox sinks of the application.
+        """
+        while not self._tasks:
+            try:
+                await self._checker.check_for_abandoned_outboxes(self.context.app.conf.id, declared)
+                await self._checker.read_checked_progress()
+            except Unreachable as error:
+                await self._back_off(error)
+            else:
+                return
 
     def set_source_topic(self, source: str, partition_count: int) -> None:
         """Set the input topic whose assignment decides which outbox partitions to read.
@@ -387,18 +454,35 @@ class OutboxSinkWriter(OutboxState):
 
     async def _wait_until_drained(self) -> None:
         ends = await self.clients.admin.fetch_end_offsets(self.partitions)
-        while not self._has_applied_up_to(ends):
-            self._advanced.clear()
-            await self._advanced.wait()
+        while not (await self._request_verification() and self._has_applied_up_to(ends)):
+            if self.failing_since_s is not None and self._has_applied_up_to(ends):
+                return  # The next owner verifies the progress.
 
     def _has_applied_up_to(self, ends: Mapping[Partition, int]) -> bool:
         return all(self.read_to.get(p.number, 0) >= end for p, end in ends.items())
 
     async def is_drained(self) -> bool:
-        """Return whether the sink has all committed messages of this worker's partitions."""
+        """Return whether the sink confirms that it has all messages of this worker's partitions."""
         if self.partition_numbers != self._owned_partition_numbers():
             return False
-        return self._has_applied_up_to(await self.clients.admin.fetch_end_offsets(self.partitions))
+        ends = await self.clients.admin.fetch_end_offsets(self.partitions)
+        return not ends or (
+            self._reader is not None
+            and self._has_applied_up_to(ends)
+            and await self._request_verification()
+            and self._has_applied_up_to(ends)
+        )
+
+    def _request_verification(self) -> asyncio.Future[bool]:
+        """Make the apply loop read the progress rows. The result is False if that fails."""
+        self._verifications.append(asyncio.get_running_loop().create_future())
+        return self._verifications[-1]
+
+    def _answer_verifications(self, *, is_verified: bool) -> None:
+        waiting, self._verifications = self._verifications, []
+        for future in waiting:
+            if not future.done():
+                future.set_result(is_verified)
 
     def _owned_partition_numbers(self) -> frozenset[int]:
         """Return the numbers of the outbox partitions that this worker applies to the sink.
@@ -421,17 +505,25 @@ class OutboxSinkWriter(OutboxState):
         while True:
             try:
                 await self._poll_and_apply()
-                continue
-            except ProgressMoved as error:
-                log.info(LogEvent.OUTBOX_MOVED, sink=self.sink.name, error=str(error))
-            except ParticipantUnavailable as error:
-                self._record_sink_failure(error)
             except OnceflowError as error:
-                self.context.transient_errors.record_or_raise(error)
-                log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
-            await self._close_reader()
-            await asyncio.sleep(self._wait_s)
-            self._wait_s = min(self._wait_s * 2, PARTICIPANT_RETRY_S_MAX)
+                await self._back_off(error)
+
+    async def _back_off(self, error: OnceflowError) -> None:
+        """Log a transient error and wait before the next attempt. Raise any other error."""
+        if isinstance(error, ProgressMoved):
+            log.info(LogEvent.OUTBOX_MOVED, sink=self.sink.name, error=str(error))
+        elif isinstance(error, ParticipantUnavailable):
+            self._record_sink_failure(error)
+        elif isinstance(error, OffsetsPending):
+            self.context.transient_errors.record(error)
+        else:
+            self.context.transient_errors.record_or_raise(error)
+            log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
+        self.expired = {}
+        self._answer_verifications(is_verified=False)
+        await self._close_reader()
+        await asyncio.sleep(self._wait_s)
+        self._wait_s = min(self._wait_s * 2, PARTICIPANT_RETRY_S_MAX)
 
     def _record_sink_failure(self, error: ParticipantUnavailable) -> None:
         if self.failing_since_s is None:
@@ -453,17 +545,31 @@ class OutboxSinkWriter(OutboxState):
             await self._seek_to_sink_offsets(numbers)
         reader = self._reader
         if reader is None:
+            self._answer_verifications(is_verified=True)
             await asyncio.sleep(OUTBOX_POLL_S)
             return
         await self._write_batches_to_sink(
             self._group_messages_by_partition(await self._poll_outbox(reader))
         )
         self.pending_ms = None
-        self._wait_s, self.failing_since_s = PARTICIPANT_RETRY_S, None
         for partition in self.partitions:
             self.read_to[partition.number] = reader.position(partition)
-        self._advanced.set()
-        await self._dead_letters.copy_rejected_messages()
+        if self._verifications or env.monotonic() - self._verified_s > OUTBOX_MEASURE_S:
+            await self._verify_progress()
+        self._record_advance()
+        await self.dead_letters.copy_rejected_messages()
+
+    def _record_advance(self) -> None:
+        self._wait_s, self.failing_since_s = PARTICIPANT_RETRY_S, None
+        self.advanced_s = env.monotonic()
+
+    async def _verify_progress(self) -> None:
+        """Raise `ProgressMoved` unless the database still has everything that was written."""
+        found = await self.read_progress()
+        if any(found.get(number) != at for number, at in self.progress.items()):
+            raise ProgressMoved(f"The progress rows of {self.topic} have changed.")
+        self._verified_s, self.expired = env.monotonic(), self.checkpoints.find_expired_offsets()
+        self._answer_verifications(is_verified=True)
 
     async def _poll_outbox(self, reader: ChangelogReader) -> list[RecordRun]:
         """Return the next messages of the outbox topic.
@@ -501,62 +607,53 @@ class OutboxSinkWriter(OutboxState):
             ParticipantUnavailable, Unreachable: the sink or Kafka is unavailable; try again.
         """
         await self._close_reader()
-        self.partition_numbers, self.progress, self.read_to = numbers, {}, {}
+        self.partition_numbers = numbers
+        # The last known offsets keep the lag measurable while the database is unavailable.
+        self.read_to = {n: self.read_to.get(n, self._get_checkpoint_offset(n)) for n in numbers}
+        self.progress = {n: at for n, at in self.progress.items() if n in numbers}
+        first = OutboxCheckpoint(self.scope, self.topic_id, self.identity.decode())
+        await self.checkpoints.assign(numbers, first)
         if not numbers:
             return
-        found = await self.call_sink(self.sink.progress)
-        while (problem := await self._find_progress_mismatch(found)) is not None:
-            again = await self.call_sink(self.sink.progress)
-            if all(again.get(number) == found.get(number) for number in numbers):
-                raise DataAtRisk(
-                    f"The rows in the outbox topic {self.topic} cannot be applied to "
-                    f"{self.sink.where}: {problem}. Rows may be missing from the target. No more "
-                    "rows will be written, because they could be duplicated or skipped. Restore "
-                    "the target or the topic to a point at which the two are consistent, or give "
-                    "the sink a new name and refill its table from scratch."
-                )
-            # Another worker applied and deleted messages between the two readings.
-            found = again
-        positions = {
-            Partition(self.topic, number): found[number].offset if number in found else LOG_START
-            for number in numbers
-        }
+        found = await self._checker.read_checked_progress()
+        self.progress = {number: found.get(number) for number in sorted(numbers)}
+        for number, at in self.progress.items():
+            self.read_to[number] = self._adopt_progress(number, at)
+        positions = {each: self.read_to[each.number] for each in self.partitions}
         reader = await self.thread.run(
             self.clients.open_reader, positions, timeout_s=ADMIN_S_MAX * STUCK_FACTOR
         )
         self._reader = reader
         for partition, wanted in positions.items():
-            if reader.position(partition) != max(wanted, 0):
+            if reader.position(partition) != wanted:
                 raise ProgressMoved(
                     f"The offsets of {self.topic} changed while it was being opened; retrying."
                 )
-        self.progress = {number: found.get(number) for number in numbers}
-        self.read_to = {number: at.offset if at else 0 for number, at in self.progress.items()}
-        self._dead_letters.request_rescan()
+        self.dead_letters.request_rescan()
 
-    async def _find_progress_mismatch(self, found: object) -> str | None:
-        """Check the sink's stored progress against the outbox topic in Kafka.
+    def _get_checkpoint_offset(self, number: int) -> int:
+        checkpoint = self.checkpoints.get(number)
+        return 0 if checkpoint is None else checkpoint.offset
 
-        The sink stores how far it has applied each partition of the topic. ``found`` maps each
-        partition number to that `Progress`.
-
-        Return a description of the first mismatch, such as a deleted topic, or None if there is
-        no mismatch.
-        """
-        progress = cast("dict[int, Progress]", found)
-        admin = self.clients.admin
-        topic = (await admin.describe_topics([self.topic])).get(self.topic)
-        if topic is None or not is_same_topic(topic.topic_id, self.topic_id or topic.topic_id):
-            return "the topic was deleted while the worker was running"
-        self.topic_id = topic.topic_id
-        for partition, mark in (await admin.fetch_watermarks(self.partitions)).items():
-            at = progress.get(partition.number)
-            problem = find_progress_mismatch(
-                at, OutboxPartitionBounds(topic.topic_id, mark.low, mark.high)
+    def _adopt_progress(self, number: int, row: Progress | None) -> int:
+        """Return the offset at which a partition continues, and log if the database lost rows."""
+        checkpoint = self.checkpoints.get(number)
+        if row is None and checkpoint is not None and not checkpoint.has_row:
+            return checkpoint.offset
+        offset = 0 if row is None else row.offset
+        delivered = self.checkpoints.record_progress(number, offset)
+        if offset < delivered:
+            log.warning(
+                LogEvent.OUTBOX_REDELIVERING,
+                sink=self.sink.name,
+                topic=self.topic,
+                partition=number,
+                offset=offset,
+                delivered_offset=delivered,
+                meaning="the database has lost committed rows, as after a failover or a restore; "
+                "they are still in the outbox topic, and are delivered again",
             )
-            if problem is not None:
-                return f"in partition {partition.number}, {problem}"
-        return None
+        return offset
 
     def _group_messages_by_partition(self, runs: list[RecordRun]) -> list[OutboxRun]:
         """Merge the polled messages into one batch per partition."""
@@ -569,7 +666,7 @@ class OutboxSinkWriter(OutboxState):
                     f"a worker produced for a different target than {self.sink.where}. None of "
                     "these rows were written. All workers must write to the same target: a SQLite "
                     "file cannot be shared between hosts, and a database that replaces another "
-                    "must be a copy of it."
+                    f"must be a copy of it. {RECOVERY_ADVICE}"
                 )
             offsets += run.offsets
             messages += cast("list[bytes]", run.values)
@@ -587,16 +684,39 @@ class OutboxSinkWriter(OutboxState):
         return collected
 
     async def _write_batches_to_sink(self, runs: list[OutboxRun]) -> None:
-        """Write all batches of messages to the sink in one transaction.
+        """Write the polled messages to the sink, in transactions that it can finish in time.
 
         If the sink rejects a row, the batches are written separately to isolate that row.
         """
-        if not runs:
-            return
-        try:
-            await self._apply_in_transaction(runs)
-        except RowsRefused:
-            await self._write_skipping_rejected_rows(runs)
+        left = deque(runs)
+        while left:
+            if self.partition_numbers != self._owned_partition_numbers():
+                raise ProgressMoved(f"The assignment of {self.topic} has changed.")
+            batch = self._take_batch(left)
+            try:
+                await self._apply_in_transaction(batch)
+            except RowsRefused:
+                await self._write_skipping_rejected_rows(batch)
+
+    def _take_batch(self, left: deque[OutboxRun]) -> list[OutboxRun]:
+        """Remove the messages for one transaction from ``left``. Partitions take turns."""
+        batch: list[OutboxRun] = []
+        size_bytes = 0
+        while left and (count := self._sizer.count_fitting(left[0].messages, size_bytes)):
+            run = left.popleft()
+            rejected = self.checkpoints.find_dead_lettered(run.number, run.offsets[:count])
+            count = count if rejected is None else max(rejected, 1)
+            part = run.part(range(count))
+            if rejected == 0:
+                # The database may accept the rows now, but a DLQ replay would duplicate them.
+                part = part.kept_aside("rejected in an earlier delivery; see the dead-letter queue")
+                self.dead_letters.request_rescan()
+            batch.append(part)
+            size_bytes += sum(map(len, part.messages))
+            if count < len(run.messages):
+                left.append(run.part(range(count, len(run.messages))))
+                break
+        return batch
 
     async def _write_skipping_rejected_rows(self, runs: Iterable[OutboxRun]) -> None:
         """Write outbox messages to the sink, and store rejected ones in ``onceflow_refused``.
@@ -620,7 +740,7 @@ class OutboxSinkWriter(OutboxState):
     async def _store_rejected_row(self, run: OutboxRun, error: RowsRefused) -> None:
         await self._apply_in_transaction([run.kept_aside(encode_utf8(str(error)).decode())])
         self.context.metrics.update(metric_definitions.OUTBOX_REFUSED, 1, self.sink.name)
-        self._dead_letters.request_rescan()
+        self.dead_letters.request_rescan()
         log.error(
             LogEvent.OUTBOX_REFUSED,
             sink=self.sink.name,
@@ -635,6 +755,10 @@ class OutboxSinkWriter(OutboxState):
 
     async def _apply_in_transaction(self, runs: list[OutboxRun]) -> None:
         started_s = env.monotonic()
+        messages = sum(len(run.messages) for run in runs)
+        size_bytes = sum(sum(map(len, run.messages)) for run in runs)
+        timeout_s = self._sizer.get_timeout_s(messages)
+        runs = [replace(run, timeout_s=timeout_s) for run in runs]
 
         def apply() -> None:
             self.context.crash_if_configured(CrashPoint.BEFORE_OUTBOX_APPLY)
@@ -643,11 +767,19 @@ class OutboxSinkWriter(OutboxState):
             self.sink.commit()
             self.context.crash_if_configured(CrashPoint.AFTER_OUTBOX_APPLY)
 
-        await self.call_sink(apply)
+        try:
+            await self.call_sink(apply, timeout_s=timeout_s)
+        except ParticipantUnavailable as error:
+            if not isinstance(error, ProgressMoved):
+                self._sizer.record_failure(size_bytes, messages, env.monotonic() - started_s)
+            raise
+        took_s = env.monotonic() - started_s
+        self._sizer.record_success(size_bytes, took_s)
+        self._record_advance()
         for run in runs:
             self.progress[run.number] = Progress(run.topic_id, run.next_offset)
-        messages = sum(len(run.messages) for run in runs)
-        took_s = env.monotonic() - started_s
+            self.read_to[run.number] = run.next_offset
+            self.checkpoints.record_progress(run.number, run.next_offset)
         self.context.metrics.update(
             metric_definitions.OUTBOX_APPLY_DURATION, took_s, self.sink.name
         )

@@ -18,12 +18,14 @@ from onceflow.engine.clients.topic_creation import (
 )
 from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.delivery.outbox_applier import OutboxSinkWriter
+from onceflow.engine.delivery.outbox_checkpoints import OutboxCheckpointStore
 from onceflow.engine.delivery.two_phase_participants import (
     ColumnKnowledge,
     collect_sinks,
     encode_for_sink,
     require_in_flight_record,
 )
+from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.stream_reader import StreamReader
 from onceflow.errors import ConfigError
 from onceflow.limits import OUTBOX_STOP_S
@@ -31,9 +33,11 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.outbox import OnRefused, OutboxSink
+from onceflow.text_sanitizing import read_span_ms
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.output.sender import OutputRecordSender
 
@@ -50,7 +54,7 @@ class _OutboxAssignmentTopic(NamedTuple):
     partition_count: int
 
 
-class OutboxSinks:
+class OutboxSinks(EpochListener):
     """Manages this worker's outbox sinks, with one `OutboxSinkWriter` for each sink."""
 
     def __init__(
@@ -59,7 +63,9 @@ class OutboxSinks:
         clients: KafkaClients,
         inbox: CommitEventInbox,
         sender: OutputRecordSender,
+        offset_backup: OffsetBackup,
     ) -> None:
+        self.offset_backup = offset_backup
         self.context = context
         self.clients = clients
         self.inbox = inbox
@@ -74,17 +80,13 @@ class OutboxSinks:
             return
         app_id = self.context.app.conf.id
         scope = Scope.of(await self.clients.admin.fetch_cluster_id(), app_id)
-        self.appliers = {
-            name: OutboxSinkWriter(
-                self.context,
-                self.clients,
-                self.inbox,
-                self.sender,
-                sink,
-                outbox_topic_name(app_id, name),
+        retention_ms = read_span_ms(self.context.settings.outbox_retention) or 0
+        for name, sink in found.items():
+            topic = outbox_topic_name(app_id, name)
+            checkpoints = OutboxCheckpointStore(self.offset_backup, topic, retention_ms)
+            self.appliers[name] = OutboxSinkWriter(
+                self.context, self.clients, self.inbox, self.sender, sink, topic, checkpoints
             )
-            for name, sink in found.items()
-        }
         opening = [applier.open(scope) for applier in self.appliers.values()]
         for error in await asyncio.gather(*opening, return_exceptions=True):
             if error is not None:
@@ -140,10 +142,33 @@ class OutboxSinks:
         sinks = [each.sink for each in self.appliers.values()]
         return any(each.on_error is OnRefused.DEAD_LETTER for each in sinks)
 
-    def start(self) -> None:
-        """Start writing each outbox topic to its sink in the background. Idempotent."""
+    async def start(self) -> None:
+        """Check each sink's progress, and start delivering in the background. Idempotent."""
         for applier in self.appliers.values():
+            await applier.check_before_start(self.appliers.keys())
             applier.start()
+
+    def is_checkpoint_due(self) -> bool:
+        """Return whether the worker should commit for a checkpoint, even if it is idle."""
+        return any(each.checkpoints.is_commit_due() for each in self.appliers.values())
+
+    def build_metadata_records(self, *, is_release: bool) -> list[tuple[bytes, bytes | None]]:
+        """Return the keys and values that the committing transaction adds to the offset backup."""
+        records: list[tuple[bytes, bytes | None]] = []
+        for applier in self.appliers.values():
+            copies = applier.dead_letters.list_copies_in_transaction()
+            records += applier.checkpoints.build_records(copies, is_release=is_release)
+        return records if self.offset_backup.is_enabled else []
+
+    def on_commit(self, ended: EpochEnded) -> None:
+        del ended
+        for applier in self.appliers.values():
+            applier.checkpoints.mark_committed()
+
+    def on_abort(self, ended: EpochEnded) -> None:
+        del ended
+        for applier in self.appliers.values():
+            applier.checkpoints.discard_uncommitted()
 
     async def stop(self) -> None:
         """Write the committed messages to the sinks until a timeout, then close the sinks.

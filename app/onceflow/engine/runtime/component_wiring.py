@@ -305,7 +305,11 @@ class EngineComponents:
             context=context, clients=clients, gate=self.gate, reports=self.coordinator_reports
         )
         self.outbox_sinks = OutboxSinks(
-            context=context, clients=clients, inbox=self.inbox, sender=self.sender
+            context=context,
+            clients=clients,
+            inbox=self.inbox,
+            sender=self.sender,
+            offset_backup=self.offset_backup,
         )
         self.sink_losses = SinkLossDetector(
             context, clients, self.inbox, self.participants, self.offset_backup
@@ -441,6 +445,7 @@ class EngineComponents:
             offset_backup=self.offset_backup,
             sink_losses=self.sink_losses,
             checkpointer=self.replay_checkpointer,
+            outbox_sinks=self.outbox_sinks,
             txn_errors=self.txn_errors,
         )
         two_phase = TwoPhaseCommitter(
@@ -486,6 +491,7 @@ class EngineComponents:
             self.tasks.backfill,
             self.punctuator.skipped,
             self.participants.rows,
+            self.outbox_sinks,
             self.sender,
             self.intake,
             self.failures.dead_letters,

@@ -434,7 +434,7 @@ class EngineRuntime(EngineComponents):
         self.clients.admin.cache = MetadataCache()  # Takeovers must see the topics as they are.
         # A worker that cannot write must not join the group.
         await self.clients.wait_for_producers()
-        self.outbox_sinks.start()
+        await self.outbox_sinks.start()
         return names
 
     def run_housekeeping(self) -> None:

@@ -31,7 +31,11 @@ from onceflow.sinks.postgresql.row_encoding import (
     build_text_row,
 )
 from onceflow.sinks.postgresql.session import PostgreSQLSession, format_error
-from onceflow.sinks.postgresql.startup_checks import ensure_internal_table, validate_sink_table
+from onceflow.sinks.postgresql.startup_checks import (
+    ensure_internal_table,
+    quote_table_name,
+    validate_sink_table,
+)
 from onceflow.sinks.postgresql.table import PostgreSQLTable
 from onceflow.sinks.postgresql.type_encoding import PostgreSQLColumn
 from onceflow.sinks.postgresql.writer import BEGIN, RowDataError, attributing_errors_to_rows
@@ -161,22 +165,40 @@ class PostgreSQLOutbox(SqlOutbox):
     def _execute_in_own_transaction(
         self, statement: str, values: Sequence[object]
     ) -> list[tuple[Any, ...]]:
+        query = _to_psycopg_placeholders(statement) if values else statement
         with self._session.time_limit(FINISH_S_MAX):
             self._roll_back_write()
             return self._session.call_with_retries(
-                lambda: self._session.execute(_to_psycopg_placeholders(statement), values),
+                lambda: self._session.execute(query, values),
                 lambda _: False,
             )
 
     def _execute_update(self, statement: str, values: Sequence[object]) -> int:
         return self._session.execute_update(_to_psycopg_placeholders(statement), values)
 
+    def _is_missing_table_error(self, error: BaseException | None) -> bool:
+        return isinstance(error, psycopg.errors.UndefinedTable)
+
+    def is_target_empty(self) -> bool:
+        table = quote_table_name(self._table)
+        [(can_see_all_rows,)] = self._execute_in_own_transaction(
+            "SELECT has_any_column_privilege(?::text, 'SELECT')"
+            " AND NOT row_security_active(?::text)",
+            [table, table],
+        )
+        return can_see_all_rows and not self._execute_in_own_transaction(
+            f"SELECT 1 FROM {table} LIMIT 1", ()
+        )
+
     def write(self, runs: Sequence[OutboxRun]) -> None:
-        with self._session.time_limit(PREPARE_S_MAX):
+        timeout_s = max((run.timeout_s for run in runs), default=PREPARE_S_MAX)
+        with self._session.time_limit(timeout_s):
             try:
                 self._roll_back_write()
                 self._is_writing = True
-                self._session.execute(_BEGIN)
+                self._session.execute(
+                    f"{_BEGIN}; SET LOCAL statement_timeout = {round(1000 * timeout_s)}"
+                )
                 self._require_open().lock()
                 self._write_batches_and_offsets(runs)
                 with attributing_errors_to_rows():

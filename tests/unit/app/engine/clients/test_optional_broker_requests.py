@@ -88,7 +88,7 @@ async def test_an_outbox_works_without_delete_records(world, monkeypatch, warnin
     asked = refuse(monkeypatch, "delete_records", error)
     monkeypatch.setattr(outbox_applier, "OUTBOX_MEASURE_S", 0.001)
     monkeypatch.setattr(outbox_applier, "TRIM_INTERVAL_S", 0)
-    driver, runtime = driver_of(world)
+    driver, runtime = driver_of(world, outbox_retention="1s")
     async with driver:
         await count_to(1, driver, world)
         while not warnings:  # noqa: ASYNC110

@@ -9,6 +9,7 @@ import pytest
 
 from onceflow.engine.delivery import outbox_applier
 from onceflow.engine.delivery.outbox_applier import OutboxDeadLetterSender
+from onceflow.engine.delivery.outbox_checkpoints import OutboxCheckpointStore
 from onceflow.errors import OutcomeUnknown, OutsideRecord, ParticipantUnavailable
 from onceflow.sinks.outbox import RefusedMessage
 from onceflow.sinks.sql_outbox import encode_outbox_messages
@@ -59,6 +60,7 @@ class Target:
             call_sink=self.call,
             partition_numbers=frozenset(numbers),
             topic="o",
+            checkpoints=OutboxCheckpointStore(None, "o", 1),
             identity=b"me",
         )
         context = SimpleNamespace(is_stopping=False, dead_letter_topic="dead")

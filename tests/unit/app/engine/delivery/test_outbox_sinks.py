@@ -131,7 +131,7 @@ async def test_a_rejected_row_is_set_aside_and_reported_and_the_others_are_appli
             driver.outputs("outbox-lite-outbox")[1].key,
             driver.outputs("outbox-lite-outbox")[1].value,
         )
-    assert rows(path, "SELECT next_offset FROM onceflow_progress") == [5]
+    assert rows(path, "SELECT next_offset FROM onceflow_progress") == [5, 0]
     assert sample(app, "onceflow_outbox_refused_total") == 2
 
 
@@ -257,7 +257,7 @@ async def test_a_target_restored_from_a_backup_gets_its_rows_again(tmp_path, pat
         connection = sqlite3.connect(path)
         with connection:
             connection.execute("DELETE FROM t WHERE word = 'b'")
-            connection.execute("UPDATE onceflow_progress SET next_offset = 1")
+            connection.execute("UPDATE onceflow_progress SET next_offset = 1 WHERE number = 0")
         connection.close()
 
     async with TopologyDriver(new_app(new_sink(path)), tmp_path, sinks="real") as driver:
@@ -280,7 +280,7 @@ async def test_applied_rows_are_deleted_from_the_outbox_topic(tmp_path, path, mo
     monkeypatch.setattr(outbox_applier, "OUTBOX_MEASURE_S", 0.01)
     monkeypatch.setattr(outbox_applier, "TRIM_INTERVAL_S", 0.0)
     deleted = []
-    app = new_app(new_sink(path))
+    app = new_app(new_sink(path), outbox_retention="1s")
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
         admin = get_runtime(app).clients.admin
 

@@ -1,0 +1,174 @@
+"""Stores an outbox's checkpoints, and the offsets of its dead letters, as metadata records.
+
+Both must survive a database that loses commits, so they are in the offset backup topic. The owner
+of a partition writes them in its ordinary Kafka transactions.
+
+The dead-lettered offsets are bitmaps, one record for each block of offsets that has any. A bit is
+committed together with its dead-letter record, and a block is deleted with its messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from typing import Final, TypeAlias
+
+from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
+from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
+from onceflow.engine.clients.offset_backup import OffsetBackup, encode_backup_record
+from onceflow.engine.clients.upgrade_metadata import (
+    MetadataRecords,
+    build_json_record,
+    read_json_record,
+)
+from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.environment import env
+from onceflow.ids import Partition, is_same_topic
+
+_CHECKPOINT: Final = "outbox "
+_DEAD_LETTERS: Final = "outbox-dead-letters "
+
+_BLOCK_OFFSETS: Final = 4096
+"""The offsets in one bitmap, which then has at most 1 KiB of text."""
+
+CHECKPOINT_INTERVAL_S = 30.0
+"""How often changed checkpoints are written. The offset backup has the same rate."""
+
+_Blocks: TypeAlias = dict[tuple[int, int], int]
+"""Maps a partition number and a block number to a bitmap."""
+
+
+def encode_checkpoint(partition: Partition, checkpoint: OutboxCheckpoint) -> tuple[bytes, bytes]:
+    key = Partition(_CHECKPOINT + partition.topic, partition.number)
+    return encode_backup_record(*build_json_record(key, checkpoint))
+
+
+def find_checkpoint(metadata: MetadataRecords, partition: Partition) -> OutboxCheckpoint | None:
+    """Return the checkpoint of an outbox partition. Earlier releases write none."""
+    key = Partition(_CHECKPOINT + partition.topic, partition.number)
+    return read_json_record(metadata, key, OutboxCheckpoint)
+
+
+class OutboxCheckpointStore:
+    """Keeps the checkpoints and dead-lettered offsets of the partitions that a worker delivers."""
+
+    def __init__(self, backup: OffsetBackup, topic: str, retention_ms: int) -> None:
+        self.backup = backup
+        self._topic = topic
+        self._topic_id = ""
+        self._retention_ms = retention_ms
+        self._owned: dict[int, OutboxCheckpoint] = {}
+        self._stored: dict[int, OutboxCheckpoint | None] = {}
+        self._stored_s = float("-inf")
+        self._blocks: _Blocks = {}
+        self._trimmed_to: dict[int, int] = {}
+        self._uncommitted: tuple[dict[int, OutboxCheckpoint], _Blocks] = ({}, {})
+
+    def get(self, number: int) -> OutboxCheckpoint | None:
+        """Return the newest checkpoint that this worker knows for any partition."""
+        partition = Partition(self._topic, number)
+        return self._owned.get(number) or find_checkpoint(self.backup.cached_records, partition)
+
+    async def assign(self, numbers: frozenset[int], first: OutboxCheckpoint) -> None:
+        """Own exactly these partitions. ``first`` is for partitions without a checkpoint.
+
+        Raises:
+            OffsetsPending: an open transaction hides the records of the last owner; try again.
+        """
+        self._owned = {number: at for number, at in self._owned.items() if number in numbers}
+        self._topic_id, added = first.topic_id, numbers - self._owned.keys()
+        metadata: MetadataRecords = {}
+        if added and self.backup.is_enabled:
+            metadata = await self.backup.read_metadata()
+        for number in sorted(added):
+            at = self._stored[number] = find_checkpoint(metadata, Partition(self._topic, number))
+            is_ours = at is not None and is_same_topic(at.topic_id, first.topic_id)
+            self._owned[number] = replace(at, identity=first.identity) if at and is_ours else first
+        prefix = f"{_DEAD_LETTERS}{self._topic} "
+        for (name, number), record in metadata.items():
+            if name.startswith(prefix) and is_same_topic(record.topic_id, first.topic_id):
+                block = number, int(name.removeprefix(prefix))
+                self._blocks[block] = self._blocks.get(block, 0) | int(record.metadata, 16)
+
+    def record_progress(self, number: int, offset: int) -> int:
+        """Record the offset in an owned partition's progress row, and return the previous one."""
+        before = self._owned[number]
+        self._owned[number] = before.move_to(offset, wall_ms(), self._retention_ms)
+        return before.offset
+
+    def find_expired_offsets(self) -> dict[int, int]:
+        """Return the offsets before which the messages have outlived the retention."""
+        at_ms = wall_ms() - self._retention_ms
+        expired = {number: at.find_offset_applied_by(at_ms) for number, at in self._owned.items()}
+        return {n: offset for n, offset in expired.items() if offset > 0}
+
+    def record_trim(self, offsets: Mapping[int, int]) -> None:
+        """Record that the messages before these offsets are deleted."""
+        self._trimmed_to.update(offsets)
+
+    def find_dead_lettered(self, number: int, offsets: Iterable[int]) -> int | None:
+        """Return the index of the first offset that has a committed dead letter, if any."""
+        for index, offset in enumerate(offsets if self._blocks else ()):
+            block, bit = divmod(offset, _BLOCK_OFFSETS)
+            if self._blocks.get((number, block), 0) >> bit & 1:
+                return index
+        return None
+
+    def is_commit_due(self) -> bool:
+        """Return whether a checkpoint should be written, even if the worker is idle."""
+        is_time = env.monotonic() - self._stored_s > CHECKPOINT_INTERVAL_S
+        for number, at in self._owned.items():
+            stored = self._stored[number]
+            if stored is None or stored.has_row != at.has_row or at.offset < stored.offset:
+                return True
+            if is_time and at != stored:
+                return True
+        return False
+
+    def build_records(
+        self, dead_letters: Iterable[tuple[int, int]], *, is_release: bool
+    ) -> list[tuple[bytes, bytes | None]]:
+        """Return the metadata records for the transaction that is about to commit.
+
+        ``dead_letters`` has the partition number and offset of each dead letter in the transaction.
+        """
+        changed: dict[int, OutboxCheckpoint] = {}
+        blocks: _Blocks = {}
+        if is_release or self.is_commit_due():
+            changed = {n: at for n, at in self._owned.items() if at != self._stored[n]}
+            blocks = {
+                (number, block): 0
+                for number, block in self._blocks
+                if (block + 1) * _BLOCK_OFFSETS <= self._trimmed_to.get(number, 0)
+            }
+        for number, offset in dead_letters:
+            key = number, offset // _BLOCK_OFFSETS
+            blocks[key] = blocks.get(key, self._blocks.get(key, 0)) | 1 << offset % _BLOCK_OFFSETS
+        self._uncommitted = changed, blocks
+        return [
+            *(encode_checkpoint(Partition(self._topic, n), at) for n, at in changed.items()),
+            *(self._encode_block(*key, bits) for key, bits in blocks.items()),
+        ]
+
+    def _encode_block(self, number: int, block: int, bits: int) -> tuple[bytes, bytes | None]:
+        key, value = encode_backup_record(
+            Partition(f"{_DEAD_LETTERS}{self._topic} {block}", number),
+            OffsetBackupRecord(self._topic_id, 0, f"{bits:x}", is_last=False),
+        )
+        return key, value if bits else None
+
+    def mark_committed(self) -> None:
+        """Record that the result of the last `build_records` call is committed."""
+        changed, blocks = self._uncommitted
+        self.discard_uncommitted()
+        if changed:
+            self._stored.update(changed)
+            self._stored_s = env.monotonic()
+        for key, bits in blocks.items():
+            if bits:
+                self._blocks[key] = self._blocks.get(key, 0) | bits
+            else:
+                self._blocks.pop(key, None)
+
+    def discard_uncommitted(self) -> None:
+        self._uncommitted = {}, {}

@@ -1,0 +1,197 @@
+"""Implements ``onceflow outbox``: shows an outbox's progress, and sets where delivery resumes.
+
+A resume can be interrupted and run again. It first corrects existing progress rows, then writes all
+checkpoints of the sink in one transaction, and creates missing rows last. A worker that finds only
+the checkpoints begins at their offsets, so this also works for sinks without `replace_progress`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
+from onceflow.decisions.outbox_progress import (
+    OutboxPartitionBounds,
+    Progress,
+    find_progress_mismatch,
+)
+from onceflow.engine.clients.kafka_clients import transactional_id
+from onceflow.engine.clients.topic_creation import outbox_topic_name
+from onceflow.engine.delivery.outbox_checkpoints import encode_checkpoint, find_checkpoint
+from onceflow.engine.delivery.two_phase_participants import collect_sinks
+from onceflow.errors import ConfigError, DataAtRisk
+from onceflow.ids import Partition
+from onceflow.kafka.admin import describe_group
+from onceflow.kafka.changelog_reader import read_to_end
+from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
+from onceflow.operate.lag import open_admin_clients, read_offset_backup_topic
+from onceflow.sinks.gid import Scope
+from onceflow.sinks.outbox import OutboxSink
+
+if TYPE_CHECKING:
+    from onceflow.engine.runtime.runtime import EngineRuntime
+
+
+class OutboxPartitionStatus(NamedTuple):
+    """What the brokers, the database and the checkpoint say about one outbox partition."""
+
+    bounds: OutboxPartitionBounds
+    row: Progress | None
+    checkpoint: OutboxCheckpoint | None
+
+
+@dataclass(frozen=True, slots=True)
+class OutboxStatus:
+    """The state of one sink's outbox. ``identity`` is the id of the target database."""
+
+    sink: OutboxSink
+    topic: str
+    scope: Scope
+    identity: str
+    partitions: Mapping[int, OutboxPartitionStatus]
+    has_workers: bool
+    has_offset_backup: bool
+
+    def find_next_offset(self, number: int) -> int | str:
+        """Return the offset at which delivery continues, or the reason why it is unknown."""
+        bounds, row, at = self.partitions[number]
+        if at is not None and at.scope != self.scope.scope:
+            return "the application last ran on another Kafka cluster"
+        if row is None and at is not None and not at.has_row:
+            row = Progress(at.topic_id, at.offset)
+        if row is None:
+            return 0 if at is None and not bounds.high else "the database has no progress row"
+        return find_progress_mismatch(row, bounds) or row.offset
+
+
+def select_outbox_sinks(runtime: EngineRuntime, name: str | None) -> list[OutboxSink]:
+    """Return the outbox sink with this name, or all outbox sinks of the application."""
+    sinks, _ = collect_sinks(runtime.app, lambda agent: agent.outbox_sinks)
+    selected = [sink for each, sink in sorted(sinks.items()) if name in {None, each}]
+    if not selected:
+        raise ConfigError(
+            "The application has no such outbox sink. Its outbox sinks are: "
+            f"{', '.join(sorted(sinks)) or 'none'}."
+        )
+    return selected
+
+
+async def read_outbox_status(runtime: EngineRuntime, sink: OutboxSink) -> OutboxStatus:
+    config, app_id = runtime.clients.config, runtime.app.conf.id
+    name = outbox_topic_name(app_id, sink.name)
+    async with open_admin_clients(config) as (admin, _):
+        topic = (await admin.describe_topics([name])).get(name)
+        if topic is None:
+            raise ConfigError(f"The topic {name} does not exist. Start a worker, which creates it.")
+        scope = Scope.of(await admin.fetch_cluster_id(), app_id)
+        has_backup = Partition(runtime.offset_backup.topic, 0) in await admin.list_partitions()
+        metadata = (
+            await asyncio.to_thread(read_offset_backup_topic, config, app_id) if has_backup else {}
+        )
+        with closing(sink):
+            identity, rows = sink.open(scope), sink.progress()
+        marks = await admin.fetch_watermarks(
+            [Partition(name, number) for number in range(topic.partition_count)]
+        )
+        has_workers = bool((await describe_group(admin, app_id)).members)
+    partitions = {
+        each.number: OutboxPartitionStatus(
+            OutboxPartitionBounds(topic.topic_id, mark.low, mark.high),
+            rows.get(each.number),
+            find_checkpoint(metadata, each),
+        )
+        for each, mark in sorted(marks.items())
+    }
+    return OutboxStatus(sink, name, scope, identity, partitions, has_workers, has_backup)
+
+
+def read_messages(
+    runtime: EngineRuntime, status: OutboxStatus, number: int, start: int
+) -> Iterator[tuple[int, int, bytes | None]]:
+    """Yield the offset, timestamp and value of a partition's committed messages from ``start``."""
+    if start < status.partitions[number].bounds.high:
+        for runs, _ in read_to_end(runtime.clients.config, Partition(status.topic, number), start):
+            for run in runs:
+                yield from zip(run.offsets, run.kafka_timestamps, run.values, strict=True)
+
+
+def plan_resume(
+    status: OutboxStatus,
+    to: Literal["earliest", "latest"] | None,
+    offsets: Mapping[int, int],
+    *,
+    is_all: bool,
+) -> dict[int, int]:
+    """Return the new offset of each partition that changes.
+
+    ``to`` applies to the partitions without usable progress, or to all if ``is_all`` is set.
+    """
+    planned = dict(offsets)
+    for number, (bounds, _, _) in status.partitions.items():
+        if number not in planned and (is_all or isinstance(status.find_next_offset(number), str)):
+            if to is None:
+                raise ConfigError(
+                    f"{status.topic}[{number}] needs an offset. Nothing was changed. Add --to or "
+                    "--offset."
+                )
+            planned[number] = bounds.low if to == "earliest" else bounds.high
+    for number, offset in planned.items():
+        found = status.partitions.get(number)
+        if found is None or not found.bounds.low <= offset <= found.bounds.high:
+            raise ConfigError(
+                f"{status.topic}[{number}] has no offset {offset}. Nothing was changed. 'onceflow "
+                "outbox status' shows the partitions and their offsets."
+            )
+    if status.has_workers:
+        raise DataAtRisk(
+            "The application has running workers. Nothing was changed. Stop all workers. A killed "
+            "worker leaves the consumer group after its session timeout (10 s by default)."
+        )
+    return dict(sorted(planned.items()))
+
+
+def execute_resume(
+    runtime: EngineRuntime, status: OutboxStatus, offsets: Mapping[int, int]
+) -> None:
+    """Make delivery continue at these offsets. This call blocks."""
+    sink, found = status.sink, status.partitions
+    rows = {n: Progress(found[n].bounds.topic_id, offset) for n, offset in offsets.items()}
+    with closing(sink):
+        sink.open(status.scope)
+        for number, new in rows.items():
+            old = found[number].row
+            if old is not None and not sink.replace_progress(number, old, new):
+                raise ConfigError(
+                    f"The sink {sink.name} does not implement replace_progress(). Delete its "
+                    f"progress rows for the partitions {[*rows]}, and run the command again."
+                )
+        if rows and status.has_offset_backup:
+            _write_checkpoints(runtime, status, rows)
+        for number, new in rows.items():
+            sink.replace_progress(number, None, new)
+    after = asyncio.run(read_outbox_status(runtime, sink))
+    if any(after.find_next_offset(number) != offset for number, offset in offsets.items()):
+        raise DataAtRisk(
+            f"The sink {sink.name} does not have the new offsets. Check that no worker is running "
+            f"and that the topic {runtime.offset_backup.topic} exists, and run the command again."
+        )
+
+
+def _write_checkpoints(
+    runtime: EngineRuntime, status: OutboxStatus, rows: Mapping[int, Progress]
+) -> None:
+    records = [
+        encode_checkpoint(
+            Partition(status.topic, number),
+            OutboxCheckpoint(status.scope.scope, row.topic_id, status.identity, row.offset),
+        )
+        for number, row in rows.items()
+    ]
+    writer_id = transactional_id(runtime.app.conf.id, "outbox")
+    with CliTransactionWriter(runtime.clients.config, writer_id) as writer:
+        writer.take_over()
+        writer.write([OutgoingRecord(runtime.offset_backup.topic, 0, *each) for each in records])
