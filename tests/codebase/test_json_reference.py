@@ -75,6 +75,7 @@ SOURCES = {
             "operate.dlq.redrive:RedriveStatus",
         ],
         "`reset`": ["cli.reset:build_reset_document", "operate.reset.planning:DuplicatedOutputs"],
+        "`outbox status`": ["cli.outbox:status"],
         "`rescale`": ["cli.rescale:build_rescale_document"],
         "`succession`": [
             "cli.legacy_upgrade_commands:build_succession_document",

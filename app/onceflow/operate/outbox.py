@@ -21,10 +21,14 @@ from onceflow.decisions.outbox_progress import (
 )
 from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.engine.clients.topic_creation import outbox_topic_name
-from onceflow.engine.delivery.outbox_checkpoints import encode_checkpoint, find_checkpoint
+from onceflow.engine.delivery.outbox_checkpoints import (
+    encode_checkpoint,
+    encode_dead_letter_cutoff,
+    find_checkpoint,
+)
 from onceflow.engine.delivery.two_phase_participants import collect_sinks
 from onceflow.errors import ConfigError, DataAtRisk
-from onceflow.ids import Partition
+from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.admin import describe_group
 from onceflow.kafka.changelog_reader import read_to_end
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
@@ -131,7 +135,7 @@ def plan_resume(
     ``to`` applies to the partitions without usable progress, or to all if ``is_all`` is set.
     """
     planned = dict(offsets)
-    for number, (bounds, _, _) in status.partitions.items():
+    for number, (bounds, row, _) in status.partitions.items():
         if number not in planned and (is_all or isinstance(status.find_next_offset(number), str)):
             if to is None:
                 raise ConfigError(
@@ -139,6 +143,9 @@ def plan_resume(
                     "--offset."
                 )
             planned[number] = bounds.low if to == "earliest" else bounds.high
+            if row and not is_all and is_same_topic(row.topic_id, bounds.topic_id):
+                # The row proves that the database has the messages before it.
+                planned[number] = min(max(planned[number], row.offset), bounds.high)
     for number, offset in planned.items():
         found = status.partitions.get(number)
         if found is None or not found.bounds.low <= offset <= found.bounds.high:
@@ -184,13 +191,13 @@ def execute_resume(
 def _write_checkpoints(
     runtime: EngineRuntime, status: OutboxStatus, rows: Mapping[int, Progress]
 ) -> None:
-    records = [
-        encode_checkpoint(
-            Partition(status.topic, number),
-            OutboxCheckpoint(status.scope.scope, row.topic_id, status.identity, row.offset),
-        )
-        for number, row in rows.items()
-    ]
+    metadata = read_offset_backup_topic(runtime.clients.config, runtime.app.conf.id)
+    records: list[tuple[bytes, bytes | None]] = []
+    for number, (topic_id, offset) in rows.items():
+        partition, end = Partition(status.topic, number), status.partitions[number].bounds.high
+        checkpoint = OutboxCheckpoint(status.scope.scope, topic_id, status.identity, offset)
+        records.append(encode_checkpoint(partition, checkpoint))
+        records += encode_dead_letter_cutoff(metadata, partition, topic_id, end)
     writer_id = transactional_id(runtime.app.conf.id, "outbox")
     with CliTransactionWriter(runtime.clients.config, writer_id) as writer:
         writer.take_over()

@@ -9,7 +9,7 @@ committed together with its dead-letter record, and a block is deleted with its 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Final, TypeAlias
 
@@ -49,6 +49,38 @@ def find_checkpoint(metadata: MetadataRecords, partition: Partition) -> OutboxCh
     return read_json_record(metadata, key, OutboxCheckpoint)
 
 
+def _encode_block(
+    partition: Partition, topic_id: str, block: int, bits: int
+) -> tuple[bytes, bytes | None]:
+    key, value = encode_backup_record(
+        Partition(f"{_DEAD_LETTERS}{partition.topic} {block}", partition.number),
+        OffsetBackupRecord(topic_id, 0, f"{bits:x}", is_last=False),
+    )
+    return key, value if bits else None
+
+
+def _find_blocks(metadata: MetadataRecords, topic: str, topic_id: str) -> _Blocks:
+    prefix = f"{_DEAD_LETTERS}{topic} "
+    return {
+        (number, int(name.removeprefix(prefix))): int(record.metadata, 16)
+        for (name, number), record in metadata.items()
+        if name.startswith(prefix) and is_same_topic(record.topic_id, topic_id)
+    }
+
+
+def encode_dead_letter_cutoff(
+    metadata: MetadataRecords, partition: Partition, topic_id: str, end: int
+) -> Iterator[tuple[bytes, bytes | None]]:
+    """Yield records that clear the dead-lettered offsets from a partition's ``end`` onwards.
+
+    A partition that has lost its last messages gives their offsets to new ones.
+    """
+    for (number, block), bits in _find_blocks(metadata, partition.topic, topic_id).items():
+        kept = max(0, end - block * _BLOCK_OFFSETS)
+        if number == partition.number and bits >> kept:
+            yield _encode_block(partition, topic_id, block, bits & ((1 << kept) - 1))
+
+
 class OutboxCheckpointStore:
     """Keeps the checkpoints and dead-lettered offsets of the partitions that a worker delivers."""
 
@@ -84,11 +116,8 @@ class OutboxCheckpointStore:
             at = self._stored[number] = find_checkpoint(metadata, Partition(self._topic, number))
             is_ours = at is not None and is_same_topic(at.topic_id, first.topic_id)
             self._owned[number] = replace(at, identity=first.identity) if at and is_ours else first
-        prefix = f"{_DEAD_LETTERS}{self._topic} "
-        for (name, number), record in metadata.items():
-            if name.startswith(prefix) and is_same_topic(record.topic_id, first.topic_id):
-                block = number, int(name.removeprefix(prefix))
-                self._blocks[block] = self._blocks.get(block, 0) | int(record.metadata, 16)
+        for key, bits in _find_blocks(metadata, self._topic, first.topic_id).items():
+            self._blocks[key] = self._blocks.get(key, 0) | bits
 
     def record_progress(self, number: int, offset: int) -> int:
         """Record the offset in an owned partition's progress row, and return the previous one."""
@@ -147,15 +176,11 @@ class OutboxCheckpointStore:
         self._uncommitted = changed, blocks
         return [
             *(encode_checkpoint(Partition(self._topic, n), at) for n, at in changed.items()),
-            *(self._encode_block(*key, bits) for key, bits in blocks.items()),
+            *(
+                _encode_block(Partition(self._topic, number), self._topic_id, block, bits)
+                for (number, block), bits in blocks.items()
+            ),
         ]
-
-    def _encode_block(self, number: int, block: int, bits: int) -> tuple[bytes, bytes | None]:
-        key, value = encode_backup_record(
-            Partition(f"{_DEAD_LETTERS}{self._topic} {block}", number),
-            OffsetBackupRecord(self._topic_id, 0, f"{bits:x}", is_last=False),
-        )
-        return key, value if bits else None
 
     def mark_committed(self) -> None:
         """Record that the result of the last `build_records` call is committed."""

@@ -74,9 +74,8 @@ class OutboxProgressChecker:
             # Another worker may have applied or deleted messages since the rows were read.
             before, found = found, await outbox.read_progress()
             if problems and all(found.get(number) == before.get(number) for number in problems):
-                raise self._build_error(
-                    "; ".join(f"in partition {n}, {why}" for n, why in sorted(problems.items())[:3])
-                )
+                number = min(problems)
+                raise self._build_error(f"in partition {number}, {problems[number]}")
 
     def _build_error(self, problem: str) -> DataAtRisk:
         outbox = self._outbox

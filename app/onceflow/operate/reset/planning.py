@@ -359,6 +359,13 @@ def _choose_start_offset(
     elif is_internal and not is_emptied:
         # Unread repartitioned records are in no table yet, and will not be sent again.
         start = min(max(known or 0, bounds.low), bounds.high)
+        if partition in state.made_again and bounds.low < bounds.high:
+            raise ConfigError(
+                f"The internal topic {topic} was replaced by one that has records, as on a "
+                "mirrored cluster, so it is unknown which of them the tables include. Nothing was "
+                f"changed. If all were processed, add --at-end {topic}; otherwise use --offset. "
+                "See app/docs/disaster-recovery.md."
+            )
     elif is_emptied and topic in state.followed:
         # A materialized table is rebuilt from the whole topic, and so are its joins.
         start = bounds.low

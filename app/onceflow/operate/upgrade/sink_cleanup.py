@@ -12,7 +12,9 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
+from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.topic_creation import outbox_topic_name
+from onceflow.engine.delivery.outbox_checkpoints import find_checkpoint
 from onceflow.engine.delivery.two_phase_participants import collect_sinks
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import Partition, is_same_topic
@@ -65,7 +67,7 @@ async def find_unfinished_sink_work(runtime: EngineRuntime, version: str) -> Unf
                 problem = await asyncio.to_thread(_describe_in_doubt_transactions, sink, scope)
             elif topic in outboxes:
                 problem = await _describe_undelivered_rows(
-                    runtime, sink, scope, topic, outboxes[topic]
+                    runtime, sink, scope, version, outboxes[topic]
                 )
             else:
                 continue
@@ -91,18 +93,28 @@ def _describe_in_doubt_transactions(sink: Participant, scope: Scope) -> str:
 
 
 async def _describe_undelivered_rows(
-    runtime: EngineRuntime, sink: OutboxSink, scope: Scope, name: str, topic: TopicDescription
+    runtime: EngineRuntime, sink: OutboxSink, scope: Scope, version: str, topic: TopicDescription
 ) -> str:
     clients, numbers = runtime.clients, frozenset(range(topic.partition_count))
+    name, backup = topic.name, OffsetBackup(version, clients, runtime.topic_creator)
+    has_backup = await clients.admin.describe_topics([backup.topic])
+    metadata = await backup.read_stable_metadata() if has_backup else backup.cached_records
     lows = await clients.admin.fetch_start_offsets(Partition(name, number) for number in numbers)
 
     def has_undelivered_rows() -> bool:
         with closing(sink):
-            sink.open(scope)
+            identity = sink.open(scope)
             progress, rejected = sink.progress(), sink.untold(numbers)
         starts = dict(lows)
         for partition, low in lows.items():
-            at = progress.get(partition.number)
+            at, checkpoint = progress.get(partition.number), find_checkpoint(metadata, partition)
+            if (
+                at is None
+                and checkpoint
+                and (checkpoint.identity != identity or not checkpoint.has_row)
+            ):
+                # This database never had the row, and the topic also retains delivered messages.
+                at = checkpoint
             if at is not None and is_same_topic(at.topic_id, topic.topic_id):
                 starts[partition] = max(low, at.offset)
         return bool(rejected) or _has_unread_records(runtime, starts)

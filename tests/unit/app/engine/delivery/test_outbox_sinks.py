@@ -18,6 +18,7 @@ from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, DataAtRisk, ParticipantUnavailable, RowsRefused
 from onceflow.sinks import SQLite, sql_outbox
 from onceflow.sinks.gid import Scope
+from onceflow.sinks.outbox import OutboxRun
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 TABLE = {"word": "TEXT CHECK (word <> 'bad')"}
@@ -156,6 +157,18 @@ async def test_rows_of_a_later_version_stop_the_worker_and_stay_where_they_are(
         await drive(new_app(sink), tmp_path, "b")
     assert failed.value.exit_code == 1
     assert rows(path) == rows(path, "SELECT number FROM onceflow_refused") == []
+
+
+def test_a_write_to_sqlite_ends_at_its_timeout(path):
+    sink = new_sink(path)
+    sink.open(Scope("scope"))
+    endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n"
+    rows(path, f"CREATE TRIGGER slow AFTER INSERT ON t BEGIN SELECT ({endless}); END")
+    messages = sink.encode({"word": "a"}).payload
+    with pytest.raises(ParticipantUnavailable, match="interrupted"):
+        sink.write([OutboxRun(0, "t", None, 1, [0], messages, timeout_s=0.01)])
+    assert (sink.progress(), sink.is_target_empty()) == ({}, True)
+    sink.close()
 
 
 class AwaySink(SQLite):
