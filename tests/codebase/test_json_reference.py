@@ -43,6 +43,10 @@ SOURCES = {
             "cli.record_formatting:build_state_document",
             "operate.state.table_reader:StateRow",
         ],
+        "`state repair`": [
+            "cli.state_commands:repair",
+            "operate.repair.planning:PartitionRepair.describe",
+        ],
         "`state set`, `state delete`": [
             "cli.state_commands:_set_or_delete_table_entry",
             "operate.state_edit:plan_state_edit",

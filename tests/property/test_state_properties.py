@@ -139,11 +139,9 @@ class StoreModel(RuleBasedStateMachine):
 
     @precondition(lambda self: self.position > 0)
     @rule()
-    def lose_the_changelogs_end(self):
+    def clear_the_table(self):
         self.abort()
-        if self.store.changelog_position("counts") is not None:
-            assert not self.store.validate_changelog_offset_or_clear("counts", self.position - 1)
-        self.store.rebuild_reasons.clear()
+        self.store.clear_table("counts")
         self.position = 0
         self.committed = {}
         self.seen = {}

@@ -139,8 +139,13 @@ def rescale(
     """
     from onceflow.decisions.rescale_plan import RescaleStage
     from onceflow.engine.runtime.runtime import get_runtime
+    from onceflow.operate.repair.changelog_check import survey_changelogs
     from onceflow.operate.rescale.execute import collect_rescale_facts, execute_rescale
-    from onceflow.operate.rescale.planning import check_rescale_allowed, plan_rescale
+    from onceflow.operate.rescale.planning import (
+        check_rescale_allowed,
+        is_rescale_in_progress,
+        plan_rescale,
+    )
     from onceflow.operate.reset.execute import fence_earlier_reset
     from onceflow.operate.upgrade_version_history import find_standby_copy_blockers
 
@@ -152,6 +157,11 @@ def rescale(
     facts = asyncio.run(
         collect_rescale_facts(application, request, in_doubt, import_function, print_message)
     )
+    if not is_rescale_in_progress(facts.state.committed):
+        survey = asyncio.run(survey_changelogs(application))
+        survey.require_complete(application.conf.id)
+        if survey.warning:
+            print_message(survey.warning)
     plan = plan_rescale(application.conf.id, request, facts)
     standby_blockers = asyncio.run(
         find_standby_copy_blockers(get_runtime(application), has_same_layout=False)

@@ -146,6 +146,7 @@ def reset(
     """
     from onceflow.engine.runtime.runtime import get_runtime
     from onceflow.operate.progress_reporting import pluralize
+    from onceflow.operate.repair.changelog_check import add_repairs_to_reset_plan
     from onceflow.operate.reset.execute import collect_app_state, execute_reset, fence_earlier_reset
     from onceflow.operate.reset.planning import (
         block_reset_if_redrives_duplicate,
@@ -168,6 +169,7 @@ def reset(
         plan = block_reset_if_redrives_duplicate(plan, replayed)
     if execute:
         check_reset_allowed(plan)
+        plan = asyncio.run(add_repairs_to_reset_plan(application, plan))
     for line in format_duplicate_output_warnings(plan.again):
         print_message(line)
     if plan.obsolete_letters:

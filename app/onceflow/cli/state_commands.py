@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -36,7 +36,7 @@ app = typer.Typer(
     help="Read or edit entries of state tables.\n\n'get' and 'scan' show committed entries, also "
     "while workers are running. They query the workers if interactive queries are enabled "
     "(http_state_token_file), and otherwise read the changelog topic. Stop all workers before "
-    "'set' or 'delete'.",
+    "'set', 'delete' or 'repair'.",
     no_args_is_help=True,
     epilog="Exit codes: 0 ok, 1 key not found or failure, 2 usage or configuration error, 3 Kafka "
     "is not reachable, 4 data at risk.",
@@ -151,6 +151,7 @@ def _query_and_print_entries(
     from onceflow.cli.record_formatting import build_state_document, print_state_entries
     from onceflow.engine.runtime.runtime import get_runtime
     from onceflow.operate.progress_reporting import create_progress_reporter
+    from onceflow.operate.repair.changelog_check import survey_changelogs
     from onceflow.operate.state.table_reader import (
         find_table_changelog,
         query_workers_for_table_entries,
@@ -173,6 +174,8 @@ def _query_and_print_entries(
         query = query._replace(partitions=source.numbers, limit=options.limit)
         result = asyncio.run(query_workers_for_table_entries(application, source, query))
     if result is None:
+        if warning := asyncio.run(survey_changelogs(application, source.topic)).warning:
+            print_message(warning)
         report_progress = create_progress_reporter(f"reading {source.topic}", print_message)
         result = read_state_from_changelog(
             get_runtime(application).clients.config,
@@ -258,6 +261,7 @@ def _set_or_delete_table_entry(
 ) -> None:
     from onceflow.cli.record_formatting import format_json_value
     from onceflow.cli.reset import load_app_and_in_doubt_txns
+    from onceflow.operate.repair.changelog_check import survey_changelogs
     from onceflow.operate.reset.execute import collect_app_state
     from onceflow.operate.reset.planning import ResetRequest
     from onceflow.operate.state.table_reader import find_table_changelog
@@ -272,6 +276,7 @@ def _set_or_delete_table_entry(
     table, key, value = edit
     source = asyncio.run(find_table_changelog(application, table, options.partition))
     caveat = asyncio.run(describe_upgrade_caveat(application, table))
+    asyncio.run(survey_changelogs(application, source.topic)).require_complete(application.conf.id)
     change = plan_state_edit(application, source, key, value)
     if is_executed:
         apply_state_edit(
@@ -288,3 +293,49 @@ def _set_or_delete_table_entry(
         print_message(caveat)
     if not is_executed:
         print_message("dry run: nothing was changed; add --execute to apply the change")
+
+
+@app.command()
+def repair(
+    app_path: AppPath,
+    *,
+    accept_loss: Annotated[
+        Literal["store", "changelog"] | None,
+        typer.Option(
+            "--accept-loss",
+            help="Where this machine has no complete state store, continue with this incomplete "
+            "copy. The updates that it lacks are lost.",
+        ),
+    ] = None,
+    execute: ExecuteOption = False,
+    broker: BrokerOption = None,
+    output: OutputOption = "table",
+) -> None:
+    """Rewrite changelogs that have lost records, from this machine's state stores.
+
+    The command is a dry run unless you pass --execute. Stop all workers first.
+    It exits with code 4 if a changelog partition is left unrepaired; then run
+    it on the other machines. If it is interrupted, run it again. See
+    app/docs/disaster-recovery.md.
+
+    Example: onceflow state repair shop:app --execute
+    """
+    from onceflow.operate.repair.execute import execute_repairs
+    from onceflow.operate.repair.planning import (
+        RepairSource,
+        plan_repairs,
+        require_all_repaired,
+    )
+
+    application = load_connected_app(app_path, broker)
+    accepted = None if accept_loss is None else RepairSource(accept_loss)
+    repairs = asyncio.run((execute_repairs if execute else plan_repairs)(application, accepted))
+    rows = [each.describe() for each in repairs]
+    print_result(
+        {"partitions": rows, "is_executed": execute},
+        output,
+        lambda _: print_table(rows) if rows else print_message("no changelog has lost records"),
+    )
+    if rows and not execute:
+        print_message("dry run: nothing was changed; add --execute to apply the change")
+    require_all_repaired(repairs)

@@ -283,6 +283,12 @@ class LogEvent(StrEnum):
 
     Action: Change the configuration of the topic as ``action`` says."""
 
+    CHANGELOG_TRUNCATED = "changelog_truncated"
+    """warning: The oldest records of a changelog were deleted. The worker continues, because its
+    state store has those records, or because they were deleted under Faust or an earlier release.
+
+    Action: Keep the data directories, and run ``onceflow state repair``."""
+
     WINDOW_CLOSE_FAILED = "window_close_failed"
     """error: A window-close or timer callback raised, and ``on_error`` is ``skip``. The window or
     timer is discarded as if the callback had done nothing.

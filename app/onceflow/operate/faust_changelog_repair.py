@@ -27,6 +27,7 @@ from onceflow.ids import Partition
 from onceflow.kafka.admin import describe_group
 from onceflow.kafka.changelog_reader import LOG_START, read_to_end
 from onceflow.kafka.configuration import ClientConfig, Isolation
+from onceflow.operate.repair.changelog_check import survey_changelogs
 from onceflow.operate.upgrade_version_history import find_standby_copy_blockers
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_table_codec import (
@@ -72,6 +73,7 @@ async def prepare_changelogs_for_faust(app: Any) -> list[ChangelogRepairResult]:
             f"{app.conf.id} cannot be handed back to Faust yet: {'; '.join(obstacles)}. Nothing "
             "was changed. See app/docs/blue-green.md."
         )
+    (await survey_changelogs(app)).require_complete(app.conf.id)
     results: list[ChangelogRepairResult] = []
     sources = {
         source.changelog_topic_name: source

@@ -39,7 +39,7 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from pathlib import Path
@@ -48,9 +48,11 @@ from typing import Final, NamedTuple, cast
 
 import orjson
 
+from onceflow.decisions.changelog_loss import may_miss_tombstones
 from onceflow.environment import env
 from onceflow.errors import ConfigError, StorageFailed, TaskCorrupted
 from onceflow.limits import STORE_CLOCK_SKEW_MS
+from onceflow.state.checkpoint_file import FILE_NAME as CHECKPOINTS_NAME
 from onceflow.state.data_files import translate_os_errors
 from onceflow.state.rocksdb_database import (
     RocksDatabase,
@@ -86,7 +88,7 @@ class RebuildCause(Enum):
     TOO_OLD = "too_old"
     CLOCK = "clock"
     CORRUPT = "corrupt"
-    AHEAD_OF_CHANGELOG = "ahead_of_changelog"
+    REPAIRED = "repaired"
 
 
 class RebuildReason(NamedTuple):
@@ -185,7 +187,7 @@ def _find_table_rebuild_reason(
             f"table {table!r} was last up to date at {as_of_ms} ms, which is in the future (now: "
             f"{now_ms} ms): a system clock was wrong, so the table's age is unknown",
         )
-    if now_ms - as_of_ms >= trusted_for_ms:
+    if may_miss_tombstones(as_of_ms, now_ms, trusted_for_ms):
         return RebuildReason(
             RebuildCause.TOO_OLD,
             f"table {table!r} was last up to date {(now_ms - as_of_ms) // 1000} s ago; after "
@@ -266,6 +268,8 @@ def _decode_number(key: bytes, value: bytes) -> int:
     return int.from_bytes(value, "big", signed=True)
 
 
+_SET_ASIDE_NAME = "discarded"
+
 MARKER_NAME = "onceflow-store.json"
 """The name of the file that marks a directory as a state store.
 
@@ -345,14 +349,28 @@ class StoreDirectory:
         """
         self._write_marker_file({"format": FORMAT_VERSION, "opened": True, "damage": text})
 
-    def wipe(self) -> None:
-        """Delete the store's data, but keep the directory locked.
+    def set_files_aside(self) -> None:
+        """Empty the store, but keep its files until the changelogs are known to be complete."""
+        aside, kept = self.path / _SET_ASIDE_NAME, {MARKER_NAME, CHECKPOINTS_NAME, _SET_ASIDE_NAME}
+        with translate_os_errors(self.path):
+            if not aside.exists():  # Otherwise nothing was restored since, and those are better.
+                aside.mkdir()
+                for entry in sorted(self.path.iterdir()):
+                    if entry.name not in kept:
+                        entry.rename(aside / entry.name)
+        self.wipe(kept)
+
+    def delete_files_set_aside(self) -> None:
+        shutil.rmtree(self.path / _SET_ASIDE_NAME, ignore_errors=True)
+
+    def wipe(self, kept: Container[str] = ()) -> None:
+        """Delete the store's files except those named in ``kept``, and keep the directory locked.
 
         The lock is held on the marker file. So that file is reset instead of deleted.
         """
         with translate_os_errors(self.path):
             for entry in sorted(self.path.iterdir()):
-                if entry.name == MARKER_NAME:
+                if entry.name == MARKER_NAME or entry.name in kept:
                     continue
                 if entry.is_dir() and not entry.is_symlink():
                     shutil.rmtree(entry)
@@ -461,7 +479,7 @@ def open_or_rebuild_store(
                 return OpenedStoreDatabase(database, metadata, reasons)
             reason = reasons[WHOLE_STORE]
             database.close()
-    directory.wipe()
+    directory.set_files_aside()
     database = RocksDatabase(directory.path, tables, budget)
     return OpenedStoreDatabase(database, StoreMetadata(), {WHOLE_STORE: reason})
 

@@ -17,8 +17,8 @@ Running without the WAL is safe, because all column families are flushed atomica
 on disk therefore end at the same batch. Rows are flushed within STORE_FLUSH_MS, which limits how
 much must be restored.
 
-State that cannot be trusted is wiped and rebuilt. The reason is kept in ``rebuild_reasons``, and
-the caller reports it.
+An outdated table is rebuilt, but only after its changelog was found complete (``begin_restore``).
+The reason is kept in ``rebuild_reasons``, and the caller reports it.
 
 The store is not thread-safe. The event loop's thread opens and uses it. Another thread may close it
 afterwards. This module imports neither a Kafka client nor Faust.
@@ -32,11 +32,14 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
 from rocksdict import WriteBatch
 
+from onceflow.decisions.changelog_loss import ChangelogCheckpoint, ChangelogCopy, RecordFingerprint
 from onceflow.errors import TaskCorrupted, invariant
 from onceflow.limits import RESTORE_CHUNK_RECORDS, STORE_FLUSH_MS
 from onceflow.state import ttl_index
+from onceflow.state.checkpoint_file import read_checkpoints, write_checkpoints
 from onceflow.state.rocksdb_database import StoreMemoryBudget
 from onceflow.state.store_directory import (
     APP_ROW,
@@ -89,9 +92,9 @@ class TableChanges(NamedTuple):
 class TaskStore(StoreReader):
     """The open state store of one task. Create it with ``open``.
 
-    The store empties a table whose contents it cannot trust. The caller must then restore that
-    table from the start of its changelog. ``rebuild_reasons`` maps the name of each emptied
-    table to the reason. The key ``"*"`` means that the whole store was emptied.
+    ``rebuild_reasons`` maps the name of each table that cannot be trusted to the reason. Such a
+    table keeps its rows until `begin_restore`, because they may be the only copy. The key ``"*"``
+    means that the whole store was unusable, and has been emptied.
     """
 
     def __init__(
@@ -103,6 +106,9 @@ class TaskStore(StoreReader):
         super().__init__(directory, files.database)
         self.rebuild_reasons: Final[dict[str, RebuildReason]] = dict(files.reasons)
         self._metadata = files.metadata
+        self.checkpoints: Final = read_checkpoints(directory.path)
+        self._topic_ids: Mapping[str, str] = {}
+        self._opened_ms = 0
         self._budget = budget
         self._tables: frozenset[str] = frozenset()
         self._ttl_tables: dict[str, ttl_index.TtlIndexLayout] = {}
@@ -120,7 +126,7 @@ class TaskStore(StoreReader):
         now_ms: int,
         trusted_for_ms: int,
     ) -> TaskStore:
-        """Open the state store at ``path``, and empty any table that cannot be trusted.
+        """Open the state store at ``path``, and find the tables that cannot be trusted.
 
         Args:
             path: The task's directory. It is created if it is missing.
@@ -132,7 +138,7 @@ class TaskStore(StoreReader):
             budget: The memory limit that all stores of the process share.
             now_ms: The current wall-clock time.
             trusted_for_ms: How long a table is trusted after it last caught up with its
-                changelog. After that time the table is emptied, because Kafka may have removed
+                changelog. After that time the table is rebuilt, because Kafka may have removed
                 tombstones that the table has not seen. Pass half of the changelogs'
                 ``delete.retention.ms``.
 
@@ -149,7 +155,7 @@ class TaskStore(StoreReader):
         try:
             return _open_store_without_retry(path, identity, tables, budget, now_ms, trusted_for_ms)
         except TaskCorrupted:
-            # Damage met while clearing a table is recorded in the directory, so that the second
+            # Damage met while writing metadata is recorded in the directory, so that the second
             # time the store starts empty, with that reason.
             return _open_store_without_retry(path, identity, tables, budget, now_ms, trusted_for_ms)
 
@@ -166,24 +172,40 @@ class TaskStore(StoreReader):
         """Return the time when ``table`` was last caught up with its changelog, or None."""
         return self._metadata.get_last_caught_up_ms(table)
 
-    def validate_changelog_offset_or_clear(self, table: str, high_watermark: int) -> bool:
-        """Clear ``table`` if it is ahead of its changelog, and return whether it was kept.
+    def describe_copy(self, table: str) -> ChangelogCopy:
+        """Return how far ``table`` reflects its present changelog topic."""
+        topic_id = self._topic_ids[table]
+        is_same = self._metadata.topic_ids.get(table) == topic_id
+        position = self._metadata.positions.get(table, 0) if is_same else 0
+        return self.checkpoints.describe_copy(table, position, topic_id)
 
-        The store records the changelog offset that each table has reached. If that offset is beyond
-        ``high_watermark``, the table was built from records that are no longer in Kafka
-        (INV-STATE-2).
-        """
-        position = self._metadata.positions.get(table)
-        if position is None or position <= high_watermark:
-            return True
-        # The changelog was recreated, or lost records in an unclean leader election.
-        self.clear_table(table)
-        self.rebuild_reasons[table] = RebuildReason(
-            RebuildCause.AHEAD_OF_CHANGELOG,
-            f"table {table!r} was at changelog offset {position}, but the changelog ends at "
-            f"{high_watermark}: records that the table was built from are no longer in Kafka",
-        )
-        return False
+    def begin_restore(
+        self, table: str, checkpoint: ChangelogCheckpoint, reason: RebuildReason | None
+    ) -> None:
+        """Adopt the checkpoint of a verified changelog. With a ``reason``, empty ``table``."""
+        self._directory.delete_files_set_aside()
+        self.rebuild_reasons.pop(table, None)
+        if reason is not None:
+            self.rebuild_reasons[table] = reason
+            self.clear_table(table)
+            batch = WriteBatch(raw_mode=True)
+            self._stage_topic_id(batch, table)
+            self._write(batch, {}, self._opened_ms)
+            self.mark_caught_up(table, now_ms=self._opened_ms)
+            if self.describe_copy(table).generation != checkpoint.generation:
+                self.flush_and_wait()  # Old rows must not reappear under the new generation.
+        self.checkpoints.tables[table] = checkpoint
+        self.save_checkpoints()
+
+    def advance_checkpoint(self, table: str, offset: int, last: RecordFingerprint) -> None:
+        """Note in memory that the committed record ``last`` ends at the changelog ``offset``."""
+        known = self.checkpoints.tables[table]
+        if offset > known.offset:
+            self.checkpoints.tables[table] = replace(known, offset=offset, record=last)
+
+    def save_checkpoints(self) -> None:
+        if not self._closed:
+            write_checkpoints(self._directory.path, self.checkpoints)
 
     def apply(self, changes: Mapping[str, TableChanges], *, now_ms: int) -> None:
         """Write the rows and changelog offsets of one transaction to the store, atomically.
@@ -303,6 +325,12 @@ class TaskStore(StoreReader):
             self._write(batch, {}, None)
         self._dirty_since_ms = None
 
+    def flush_and_wait(self) -> None:
+        """Write all tables to disk, unless the store is closed."""
+        if not self._closed:
+            self.flush()
+            self._database.wait_until_flushed()
+
     def flush_if_old(self, now_ms: int) -> None:
         """Flush the store if its oldest unflushed write is at least ``STORE_FLUSH_MS`` old.
 
@@ -332,12 +360,8 @@ class TaskStore(StoreReader):
             self._directory.release()
 
     def initialize(self, identity: StoreIdentity, tables: Sequence[str], now_ms: int) -> None:
-        """Finish opening the store.
-
-        Clear the tables that must be rebuilt, and store the application, cluster and topic ids.
-        """
-        for table in self.rebuild_reasons.keys() & self._families.keys():
-            self.clear_table(table)
+        """Finish opening the store: write the application, cluster and topic ids."""
+        self._topic_ids, self._opened_ms = identity.changelog_topic_ids, now_ms
         self._tables = frozenset(tables)
         known = self._metadata
         batch = WriteBatch(raw_mode=True)
@@ -348,10 +372,14 @@ class TaskStore(StoreReader):
             known.as_of_ms[table] = now_ms if as_of_ms is None else as_of_ms
             batch.put(build_caught_up_time_key(table), encode_number(known.as_of_ms[table]))
         for table in tables:
-            known.topic_ids[table] = identity.changelog_topic_ids[table]
-            batch.put(build_topic_id_metadata_key(table), known.topic_ids[table].encode())
+            if table not in self.rebuild_reasons:
+                self._stage_topic_id(batch, table)
         self._write(batch, {}, now_ms)
         self._directory.mark_opened()
+
+    def _stage_topic_id(self, batch: WriteBatch, table: str) -> None:
+        topic_id = self._metadata.topic_ids[table] = self._topic_ids[table]
+        batch.put(build_topic_id_metadata_key(table), topic_id.encode())
 
     def _add_changes_to_batch(self, batch: WriteBatch, table: str, change: TableChanges) -> None:
         """Add a table's changes and its changelog offset to a write batch.

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
+from onceflow.decisions.changelog_loss import ChangelogCheckpoint
 from onceflow.state.rocksdb_database import StoreMemoryBudget
 from onceflow.state.task_store import StoreIdentity, TaskStore
 
@@ -25,7 +27,8 @@ def open_store(
     tables: Sequence[str] = TABLES,
     budget: StoreMemoryBudget | None = None,
 ) -> TaskStore:
-    return TaskStore.open(
+    """Open a store, and empty its outdated tables as a worker with complete changelogs would."""
+    store = TaskStore.open(
         path,
         identity,
         tables,
@@ -33,3 +36,10 @@ def open_store(
         now_ms=now_ms,
         trusted_for_ms=TRUSTED_FOR_MS,
     )
+    with ExitStack() as undo:
+        undo.callback(store.close)
+        for table in tables:
+            checkpoint = ChangelogCheckpoint(identity.changelog_topic_ids[table])
+            store.begin_restore(table, checkpoint, store.rebuild_reasons.get(table))
+        undo.pop_all()
+    return store

@@ -230,12 +230,15 @@ class ChangelogCopyPosition(Struct, frozen=True):
         offset: The next offset to copy.
         complete_ms: The Unix time at which copying began or last caught up. If this time is
             too long ago, Kafka may have removed tombstones that were not copied yet.
+        generation: The changelog's generation (see `decisions.changelog_loss`). None if a cutover
+            or an earlier release wrote the position.
     """
 
     period: int
     topic_id: str
     offset: int
     complete_ms: int
+    generation: int | None = None
 
 
 class Deactivation(Struct, frozen=True):

@@ -25,6 +25,7 @@ The topic also holds *metadata records*, which store:
 - The names of the tables that are not partitioned by their keys, also for routing queries.
 - The topics that the application has used (see `decisions.recreated_topic_detection`).
 - The paused agents, and the format of typed keys.
+- What each changelog partition must contain (see `decisions.changelog_loss`).
 
 A metadata record is encoded like a position, but with a topic name that cannot exist. Earlier
 onceflow releases therefore ignore it.
@@ -392,6 +393,8 @@ class OffsetBackup:
 
         The record is written to the backup topic in the current transaction.
         """
+        self.build_checkpoint_records: Callable[[set[int]], Iterable[BackupRecord]] = lambda _: ()
+        """Returns the changelog checkpoints that accompany backups of these partition numbers."""
         self._committed_records = self._pending_records = frozenset[BackupRecord]()
         """The metadata records for the backup topic, kept in two collections.
 
@@ -472,9 +475,9 @@ class OffsetBackup:
         return await asyncio.to_thread(read_rescale_record, self._clients.open_reader, self.topic)
 
     async def load_topic_ids(self, topics: Iterable[str]) -> None:
-        self._topic_ids.update(await self._fetch_topic_ids(set(topics)))
+        self._topic_ids.update(await self.fetch_topic_ids(set(topics)))
 
-    async def _fetch_topic_ids(self, topics: set[str]) -> dict[str, str]:
+    async def fetch_topic_ids(self, topics: set[str]) -> dict[str, str]:
         """Return the ids of these topics; raise `Unreachable` if any remains unknown."""
         for _ in range(_LOOKUP_ATTEMPTS):
             found = await self._clients.admin.describe_topics(topics)
@@ -519,6 +522,9 @@ class OffsetBackup:
         self._renewed_s = env.monotonic()
         if not self.is_enabled:
             return
+        yield from self.build_checkpoint_records(
+            {p.number for p, at in offsets.items() if at.backup}
+        )
         for partition, at in offsets.items():
             if at.backup is not None:
                 position = OffsetBackupRecord(
@@ -590,7 +596,7 @@ class OffsetBackup:
             return {}
         positions = await self._read_positions(missing)
         found = restore_offsets_from_backup(
-            positions, await self._fetch_topic_ids({each.topic for each in positions})
+            positions, await self.fetch_topic_ids({each.topic for each in positions})
         )
         if found.keys() - self._recovered:
             self._recovered |= found.keys()
@@ -626,6 +632,15 @@ class OffsetBackup:
         """
         await self._read_positions(frozenset())
         return self._last_read[1]
+
+    async def refresh(self) -> Mapping[Partition, OffsetBackupRecord]:
+        """Return the backup topic's contents, after reading any new stable records."""
+        partition = Partition(self.topic, 0)
+        if self.is_enabled:
+            ends = await self._clients.admin.fetch_end_offsets([partition])
+            if ends[partition] > self.end_offset:
+                return await self.read_stable_metadata()
+        return self.cached_records
 
     async def read_stable_metadata(self) -> Mapping[Partition, OffsetBackupRecord]:
         """Read the backup topic up to its last stable offset, and return its contents.

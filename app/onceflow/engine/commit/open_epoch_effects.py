@@ -162,6 +162,7 @@ class OpenEpoch:
         for aggregate in self.state_registry.aggregates:
             update(metric_definitions.WINDOWS_CLOSED, aggregate.windows_closed, aggregate.name)
         copied = await self.standby.seal(self.clients.transaction)
+        self.tasks.changelogs.on_seal()
         self.sealed = await produce_epoch_changelogs(
             [*self._get_writable_tables_and_aggregates(), *copied], self.clients.transaction
         )

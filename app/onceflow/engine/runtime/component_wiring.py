@@ -55,6 +55,7 @@ from onceflow.engine.runtime.strong_read_probe_partition import ProbePartitionSe
 from onceflow.engine.runtime.topic_watcher import TopicChangeWatcher
 from onceflow.engine.runtime.upgrade_planner import StandbyPlanner
 from onceflow.engine.runtime.upgrade_role_watcher import UpgradeRoleWatcher
+from onceflow.engine.stores.changelog_guard import ChangelogGuard
 from onceflow.engine.stores.global_table_replica import GlobalReplicaManager
 from onceflow.engine.stores.store_manager import StoreManager
 from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
@@ -62,6 +63,7 @@ from onceflow.engine.tasks.task_manager import TaskManager
 from onceflow.engine.tasks.upgrade_table_copier import UpgradeTableCopier
 from onceflow.engine.topology.dataflow_graph import DataflowGraph
 from onceflow.environment import env
+from onceflow.errors import DataAtRisk
 from onceflow.ids import AttemptId, new_worker_instance_id
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger, replace_logged_incarnation_id
@@ -124,6 +126,8 @@ class EngineComponents:
 
     def _exit_with_error(self, error: BaseException, exit_code: int) -> None:
         try:
+            if isinstance(error, DataAtRisk):
+                self.stores.flush_open_stores()  # They may have state that Kafka has lost.
             if not isinstance(error, MemoryError):  # A poison pill may have exhausted the memory.
                 self.exits.record_exit()
         finally:
@@ -178,7 +182,17 @@ class EngineComponents:
             topic_creator=self.topic_creator,
             sources=self.state_registry.list_state_sources,
         )
-        self.replicas = GlobalReplicaManager(stores=self.stores, clients=clients, fail=context.fail)
+        self.changelog_guard = ChangelogGuard(
+            context=context,
+            clients=clients,
+            offset_backup=self.offset_backup,
+            stores=self.stores,
+            is_committing=lambda: self.epochs.work.sealed is not None,
+        )
+        self.offset_backup.build_checkpoint_records = self.changelog_guard.build_checkpoint_records
+        self.replicas = GlobalReplicaManager(
+            stores=self.stores, changelogs=self.changelog_guard, clients=clients, fail=context.fail
+        )
         self.store_failures = StoreFailureHandler(
             context=context,
             gate=self.gate,
@@ -257,6 +271,7 @@ class EngineComponents:
             graph=self.graph,
             clients=clients,
             stores=self.stores,
+            changelogs=self.changelog_guard,
             replicas=self.replicas,
             progress=self.intake.progress,
         )
@@ -292,7 +307,7 @@ class EngineComponents:
             clients=clients,
             inbox=self.inbox,
             offset_backup=self.offset_backup,
-            stores=self.stores,
+            topic_creator=self.topic_creator,
             tasks=self.tasks.open,
             wake=self.gate.progress.set,
         )
@@ -384,6 +399,7 @@ class EngineComponents:
             clients=clients,
             offset_backup=self.offset_backup,
             stores=self.stores,
+            changelog_guard=self.changelog_guard,
             conflict_detector=self.conflict_detector,
             witnesses=witnesses,
             key_quoting=self.key_quoting,

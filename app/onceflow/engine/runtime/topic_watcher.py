@@ -22,7 +22,7 @@ from onceflow.engine.stores.store_manager import validate_changelog_configs
 from onceflow.engine.stores.topic_id_check import TopicIdGuard
 from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.errors import ConfigError, DataAtRisk, OnceflowError, TopologyError, Unreachable
-from onceflow.ids import NO_TOPIC_ID, Partition, is_same_topic
+from onceflow.ids import NO_TOPIC_ID, is_same_topic
 from onceflow.kafka.broker_features import ACCEPT_NO_TOPIC_IDS, NO_TOPIC_IDS, BrokerFeature
 from onceflow.limits import ADMIN_RETRY_S, TOPICS_CHECK_INTERVAL_S, TOPICS_FINAL_CHECK_S
 
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.runtime.app_id_conflict import AppIdConflictDetector
     from onceflow.engine.runtime.strong_read_probe_partition import ProbePartitionSelector
+    from onceflow.engine.stores.changelog_guard import ChangelogGuard
     from onceflow.engine.stores.store_manager import StoreManager
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.kafka.admin import TopicDescription
@@ -54,6 +55,7 @@ class TopicChangeWatcher:
     clients: KafkaClients
     offset_backup: OffsetBackup
     stores: StoreManager
+    changelog_guard: ChangelogGuard
     conflict_detector: AppIdConflictDetector
     witnesses: ProbePartitionSelector
     key_quoting: KeyQuotingResolver
@@ -122,12 +124,9 @@ class TopicChangeWatcher:
 
         They say which agents are paused, and how typed keys are encoded.
         """
-        backup, partition = self.offset_backup, Partition(self.offset_backup.topic, 0)
+        backup = self.offset_backup
         if backup.is_enabled:
-            if (await self.clients.admin.fetch_end_offsets([partition]))[
-                partition
-            ] > backup.end_offset:
-                await backup.read_stable_metadata()
+            await backup.refresh()
             self.pause(backup.paused_agents)
             self.key_quoting.load_format_from_metadata(backup.cached_records)
 
@@ -202,6 +201,7 @@ class TopicChangeWatcher:
     async def _run_periodic_check(self) -> None:
         try:
             await self.check_all()
+            await self.changelog_guard.check_owned()
             await self.conflict_detector.check_conflict()
         except OnceflowError as error:
             if self.context.transient_errors.is_transient(error):
@@ -220,4 +220,5 @@ class TopicChangeWatcher:
         with suppress(TimeoutError, Unreachable):
             async with asyncio.timeout(TOPICS_FINAL_CHECK_S):
                 await self.check_all()
+                await self.changelog_guard.check_owned()
                 await self.conflict_detector.check_conflict(timeout_s=0)

@@ -92,16 +92,19 @@ class EpochStoreChanges:
 
     Fields:
         changes: maps (table, partition number) to the changes to apply.
+        appended: maps (table, partition number) to the number of changelog records, and the key
+            and value of the last one.
         positions: maps (table, partition number) to the next changelog offset. Delivery reports
             fill this dict on the transaction thread, before the commit returns.
         is_committed: whether `attach_changelog_offsets` has been called. That method runs after
             Kafka has committed the transaction, and copies ``positions`` into ``changes``.
     """
 
-    __slots__ = ("changes", "is_committed", "positions", "records")
+    __slots__ = ("appended", "changes", "is_committed", "positions", "records")
 
     def __init__(self) -> None:
         self.changes: dict[tuple[str, int], TableChanges] = {}
+        self.appended: dict[tuple[str, int], tuple[int, bytes, bytes | None]] = {}
         self.positions: dict[tuple[str, int], int] = {}
         self.records: dict[str, int] = {}
         self.is_committed = False
@@ -158,6 +161,7 @@ async def _produce_changelog(
 ) -> None:
     last = len(rows) - 1
     keys, values = rows.changelog_keys, rows.get_changelog_values()
+    sealed.appended[where] = len(rows), keys[last], values[last]
     await produce_records_with_retry(transaction, topic, where[1], keys[:last], values[:last])
 
     def on_delivery(error: Any, message: Any) -> None:

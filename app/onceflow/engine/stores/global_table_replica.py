@@ -5,6 +5,10 @@ with one column family and one changelog offset per partition. Before an existin
 reused, it is checked like a task's store. The checks cover its application, cluster, topic
 id, age and offset.
 
+A running replica can fall so far behind, for example while its worker is suspended, that Kafka
+removes tombstones before they are read. Agents are using the replica, so it is not rebuilt. Instead
+the keys that the changelog no longer has are deleted from it.
+
 A partition that is assigned to this worker is stored twice: in the store of its task, and in
 the replica. The worker writes each committed transaction to both. While the task is open,
 reads use the task's store. If the partition moves to another worker, reads switch to the
@@ -23,10 +27,13 @@ from concurrent.futures import Executor
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from onceflow.decisions.changelog_loss import may_miss_tombstones
+from onceflow.engine.clients.changelog_inspection import fingerprint_record
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.stores.changelog_guard import ChangelogGuard, StoredChangelog
 from onceflow.environment import env
-from onceflow.errors import invariant
+from onceflow.errors import DataAtRisk, invariant
 from onceflow.ids import Partition
 from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
 from onceflow.kafka.records import RecordRun
@@ -35,10 +42,11 @@ from onceflow.limits import (
     REPLICA_POLL_S,
     REPLICA_ROWS_CACHED_MAX,
     STORE_HEARTBEAT_S,
+    TOPICS_CHECK_INTERVAL_S,
 )
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.state.restore import RestoreLoader, StoreKeyLayout
+from onceflow.state.restore import RestoreLoader, StoreKeyLayout, to_store_rows
 from onceflow.state.task_store import StoreIdentity, TableChanges, TaskStore
 
 if TYPE_CHECKING:
@@ -57,6 +65,11 @@ class ReplicaSpec(NamedTuple):
     topic: str
     partition_count: int
     layout: StoreKeyLayout
+
+
+class _ChangelogEnds(NamedTuple):
+    offsets: dict[Partition, int]
+    measured_ms: int
 
 
 class GlobalTableReplica:
@@ -181,11 +194,13 @@ class GlobalReplicaManager:
     def __init__(
         self,
         stores: StoreManager,
+        changelogs: ChangelogGuard,
         clients: KafkaClients,
         fail: Callable[[BaseException | None], None],
     ) -> None:
         """Create the manager. ``fail`` stops the worker if reading the changelogs fails."""
         self._stores = stores
+        self._changelogs = changelogs
         self._clients = clients
         self._fail = fail
         self.by_table: dict[str, GlobalTableReplica] = {}
@@ -200,6 +215,8 @@ class GlobalReplicaManager:
         The consumer may have read further.
         """
         self._heartbeat_s = 0.0
+        self._reached = _ChangelogEnds({}, 0)
+        """The last measured ends up to which the replicas are known to have every tombstone."""
         self.complete_ms: int | None = None
         """When the replicas were last fully caught up; None if they never were."""
 
@@ -220,15 +237,18 @@ class GlobalReplicaManager:
         for spec in specs:
             replica = GlobalTableReplica(spec, self._open_store(spec, identity))
             self.by_table[spec.name] = self._by_topic[spec.topic] = replica
+        tables = {
+            each: StoredChangelog(self._by_topic[each.topic].store, str(each.number))
+            for each in self.partitions
+        }
+        await self._clients.retry_transient_errors(partial(self._changelogs.admit, tables))
+        self._changelogs.replicated = tables
+        for replica in self.by_table.values():
             replica.log_rebuilt_partitions()
-        offset_ranges = await self._clients.admin.fetch_watermarks(self.partitions)
-        positions: dict[Partition, int] = {}
-        for partition, mark in offset_ranges.items():
-            replica, number = self._by_topic[partition.topic], str(partition.number)
-            if not replica.store.validate_changelog_offset_or_clear(number, mark.high):
-                replica.log_rebuilt_partitions()
-            position = replica.store.changelog_position(number)
-            positions[partition] = LOG_START if position is None else position
+        positions = {
+            p: store.changelog_position(n) or LOG_START for p, (store, n) in tables.items()
+        }
+        self._reached = _ChangelogEnds(positions, wall_ms())
         self._thread = env.executor(1, "onceflow-replicas")
         reader: ChangelogReader = await self._run_on_thread(self._clients.open_reader, positions)
         self._reader = reader
@@ -249,14 +269,63 @@ class GlobalReplicaManager:
 
     async def _tail_changelogs(self, reader: ChangelogReader) -> None:
         """Copy changelog records into the stores forever, retrying while brokers are down."""
-        poll = partial(self._run_on_thread, reader.poll, REPLICA_POLL_RECORDS, REPLICA_POLL_S)
+        retry, poll = self._clients.retry_transient_errors, partial(self._poll, reader)
+        target: _ChangelogEnds | None = _ChangelogEnds(reader.high_watermarks, wall_ms())
         while True:
-            for run in await self._clients.retry_transient_errors(poll):
-                for _ in self._by_topic[run.topic].load_changelog_records(run, wall_ms()):
+            for run in await retry(poll):
+                replica = self._by_topic[run.topic]
+                for _ in replica.load_changelog_records(run, wall_ms()):
                     await asyncio.sleep(0)
+                replica.store.advance_checkpoint(
+                    str(run.number), run.offsets[-1] + 1, fingerprint_record(run, -1)
+                )
+            age_s = abs(wall_ms() - self._reached.measured_ms) / 1000
+            if target is None and age_s > TOPICS_CHECK_INTERVAL_S:
+                target = await retry(self._measure_ends)
+            if target and all(reader.position(p) >= end for p, end in target.offsets.items()):
+                await retry(partial(self._record_caught_up, target))
+                target = None
             self._stored_to = {each: reader.position(each) for each in self.partitions}
-            self._record_caught_up(reader)
+            if not reader.count_remaining():
+                self.complete_ms = wall_ms()
             self._progress.set()
+
+    async def _poll(self, reader: ChangelogReader) -> list[RecordRun]:
+        try:
+            return await self._run_on_thread(reader.poll, REPLICA_POLL_RECORDS, REPLICA_POLL_S)
+        except DataAtRisk:
+            # If this worker owns the truncated partition, the next owner must learn of the loss.
+            await self._changelogs.check_owned()
+            raise
+
+    async def _measure_ends(self) -> _ChangelogEnds:
+        now_ms = wall_ms()
+        return _ChangelogEnds(await self._clients.admin.fetch_end_offsets(self.partitions), now_ms)
+
+    async def _delete_compacted_keys(self, partition: Partition) -> None:
+        """Delete the keys of a replica's partition that have no record in the changelog."""
+        replica, table = self._by_topic[partition.topic], str(partition.number)
+        low, high = (await self._clients.admin.fetch_watermarks([partition]))[partition]
+        inspector, spec = await self._stores.create_inspector(), replica.spec
+        absent = {*replica.store.scan_keys(table)}
+
+        def discard_present_keys(start: int, stop: int) -> None:
+            for run in inspector.read_ranges({partition: (start, stop)}):
+                absent.difference_update(
+                    to_store_rows(spec.name, spec.layout, run.keys, run.values)
+                )
+
+        await self._changelogs.require_head(partition)
+        await self._run_on_thread(discard_present_keys, low, high)
+        # Meanwhile, compaction may have replaced records with later ones, and this worker may have
+        # committed keys.
+        end = (await self._clients.admin.fetch_end_offsets([partition]))[partition]
+        while absent and (end := max(end, replica.position(partition.number))) > high:
+            await self._run_on_thread(discard_present_keys, high, end)
+            high = end
+        tombstones = TableChanges([(key, None) for key in sorted(absent)])
+        replica.store.replay(table, tombstones, now_ms=wall_ms())
+        replica.clear_read_cache()
 
     def _on_tail_done(self, tail: asyncio.Task[None]) -> None:
         """Fail the worker if the task that reads the changelogs ends unexpectedly.
@@ -266,18 +335,23 @@ class GlobalReplicaManager:
         if not tail.cancelled():
             self._fail(tail.exception())
 
-    def _record_caught_up(self, reader: ChangelogReader) -> None:
-        """If the replicas have caught up with their changelogs, record the current time."""
-        if reader.count_remaining():
-            return
-        now_ms = self.complete_ms = wall_ms()
+    async def _record_caught_up(self, ends: _ChangelogEnds) -> None:
+        """Record that the replicas have reached ``ends``, and make up for expired tombstones."""
+        if may_miss_tombstones(self._reached.measured_ms, wall_ms(), self._stores.trusted_for_ms):
+            for partition, end in ends.offsets.items():
+                has_sets = self._by_topic[partition.topic].spec.layout.has_sets
+                if end > self._reached.offsets[partition] and not has_sets:
+                    await self._delete_compacted_keys(partition)
+        self._reached = ends
+        for replica in self.by_table.values():
+            replica.store.save_checkpoints()
         if env.monotonic() - self._heartbeat_s < STORE_HEARTBEAT_S:
             return
         self._heartbeat_s = env.monotonic()
         # A store without a recent time would be discarded when it is next opened.
         for replica in self.by_table.values():
             for loader in replica.loaders.values():
-                loader.mark_caught_up(now_ms=now_ms)
+                loader.mark_caught_up(now_ms=ends.measured_ms)
 
     async def wait_until_caught_up(self) -> None:
         """Wait until the replicas contain everything that is currently in the changelogs.
@@ -327,6 +401,7 @@ class GlobalReplicaManager:
                 await self._run_on_thread(self._reader.close)
             self._thread.shutdown()
         for replica in self.by_table.values():
+            replica.store.save_checkpoints()
             replica.store.close()
         self.by_table.clear()
         self._by_topic.clear()

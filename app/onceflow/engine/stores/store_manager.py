@@ -6,7 +6,7 @@ the worker first reads the ids of the cluster and the topics.
 **Changelog settings.** If another program created a changelog topic, the topic's settings
 may lose state. Retention may delete old records. For example, stock Faust creates the
 changelogs of windowed tables with ``compact,delete``. Compaction is harmful for a set
-table, which needs every record in its changelog. A restore cannot detect missing records,
+table, which needs every record in its changelog. Lost records may be irreplaceable,
 so the worker checks the settings before it uses any state. It rejects a topic that is
 certain to lose state. For a topic that may lose state later, it logs a command that fixes
 the settings.
@@ -30,6 +30,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
+from onceflow.engine.clients.changelog_inspection import DELETE_RETENTION_MS, ChangelogInspector
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.topic_creation import (
     TopicCreator,
@@ -39,7 +40,7 @@ from onceflow.engine.clients.topic_creation import (
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.stores.static_member_id import StaticMemberId
 from onceflow.environment import env
-from onceflow.errors import DataAtRisk, OnceflowError, TopologyError
+from onceflow.errors import OnceflowError, TopologyError
 from onceflow.ids import Incarnation
 from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
@@ -97,6 +98,7 @@ class StoreManager:
         self._budget: StoreMemoryBudget | None = None
         self._identity: StoreIdentity | None = None
         self._delete_retention_ms = DELETE_RETENTION_MS
+        self._opened: dict[str, TaskStore] = {}
         self._stores_max = 1
         self._families_max = 1
         self._warned_index_bytes = 0
@@ -148,25 +150,26 @@ class StoreManager:
         )
         return self._identity
 
-    async def check_truncated_changelogs(self, truncated: Mapping[str, str]) -> None:
-        """Raise `DataAtRisk` if Kafka's retention may have deleted table entries.
+    @property
+    def trusted_for_ms(self) -> int:
+        """How long a store may lag behind its changelogs without missing a tombstone."""
+        return self._delete_retention_ms // 2
 
-        ``truncated`` maps table names to the changelog topics whose oldest records are gone.
-        """
-        configs = await self._clients.admin.fetch_topic_configs(truncated.values())
-        for table, topic in truncated.items():
-            if can_retention_delete_live_keys(configs.get(topic, {})):
-                command = _format_alter_command(
-                    self._clients.config.bootstrap_servers, topic, "cleanup.policy=compact"
-                )
-                raise DataAtRisk(
-                    f"Kafka's retention (by age or size) has deleted entries of table {table} from "
-                    f"its changelog {topic}, and this data directory does not have them, so their "
-                    "values would be lost. No records were processed. If another data directory of "
-                    "the application has the entries, start the worker there. Otherwise, stop "
-                    f"further deletion with '{command}', then reprocess the input with 'onceflow "
-                    "reset MODULE:APP --to earliest --execute'. See app/docs/troubleshooting.md."
-                )
+    async def create_inspector(self) -> ChangelogInspector:
+        """Return an inspector for the application's changelogs."""
+        ids = (await self.fetch_cluster_and_topic_ids()).changelog_topic_ids
+        sources: list[Any] = [each for each in self._sources() if each.name in ids]
+        return ChangelogInspector(
+            self._clients,
+            {each.changelog_topic_name: each.layout for each in sources},
+            {each.changelog_topic_name: ids[each.name] for each in sources},
+        )
+
+    def flush_open_stores(self) -> None:
+        """Write all open stores to disk, as far as the disk allows."""
+        for store in [*self._opened.values()]:
+            with suppress(OnceflowError):
+                store.flush_and_wait()
 
     def open_store(self, name: str, identity: StoreIdentity, tables: list[str]) -> TaskStore:
         """Open the store of this name within the memory budget of the process."""
@@ -176,13 +179,13 @@ class StoreManager:
                 self._compute_open_files_per_store(),
                 self._families_max,
             )
-        store = TaskStore.open(
+        store = self._opened[name] = TaskStore.open(
             self.directory / name,
             identity,
             tables,
             self._budget,
             now_ms=wall_ms(),
-            trusted_for_ms=self._delete_retention_ms // 2,
+            trusted_for_ms=self.trusted_for_ms,
         )
         store.on_failure = self.on_store_failed
         return store
@@ -238,13 +241,6 @@ def get_store_manager(app: AppT) -> StoreManager:
     """Return the store manager of an app whose broker is ``onceflow://``."""
     return get_component_registry(app)[StoreManager]
 
-
-DELETE_RETENTION_MS = 86_400_000
-"""Kafka's default ``delete.retention.ms``.
-
-A local store is reused only if it was updated within half of this time. An older store could miss
-tombstones that Kafka has since removed from the changelog. Deleted keys would then reappear.
-"""
 
 _SET_LAYOUTS = frozenset({StoreKeyLayout.SETS, StoreKeyLayout.WINDOWED_SETS})
 

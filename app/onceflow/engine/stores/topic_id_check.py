@@ -7,7 +7,7 @@ a partition count changed. A worker with an empty data directory stores the curr
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -72,7 +72,8 @@ class TopicIdGuard:
                     f"The topic {name} was deleted and recreated since this application first read "
                     f"it (topic id {known[0]}, now {seen[0]}). The committed offsets and state of "
                     f"{self._app} refer to the old topic, so records would be lost or counted "
-                    f"incorrectly. {notice} Reset the application with 'onceflow reset "
+                    f"incorrectly. {notice} Rewrite a changelog with 'onceflow state repair "
+                    "MODULE:APP'. For another topic, reset the application with 'onceflow reset "
                     f"MODULE:APP --execute', then remove {self._path} on every other machine. See "
                     "app/docs/troubleshooting.md."
                 )
@@ -114,6 +115,14 @@ class _StoredClusterAndTopicIds:
 
 class _FileHeader(msgspec.Struct):
     format: int
+
+
+def unpin_topics(directory: Path, names: Collection[str]) -> None:
+    """Make the workers of a data directory accept these topics with their present ids."""
+    pinned = _read_stored_topic_ids(directory / FILE_NAME)
+    if any(name in pinned.topics for name in names):
+        pinned.topics = {name: at for name, at in pinned.topics.items() if name not in names}
+        _write_stored_topic_ids(directory / FILE_NAME, pinned)
 
 
 def _read_stored_topic_ids(path: Path) -> _StoredClusterAndTopicIds:

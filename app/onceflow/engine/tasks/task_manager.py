@@ -16,11 +16,14 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from onceflow.decisions.changelog_loss import RecordFingerprint
 from onceflow.decisions.commit.copartition import find_fully_assigned_tasks as tasks_of
 from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.engine.clients.changelog_inspection import fingerprint_record
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.event_time.task_watermarks import TaskWatermarks
 from onceflow.engine.event_time.upstream_watermarks import UpstreamWatermarks
+from onceflow.engine.stores.changelog_guard import ChangelogGuard, StoredChangelog
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.task import OpenTasks, Task
 from onceflow.engine.stores.window_expiry import EventTimeTable
@@ -30,6 +33,7 @@ from onceflow.engine.tasks.table_backfill import TableBackfill
 from onceflow.environment import env
 from onceflow.errors import ConfigError, DeserializationError, invariant
 from onceflow.ids import Partition, TaskId
+from onceflow.kafka.blocking_admin_requests import LogStartAndEndOffsets
 from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
 from onceflow.limits import (
     RESTORE_POLL_RECORDS,
@@ -74,20 +78,23 @@ class TaskManager:
 
     Fields:
         open: Maps the id of each open task to the task.
+        changelogs: Checks that the changelogs have lost no records.
         watermarks: Tracks how far event time has advanced in each task.
         backfill: Fills a new materialized table with the earlier records of its source topic.
         scattered: The names of the tables in which a misplaced key was found. A key is
             misplaced if it is stored in one partition, but hashes to another.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - collaborators
         self,
+        *,
         context: WorkerContext,
         state_registry: StatefulOperatorRegistry,
         topic_registry: TopicRegistry,
         graph: DataflowGraph,
         clients: KafkaClients,
         stores: StoreManager,
+        changelogs: ChangelogGuard,
         replicas: GlobalReplicaManager,
         progress: ReadProgress,
     ) -> None:
@@ -95,6 +102,7 @@ class TaskManager:
         self._state_registry = state_registry
         self._clients = clients
         self._store_manager = stores
+        self.changelogs = changelogs
         self._replicas = replicas
         self.open: OpenTasks = {}
         inputs = progress.inputs
@@ -228,6 +236,9 @@ class TaskManager:
         claimed = [task for _, task in sorted(self.open.items()) if not task.is_running]
         for task in claimed:
             task.is_running = True
+            if task.store is not None:
+                task.store.checkpoints.owner = self._context.incarnation
+                task.store.save_checkpoints()
             self._context.health.task(task.id, TaskState.RUNNING)
             log.info(LogEvent.TASK_RUNNING, task=format_task_name(task.id))
         return bool(claimed)
@@ -257,11 +268,9 @@ class TaskManager:
                 continue
             name = f"{task.partition_count}-{task.number}"
             store = self._store_manager.open_store(name, identity, list(tables))
-            self._report_rebuilt_stores(task, store)
             self.open[task].store = store
             for name, table in tables.items():
                 changelog = Partition(table.changelog_topic_name, task.number)
-                await _prepare_ttl_index(store, table)
                 loader = RestoreLoader(store, name, table.layout)
                 restoring[changelog] = _TablePartitionBeingRestored(task, name, loader, store)
         if restoring:
@@ -296,23 +305,19 @@ class TaskManager:
         """Load changelog partitions into their state stores, up to the high watermarks."""
         started_s = env.monotonic()
         positions: dict[Partition, int] = {}
-        marks, cut = await self._clients.admin.fetch_watermarks(restoring), dict[str, str]()
+        tables = {p: StoredChangelog(each.store, each.table) for p, each in restoring.items()}
+        statuses = await self.changelogs.admit(tables)
+        marks = {p: LogStartAndEndOffsets(at.low, at.high) for p, at in statuses.items()}
+        for task, store in {each.task: each.store for each in restoring.values()}.items():
+            self._report_rebuilt_stores(task, store)
         for partition, each in restoring.items():
-            if not each.store.validate_changelog_offset_or_clear(each.table, marks[partition].high):
-                self._report_rebuilt_stores(each.task, each.store)
+            await _prepare_ttl_index(each.store, self._get_tables_of_task(each.task)[each.table])
             position = each.store.changelog_position(each.table)
             positions[partition] = LOG_START if position is None else position
             begin = max(position or 0, marks[partition].low)
-            if (
-                begin > (position or 0)
-                and self._get_tables_of_task(each.task)[each.table].layout.is_permanent
-            ):
-                cut[each.table] = partition.topic
             self._context.status_board.update_restore_progress(
                 format_task_name(each.task), each.table, marks[partition].high - begin
             )
-        if cut:
-            await self._store_manager.check_truncated_changelogs(cut)
         loaders = {partition: each.loader for partition, each in restoring.items()}
         open_reader = partial(self._clients.open_reader, watermarks=marks)
         job = ChangelogRestoreJob(
@@ -329,6 +334,9 @@ class TaskManager:
             await job.run(on_progress)
         except DeserializationError as error:  # a retry would read the same records
             raise ConfigError(str(error)) from error
+        for partition, last in job.last_records.items():
+            tables[partition].store.advance_checkpoint(tables[partition].table, *last)
+        self.changelogs.owned |= tables
         for each in restoring.values():
             each.loader.mark_caught_up(now_ms=wall_ms())
             self._report_offsets_left_to_restore(each, 0)
@@ -399,17 +407,25 @@ class TaskManager:
             "INV-STATE-1: only an epoch that Kafka has committed may be applied to a state store",
         )
         numbers, now_ms = {partition.number for partition in held}, wall_ms()
-        counts = {
-            source.name: source.partition_count
-            for source in self._state_registry.list_state_sources()
-        }
+        sources = {source.name: source for source in self._state_registry.list_state_sources()}
+        self.changelogs.on_apply()
         by_task: dict[TaskId, dict[str, TableChanges]] = {}
         for (name, number), change in sealed.changes.items():
-            by_task.setdefault(TaskId(counts[name], number), {})[name] = change
+            by_task.setdefault(TaskId(sources[name].partition_count, number), {})[name] = change
         for task_id, changes in by_task.items():
             store = self.get_store(task_id)
             if store is not None and task_id.number in numbers:
                 before = {name: store.changelog_position(name) or 0 for name in changes}
+                for name, change in changes.items():
+                    count, key, value = sealed.appended[name, task_id.number]
+                    position = self.changelogs.record_append(
+                        Partition(sources[name].changelog_topic_name, task_id.number),
+                        change.position or 0,
+                        count,
+                        RecordFingerprint.of(key, value, now_ms),
+                    )
+                    changes[name] = change._replace(position=position)
+                store.save_checkpoints()
                 store.apply(changes, now_ms=now_ms)
                 self.open[task_id].applied_s = env.monotonic()
                 for name, change in changes.items():
@@ -446,6 +462,7 @@ class TaskManager:
             self._context.metrics.remove_gauges(task=format_task_name(task.id))
             self._context.status_board.remove_task_restores(format_task_name(task.id))
             log.info(LogEvent.TASK_CLOSED, task=format_task_name(task.id))
+        self.changelogs.forget_stores(closing)
         self.watermarks.progress.inputs.drop_partitions(gone)
         self.watermarks.drop_partitions(gone)
         self._replicas.on_partitions_changed()
@@ -487,6 +504,8 @@ class ChangelogRestoreJob:
         crash: Callable[[CrashPoint], None],
     ) -> None:
         self.records = 0
+        self.last_records: dict[Partition, tuple[int, RecordFingerprint]] = {}
+        """The offset after the last restored record of each partition, and that record."""
         self._open_reader = open_reader
         self._positions = positions
         self._loaders = loaders
@@ -537,6 +556,7 @@ class ChangelogRestoreJob:
                 for _ in pieces:
                     pass
                 self.records += len(run)
+                self.last_records[run.partition] = run.offsets[-1] + 1, fingerprint_record(run, -1)
         self._update_remaining_offsets(reader)
 
     def _update_remaining_offsets(self, reader: ChangelogReader) -> None:

@@ -14,7 +14,8 @@ records again. Table entries then briefly return to older values. That must not 
 cutover, so a cutover requires the *saved* offset to be at the end of the source changelog.
 
 Kafka removes tombstones after a while. A copy that missed a tombstone would keep a deleted
-entry. If that could have happened, the table is cleared and copied again.
+entry. If that could have happened, the table is cleared and copied again. The same happens after
+the source was repaired. A source that has lost records stops the standby.
 """
 
 from __future__ import annotations
@@ -28,8 +29,21 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from onceflow.decisions.changelog_loss import (
+    ChangelogCopy,
+    ChangelogLoss,
+    ChangelogStatus,
+    build_loss_error,
+    may_miss_tombstones,
+)
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
 from onceflow.decisions.upgrade.table_manifest import ChangelogCopyPosition, StandbyTablePlan
+from onceflow.engine.clients.changelog_inspection import (
+    DELETE_RETENTION_MS,
+    ChangelogInspector,
+    compute_trusted_for_ms,
+)
+from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.upgrade_metadata import (
     MetadataRecord,
     build_copy_position_record,
@@ -38,7 +52,6 @@ from onceflow.engine.clients.upgrade_metadata import (
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
-from onceflow.engine.stores.store_manager import DELETE_RETENTION_MS
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.ids import Partition, is_same_topic
@@ -52,13 +65,11 @@ from onceflow.state.window_key_codec import to_changelog_keys
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.clients.offset_backup import OffsetBackup
+    from onceflow.engine.clients.topic_creation import TopicCreator
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
-    from onceflow.engine.stores.store_manager import StoreManager
     from onceflow.engine.stores.task import OpenTasks, Task
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
-    from onceflow.kafka.blocking_admin_requests import LogStartAndEndOffsets
     from onceflow.kafka.changelog_reader import ChangelogReader
     from onceflow.kafka.records import RecordRun
 
@@ -169,26 +180,32 @@ class _ChangelogPartitionCopy:
 
         ``position`` is how far the copy has got, and ``end`` is the source's end offset.
         """
-        is_old = wall_ms() - position.complete_ms > self.trusted_ms
+        is_old = may_miss_tombstones(position.complete_ms, wall_ms(), self.trusted_ms)
         return is_old and 0 < position.offset < end and not self.layout.has_sets
 
-    def can_resume(
-        self, position: ChangelogCopyPosition, topic_id: str, marks: LogStartAndEndOffsets
-    ) -> bool:
+    def can_resume(self, position: ChangelogCopyPosition, source: ChangelogStatus) -> bool:
         """Return whether copying can resume at ``position`` without missing any deletion.
 
         While copying was interrupted, compaction or retention may have removed tombstones from the
         source changelog. The copy would then keep keys that were deleted. Copying also cannot
-        resume if the source topic was recreated.
-
-        ``topic_id`` and ``marks`` are the source changelog's current id and offset range.
+        resume if the source topic was recreated or repaired.
         """
         # Faust gives the changelog of a windowed table a retention time, which removes tombstones
         # too.
-        is_cut = 0 < position.offset < marks.low and self.layout is StoreKeyLayout.WINDOWED
-        return is_same_topic(position.topic_id, topic_id) and not (
-            is_cut or self.may_miss_tombstones(position, marks.high)
+        is_cut = (
+            0 < position.offset < source.low and self.layout is not StoreKeyLayout.WINDOWED_SETS
         )
+        return is_same_topic(position.topic_id, source.topic_id) and not (
+            is_cut
+            or source.is_superseded(_describe_copy(position))
+            or self.may_miss_tombstones(position, source.high)
+        )
+
+
+def _describe_copy(position: ChangelogCopyPosition) -> ChangelogCopy:
+    # A generation is the time of a repair, so a copy that was complete later belongs to it.
+    known = position.generation
+    return ChangelogCopy(position.offset, position.complete_ms if known is None else known)
 
 
 class _UncommittedCopyProgress(NamedTuple):
@@ -230,7 +247,7 @@ class UpgradeTableCopier(EpochListener):
     clients: KafkaClients
     inbox: CommitEventInbox
     offset_backup: OffsetBackup
-    stores: StoreManager
+    topic_creator: TopicCreator
     tasks: OpenTasks
     wake: Callable[[], None]
 
@@ -239,6 +256,7 @@ class UpgradeTableCopier(EpochListener):
         self._sealed: list[_UncommittedCopyProgress] = []
         self._job: asyncio.Task[None] | None = None
         self._has_space = asyncio.Event()
+        self._source_backups: dict[str, OffsetBackup] = {}
 
     def sync_with_tasks(self) -> None:
         """Start and stop copying changelog partitions, to match the running tasks.
@@ -318,45 +336,67 @@ class UpgradeTableCopier(EpochListener):
         Each copy reads one partition of the active version's changelog. A copy starts over if:
 
         - it has no saved offset;
-        - the changelog topic was recreated; or
+        - the changelog topic was recreated or repaired; or
         - Kafka may have removed tombstones that the copy has not read yet.
 
         Such a copy is set to clear its target table first.
         """
         if not copies:
             return
-        admin, period = self.clients.admin, self.context.upgrade.plan.period
-        names = {each.source.topic for each in copies}
-        marks = await admin.fetch_watermarks([each.source for each in copies])
-        topics = await admin.describe_topics(names)
+        period, names = self.context.upgrade.plan.period, {each.source.topic for each in copies}
+        inspector, statuses = await self._inspect_sources(copies)
         configs = await self.clients.features.fetch_topic_configs(names)
         recorded = {
             each: find_copy_position(self.offset_backup.cached_records, each.source, period)
             for each in copies
         }
-        for copy, position in recorded.items():
-            retention = configs.get(copy.source.topic, {}).get("delete.retention.ms")
-            copy.trusted_ms = int(retention or DELETE_RETENTION_MS) // 2
-            if position is None:
-                continue
-            if copy.can_resume(position, topics[copy.source.topic].topic_id, marks[copy.source]):
-                copy.recorded, copy.read_to = position, position.offset
-            else:
+        for copy in copies:
+            copy.trusted_ms = compute_trusted_for_ms(configs.get(copy.source.topic, {}))
+        known = {
+            copy.source: _describe_copy(at)
+            for copy, at in recorded.items()
+            if at is not None and at.topic_id == statuses[copy.source].topic_id
+        }
+        losses = await inspector.find_losses(statuses, known)
+        for copy, at in recorded.items():
+            status = statuses[copy.source]
+            if at is not None and copy.can_resume(at, status):
+                copy.recorded, copy.read_to = replace(at, generation=status.generation), at.offset
+            if status.may_have_lost_head and copy.read_to < status.low:
+                losses.setdefault(copy.source, ChangelogLoss.HEAD)
+        if losses:
+            raise build_loss_error(self.context.upgrade.role.other, losses)
+        for copy, at in recorded.items():
+            if at is not None and copy.recorded is None:
                 log.warning(
                     LogEvent.STORE_REBUILT,
                     task=format_task_name(copy.task.id),
                     table=copy.table,
-                    reason=f"{copy.source.topic} was recreated, or may have lost tombstones that "
-                    "this copy lacks; see its delete.retention.ms and retention.ms",
+                    reason=f"{copy.source.topic} was recreated or repaired, or may have lost "
+                    "tombstones that this copy lacks; see its delete.retention.ms and retention.ms",
                     meaning="the carried table is cleared, and copied again from the beginning",
                 )
-        cut = [each for each in copies if each.read_to < marks[each.source].low]
-        if permanent := {each.table: each.source.topic for each in cut if each.layout.is_permanent}:
-            await self.stores.check_truncated_changelogs(permanent)
-        for copy in copies:
-            topic_id = topics[copy.source.topic].topic_id
-            copy.position = copy.recorded or ChangelogCopyPosition(period, topic_id, 0, wall_ms())
+            status = statuses[copy.source]
+            copy.position = copy.recorded or ChangelogCopyPosition(
+                period, status.topic_id, 0, wall_ms(), status.generation
+            )
             copy.clearing_from = b"" if copy.recorded is None else None
+
+    async def _inspect_sources(
+        self, copies: list[_ChangelogPartitionCopy]
+    ) -> tuple[ChangelogInspector, dict[Partition, ChangelogStatus]]:
+        """Describe the source changelogs, with what the active version has recorded about them."""
+        other = self.context.upgrade.role.other
+        if other not in self._source_backups:
+            self._source_backups[other] = OffsetBackup(other, self.clients, self.topic_creator)
+        backup = self._source_backups[other]
+        layouts = {each.source.topic: each.layout for each in copies}
+        inspector = ChangelogInspector(
+            self.clients, layouts, await backup.fetch_topic_ids({*layouts})
+        )
+        metadata = await backup.read_stable_metadata()
+        marks = await self.clients.admin.fetch_watermarks([each.source for each in copies])
+        return inspector, await inspector.fetch_statuses(marks, metadata)
 
     async def _read_changelogs(self, copies: Mapping[Partition, _ChangelogPartitionCopy]) -> None:
         thread, loop = env.executor(1, "onceflow-copies"), asyncio.get_running_loop()
@@ -393,14 +433,22 @@ class UpgradeTableCopier(EpochListener):
         """Update the lag metric of each table copy, and flag the copies that must start over.
 
         A copy must start over if it has lagged so long that Kafka may have removed uncopied
-        tombstones.
+        tombstones. It is also checked anew if its source was repaired or may have lost records.
         """
         now_ms = wall_ms()
-        ends = await self.clients.admin.fetch_end_offsets(copies)
+        _, statuses = await self._inspect_sources([*copies.values()])
+        ends = {source: status.high for source, status in statuses.items()}
         for source, copy in copies.items():
             if (position := copy.position) is not None:
                 self._report_lag(copy, max(0, ends[source] - position.offset))
-                copy.is_outdated = copy.may_miss_tombstones(position, ends[source])
+                status, known = statuses[source], _describe_copy(position)
+                checkpoint = status.merge_checkpoints(known)
+                copy.is_outdated = (
+                    copy.may_miss_tombstones(position, status.high)
+                    or status.is_superseded(known)
+                    or checkpoint.loss is not None
+                    or checkpoint.offset > status.high
+                )
                 if copy.end is None or position.offset >= copy.end[0]:
                     copy.end = ends[source], now_ms
 

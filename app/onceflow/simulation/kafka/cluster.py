@@ -154,6 +154,10 @@ class Cluster:
         if self._broker.get_log(partition).delete_records_before(offset):
             self._scheduler.count_path("kafka.retention")
 
+    def truncate(self, partition: Partition, offset: int) -> None:
+        """Lose the records from an offset on, as an unclean leader election would."""
+        self._broker.get_log(partition).truncate(offset)
+
     def clean_logs(self) -> None:
         """Apply retention and compaction now, according to each topic's config."""
         now_ms = self._broker.now_ms

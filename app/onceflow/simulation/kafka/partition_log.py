@@ -299,6 +299,17 @@ class PartitionLog:
         self.notify_watchers()
         return count
 
+    def truncate(self, offset: int) -> None:
+        """Lose everything from ``offset`` on, as an unclean leader election does."""
+        del self._entries[self._find_entry_index(offset) :]
+        self._open_transactions = {
+            producer: span
+            for producer, span in self._open_transactions.items()
+            if span.first_offset < offset
+        }
+        self.high_watermark = offset
+        self.notify_watchers()
+
     def apply_retention(self, now_ms: int) -> int:
         """Apply ``retention.ms`` and ``retention.bytes``; return the number of deleted records.
 

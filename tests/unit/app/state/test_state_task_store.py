@@ -14,7 +14,7 @@ from onceflow.errors import ConfigError, InvariantViolation, StorageFailed, Task
 from onceflow.limits import STORE_CLOCK_SKEW_MS, STORE_FLUSH_MS
 from onceflow.state.rocksdb_database import StoreMemoryBudget
 from onceflow.state.store_directory import MARKER_NAME, StoreDirectory
-from onceflow.state.task_store import RebuildCause, TableChanges
+from onceflow.state.task_store import RebuildCause, TableChanges, TaskStore
 
 
 @pytest.fixture
@@ -254,16 +254,19 @@ def test_a_fresh_restore_that_was_interrupted_continues(path):
     store.close()
 
 
-def test_a_store_ahead_of_its_changelog_is_cleared_with_the_reason(path):
+@pytest.mark.parametrize(("topic_id", "now_ms"), [("new", 1_000), ("id-counts", 10**9)])
+def test_opening_a_store_keeps_an_untrusted_table_and_its_reason(path, topic_id, now_ms):
     fill(path)
-    store = open_store(path)
-    assert store.validate_changelog_offset_or_clear("counts", 30)
-    assert not store.validate_changelog_offset_or_clear("counts", 29)
-    assert reasons_of(store) == {"counts": RebuildCause.AHEAD_OF_CHANGELOG}
-    assert store.changelog_position("counts") is None
-    assert list(store.scan("counts")) == []
-    assert store.validate_changelog_offset_or_clear("totals", 7)
-    store.close()
+    identity = IDENTITY._replace(changelog_topic_ids={"counts": topic_id})
+    for _ in range(2):
+        budget = StoreMemoryBudget(32 * 2**20)
+        store = TaskStore.open(
+            path, identity, ["counts"], budget, now_ms=now_ms, trusted_for_ms=TRUSTED_FOR_MS
+        )
+        assert [*store.rebuild_reasons] == ["counts"]
+        assert store.changelog_position("counts") == 30
+        assert list(store.scan("counts"))
+        store.close()
 
 
 def test_a_table_added_between_runs_has_no_position_and_the_others_stay(path):
@@ -447,6 +450,8 @@ def test_damage_met_while_a_table_is_cleared_rebuilds_the_store(path):
             content[at] ^= 0xFF
         file.write_bytes(content)
     recreated = IDENTITY._replace(changelog_topic_ids={"counts": "id-new", "totals": "id-totals"})
+    with pytest.raises(TaskCorrupted):
+        open_store(path, identity=recreated)
     store = open_store(path, identity=recreated)
     assert reasons_of(store) == {"*": RebuildCause.CORRUPT}
     store.close()

@@ -152,18 +152,17 @@ async def test_a_table_catches_up_on_changes_from_while_it_was_not_declared(tmp_
 
 async def test_a_table_whose_changelog_was_deleted_is_rebuilt(tmp_path):
     log = None
-    for _ in range(2):
-        driver = TopologyDriver(watching("prices"), tmp_path)
+    for machine in "ab":
+        driver = TopologyDriver(watching("prices"), tmp_path / machine)
         driver._log = log = log or driver._log
         async with driver:
             if not log.end(Partition("changes", 0)):
                 await driver.feed("changes", 5, key="a")
                 await driver.settle()
             assert driver.table("prices") == {"a": 5}
-        del (
-            log._topics["shop-prices-changelog"],
-            log._records[Partition("shop-prices-changelog", 0)],
-        )
+        # With the old store or the old metadata, the worker would stop for the loss.
+        for topic in ("shop-prices-changelog", "shop-onceflow-positions"):
+            del log._topics[topic], log._records[Partition(topic, 0)]
 
 
 async def test_a_new_table_that_misses_too_many_records_logs_a_warning(
