@@ -74,6 +74,7 @@ nav:
           - batches.md
           - async-io.md
           - error-handling.md
+          - size-limits.md
           - queries.md
           - typing.md
           - testing.md

@@ -152,6 +152,8 @@ class FailureKind(StrEnum):
 
     A retry cannot help, because the same value would be rejected again.
     """
+    TOO_LARGE = "too_large"
+    """The record's output or table entry is too large. Only raising the limit can help."""
     RAISED = "raised"
     TOO_SLOW = "too_slow"
 
@@ -575,7 +577,10 @@ class FailurePolicy:
             or options.retries_max == 0
             or (
                 options.retries_max < UNLIMITED_RETRIES
-                and self._causes.is_permanent(failure.agent, failure.cause, failure.offset)
+                and (
+                    failure.kind is FailureKind.TOO_LARGE
+                    or self._causes.is_permanent(failure.agent, failure.cause, failure.offset)
+                )
             )
         )
         return (

@@ -10,7 +10,7 @@ to loop in C.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
 from types import MappingProxyType
@@ -132,8 +132,8 @@ def build_record_run(partition: Partition, messages: list[Message], fetch: int) 
 
 
 def total_size_bytes(
-    keys: list[bytes | None],
-    values: list[bytes | None],
+    keys: Sequence[bytes | None],
+    values: Sequence[bytes | None],
     headers: list[Headers | None] | None = None,
 ) -> int:
     size_bytes = sum(map(len, filter(None, values))) + sum(map(len, filter(None, keys)))

@@ -302,6 +302,12 @@ class LogEvent(StrEnum):
     Action: None after an outage. Otherwise look for a slow database or a producer quota.
     """
 
+    RESULT_TOO_LARGE = "result_too_large"
+    """error: The result of a callback, a table-table join or an aggregate was too large for Kafka,
+    and was not emitted. ``outcome`` says whether its data was dead-lettered or skipped.
+
+    Action: Make the result smaller, or raise the limit that ``error`` names."""
+
     EPOCH_ABORTED = "epoch_aborted"
     """warning: The current Kafka transaction was aborted. Nothing of it is committed, and its
     records are reprocessed.

@@ -176,6 +176,7 @@ class PagedSessionRows:
         removed: Sequence[tuple[int, TimerOrSession]],
         added: TimerOrSession | None,
         closed_until_ms: int,
+        safe_bytes: int = BYTES_MAX,
     ) -> tuple[tuple[int, ...], dict[int, list[TimerOrSession]]]:
         """Compute the state store changes that replace the ``removed`` sessions with ``added``.
 
@@ -187,6 +188,7 @@ class PagedSessionRows:
             added: the replacement session; None to only remove sessions.
             closed_until_ms: the time up to which sessions are closed. Empty pages that end by
                 this time are dropped.
+            safe_bytes: the size of the values up to which a row is certain to fit into Kafka.
 
         Returns:
             A pair. The first item replaces ``self.ends_ms``, the ids of the key's older pages.
@@ -205,10 +207,11 @@ class PagedSessionRows:
             insort(rows[page_id], added, key=_LAST)
             while ends_ms and ends_ms[0] <= closed_until_ms and not self._read_page(ends_ms[0]):
                 del ends_ms[0]
-            if _is_row_full(rows[page_id], added):
-                earlier, rows[page_id] = _split_session_row(rows[page_id], added)
-                insort(ends_ms, earlier[-1].last_ms)
-                rows[earlier[-1].last_ms] = earlier
+            if _is_row_full(rows[page_id], added, safe_bytes):
+                *earlier, rows[page_id] = _split_session_row(rows[page_id], added, safe_bytes)
+                pages = {row[-1].last_ms: row for row in earlier}
+                ends_ms = sorted([*ends_ms, *pages])
+                rows |= pages
         for end_ms, row in rows.items():
             if not row and end_ms != HEAD_PAGE:
                 ends_ms.remove(end_ms)
@@ -222,6 +225,7 @@ def replace_newest_sessions(
     spans: tuple[TimerOrSession, ...],
     removed: Sequence[tuple[int, TimerOrSession]],
     added: TimerOrSession,
+    safe_bytes: int = BYTES_MAX,
 ) -> tuple[TimerOrSession, ...] | None:
     """Return a copy of a key's sessions in which ``added`` replaces the newest sessions.
 
@@ -237,25 +241,32 @@ def replace_newest_sessions(
     if spans[kept - 1].last_ms > added.last_ms or (removed and removed[0][1] is not spans[kept]):
         return None
     row = (*spans[:kept], added)
-    return None if _is_row_full(row, added) else row
+    return None if _is_row_full(row, added, safe_bytes) else row
 
 
-def _is_row_full(row: Sequence[TimerOrSession], added: TimerOrSession) -> bool:
+def _is_row_full(row: Sequence[TimerOrSession], added: TimerOrSession, safe_bytes: int) -> bool:
     if len(row) > ENTRIES_MAX:
         return True
-    # Skip the size check for small values, or each record would take time linear in the sessions.
-    if len(row) == 1 or len(added.row or b"") <= _SMALL_BYTES:
+    if len(row) == 1:
         return False
-    return total_value_bytes(row) > BYTES_MAX
+    # Skip the sum for small values, or each record would take time linear in the sessions.
+    if len(added.row or b"") <= _SMALL_BYTES:
+        # A session that fills a row is alone in it, so it is now the first or the last.
+        return len(row[0].row or b"") + len(row[-1].row or b"") > safe_bytes
+    return total_value_bytes(row) > min(BYTES_MAX, safe_bytes)
 
 
 def _split_session_row(
-    row: list[TimerOrSession], added: TimerOrSession
-) -> tuple[list[TimerOrSession], list[TimerOrSession]]:
-    """Split a row that has grown too large into its earlier and its later sessions.
+    row: list[TimerOrSession], added: TimerOrSession, safe_bytes: int
+) -> list[list[TimerOrSession]]:
+    """Split a row that has grown too large into rows with one session or at most ``safe_bytes``.
 
     ``added`` is the session that was just put into the row.
     """
     # If the added session is the newest, split just before it: the older sessions no longer change.
     cut = len(row) - 1 if row[-1] is added else len(row) // 2
-    return row[:cut], row[cut:]
+    rows: list[list[TimerOrSession]] = []
+    for half in (row[:cut], row[cut:]):
+        fits = len(half) == 1 or total_value_bytes(half) <= safe_bytes
+        rows += [half] if fits else _split_session_row(half, added, safe_bytes)
+    return rows

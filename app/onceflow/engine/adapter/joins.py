@@ -32,6 +32,7 @@ from onceflow.engine.api_types import K, V
 from onceflow.engine.clients.topic_creation import PAIRS_SUFFIX, REPARTITION_CONFIG
 from onceflow.engine.clients.worker_context import DeclaredJoin, get_context
 from onceflow.engine.execution.record_event import RecordEvent, current_record
+from onceflow.engine.output.oversized_records import find_size_errors
 from onceflow.engine.output.sender import can_send_batch
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.schema_codec import SchemaAwareCodec, get_schema_aware_codec
@@ -487,6 +488,9 @@ async def _send_pairs(pairs: Topic, number: int, results: StreamJoinResults) -> 
     sender, name, done = pairs.sender, pairs.get_topic_name(), 0
     values = list(map(pack_joined_values, results.lefts, results.rights))
     await sender.topic_creator.ensure_topic(name)
+    if errors := find_size_errors(sender.size_limits[name], results.keys, values):
+        index, source = min(errors), cast("RecordEvent", current_record()).batch.partition
+        raise errors[index].attribute_to(source, index, results.offsets[index])
     if not can_send_batch(sender):
         for key, value, at_ms in zip(results.keys, values, results.times_ms, strict=True):
             await pairs.send(key=key, value=value, partition=number, timestamp=at_ms / 1000)

@@ -25,6 +25,7 @@ from onceflow.decisions.commit.copartition import (
 )
 from onceflow.errors import ConfigError, NameRefused, SerializationError, TopologyError, Unreachable
 from onceflow.kafka.blocking_admin_requests import is_topic_auto_created
+from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG, RecordSizeLimits
 from onceflow.limits import TIMESTAMP_AHEAD_MAX_MS
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -203,6 +204,7 @@ class TopicCreator:
             transaction that can never commit.
         invalid_names: The errors for declared topics with an invalid name, by topic name.
         compacted: The compacted topics, which reject records without a key.
+        size_limits: The limits on the size of each topic's records.
         ahead_max_ms: Maps each topic to how far a record's timestamp may be ahead of the wall
             clock.
         behind_max_ms: Maps each topic to how far a record's timestamp may be behind the wall
@@ -227,6 +229,7 @@ class TopicCreator:
         self.creation_errors: dict[str, ConfigError] = {}
         self.invalid_names: dict[str, NameRefused] = {}
         self.compacted: set[str] = set()
+        self.size_limits = RecordSizeLimits(clients.config.options)
         self.ahead_max_ms: dict[str, int] = {}
         self.behind_max_ms: dict[str, int] = {}
         self.retention_ms: dict[str, int] = {}
@@ -571,6 +574,12 @@ class TopicCreator:
         except Unreachable as error:
             log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
 
+    async def refresh_size_limits(self) -> None:
+        """Fetch the size limits that are below the producer's again, in case they were raised."""
+        limits = [*self.size_limits.values()]
+        if names := [each.topic for each in limits if each.is_limited_by_topic]:
+            await self._fetch_topic_limits([*await self._clients.admin.describe_topics(names)])
+
     def cache_topic_limits(self, configs: Mapping[str, Mapping[str, str]]) -> None:
         """Cache each topic's limits on record sizes, timestamps and keys, from its config."""
         # Brokers other than Apache Kafka may omit any of these configs.
@@ -582,8 +591,9 @@ class TopicCreator:
                 bounds.pop(name, None)
             if "compact" in config.get("cleanup.policy", ""):
                 self.compacted.add(name)
-            if "max.message.bytes" in config:
-                self._clients.limit_batch_size(int(config["max.message.bytes"]))
+            if TOPIC_LIMIT_CONFIG in config:
+                self._clients.limit_batch_size(int(config[TOPIC_LIMIT_CONFIG]))
+                self.size_limits[name].set_topic_limit(int(config[TOPIC_LIMIT_CONFIG]))
             if config.get("message.timestamp.type") == "LogAppendTime":
                 self.ahead_max_ms[name], self.safe_age_ms[name] = _NO_LIMIT, 0
             else:

@@ -61,6 +61,10 @@ if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import WindowRange
 
 
+_PAGING_RESERVE = bytes(range(128))
+"""Incompressible filler for the room that a session needs in its row if its key gets pages."""
+
+
 def configure_sessions(
     table: StoredTable, gap: Any, grace: Any, merge: Callable[[Any, Any], Any]
 ) -> Any:
@@ -238,7 +242,11 @@ class SessionTablePartition(TimerOrSessionPartition):
         elif (
             added is not None
             and not timed.pages
-            and (spans := replace_newest_sessions(timed.spans, removed, added))
+            and (
+                spans := replace_newest_sessions(
+                    timed.spans, removed, added, self.size_limit.safe_bytes
+                )
+            )
         ):
             grown_bytes = len(added.row or b"")
             for _, span in removed:
@@ -258,7 +266,9 @@ class SessionTablePartition(TimerOrSessionPartition):
         """
         timed = self._read_page(cell, HEAD_PAGE)
         pages = self._build_session_pages(timed, partial(self._read_page, cell))
-        ends_ms, rows = pages.plan_session_replacement(removed, added, self.closed_until_ms)
+        ends_ms, rows = pages.plan_session_replacement(
+            removed, added, self.closed_until_ms, self.size_limit.safe_bytes
+        )
         first = rows.pop(HEAD_PAGE, None)
         for end_ms, spans in rows.items():
             self.store_timers_or_sessions(self._get_page_cell(cell, end_ms), tuple(spans))
@@ -402,9 +412,9 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
             divert_late_record(table, part, event, [part.session_window(at_ms, at_ms)])
             return
         value = change(lambda: part.merge_sessions(touched) if touched else table.__missing__(key))
-        part.replace_sessions(
-            cell, touched, TimerOrSession(first_ms, last_ms, part.codec.row_of(value))
-        )
+        session = TimerOrSession(first_ms, last_ms, part.codec.row_of(value))
+        part.check_span_size(cell, session, _PAGING_RESERVE)
+        part.replace_sessions(cell, touched, session)
 
     @callable_from_any_thread
     def at(self, key: Any, timestamp: float) -> Any:

@@ -177,6 +177,23 @@ For these types, keys that compare equal also have the same encoding.
 """
 
 
+_SIZED_TYPES = frozenset({str, EncodedValue})
+"""The types of a block's values that can be large. The other values are numbers."""
+
+_VALUE_OVERHEAD_BYTES = 64
+"""The most that a number and its two timestamps add to an encoded block."""
+
+_CHARACTER_BYTES_MAX = 6
+"""The length of an escaped character in JSON."""
+
+
+def _estimate_value_bytes(values: list[Any]) -> int:
+    """Return an upper estimate of the encoded size of a block's values, except for numbers."""
+    rows = [each.row for each in values if each.__class__ is EncodedValue]
+    texts = [each for each in values if each.__class__ is str]
+    return sum(map(len, rows)) + _CHARACTER_BYTES_MAX * sum(map(len, texts))
+
+
 def decode_frozen_value(value: Any) -> Any:
     """Decode an `EncodedValue`, and return any other value unchanged.
 
@@ -322,12 +339,19 @@ class SlidingKeyBlockAccessor:
         """Update the value that this key has at the timestamp ``at_ms``.
 
         The function ``change`` receives the old value, and returns the new value. See
-        `SlidingBlockUpdater`.
+        `SlidingBlockUpdater`. If a block would be too large for Kafka, no block is changed.
         """
-        for block, content in self._blocks.compute_changed_blocks(at_ms, change).items():
-            self._part.set_value_without_encoding(
-                self._cells.get(block) or self._load_cell(block), content
-            )
+        part, cells = self._part, self._cells
+        changed = self._blocks.compute_changed_blocks(at_ms, change).items()
+        for block, content in changed:
+            cell, values = cells.get(block) or self._load_cell(block), content.values
+            size_bytes = len(cell.store_key) + _VALUE_OVERHEAD_BYTES * len(values)
+            if values[0].__class__ in _SIZED_TYPES or values[-1].__class__ in _SIZED_TYPES:
+                size_bytes += _estimate_value_bytes(values)
+            if size_bytes > part.size_limit.safe_bytes:
+                part.check_entry_size(cell.store_key, cell.mark + part.codec.encode_value(content))
+        for block, content in changed:
+            part.set_value_without_encoding(cells[block], content)
 
 
 class SlidingWindowWrapper(GraceWindowWrapper):

@@ -229,6 +229,14 @@ class TimerOrSessionPartition(TablePartition):
                 pages = timed.pages
         self._write_row(cell, TimerOrSessionRow(index_time_ms, spans, pages or ()), grown_bytes)
 
+    def check_span_size(
+        self, cell: TableCacheEntry, span: TimerOrSession, reserve: bytes = b""
+    ) -> None:
+        """Raise `RecordTooLarge` unless a row with only ``span`` and ``reserve`` would fit."""
+        if len(cell.store_key) + len(span.row or b"") > self.size_limit.safe_bytes:
+            row = pack_timer_or_session_row(TimerOrSessionRow(span.last_ms, (span,)))
+            self.check_entry_size(cell.store_key, cell.mark + row + reserve)
+
     def store_first_timer_or_session(self, key: Any, span: TimerOrSession) -> None:
         """Store the timer or session of a key that has never had one.
 
@@ -236,6 +244,7 @@ class TimerOrSessionPartition(TablePartition):
         """
         store_key = self.codec.store_key(key)
         cell = self.by_store_key[store_key] = TableCacheEntry(store_key, None)
+        self.check_span_size(cell, span)
         self._write_row(cell, TimerOrSessionRow(span.last_ms + self.close_delay_ms, (span,)))
 
     def _write_row(

@@ -293,6 +293,9 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         else:
             encoded, copy = codec.encode_with_copy(value)
         write_time, before = encode_write_time(time_ms), cell.row
+        key_bytes = len(cell.store_key)
+        if key_bytes + len(encoded) > self.size_limit.safe_bytes:
+            self.check_entry_size(cell.store_key, cell.mark + encoded + write_time)
         if before is not None and self._is_expired_for_write(cell.store_key, before):
             self._evict_expired(cell)
             before = None
@@ -309,7 +312,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         else:
             cell.dirty = True
             self.dirty.append(cell)
-            self.changed_bytes += len(row) + len(cell.store_key)
+            self.changed_bytes += len(row) + key_bytes
 
     def start_ttl(self, cell: TableCacheEntry, time_ms: int) -> None:
         """Start the TTL of an entry that was written before the table had a TTL.

@@ -7,6 +7,9 @@ callback raises or times out, no input record can be blamed. The transaction is 
 With ``on_error="skip"``, the failure is logged instead, and the window or timer is deleted. If the
 failed callback has sent or written anything, the transaction is aborted and repeated without that
 callback. All due callbacks run before the abort, so one abort covers all failures.
+
+A callback that fails because a send or write is too large for Kafka is skipped in the same way, and
+its window or timer is dead-lettered; see `oversized_results`.
 """
 
 from __future__ import annotations
@@ -25,13 +28,22 @@ from onceflow.engine.execution.record_event import (
     RecordEvent,
     current_event_ref,
 )
+from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.execution.task_interruption_check import reraise_interruption
+from onceflow.engine.output.oversized_records import RecordTooLarge
+from onceflow.engine.stores.oversized_results import OversizedResultHandler
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.environment import env
-from onceflow.errors import ProcessingError, StaleAttempt
-from onceflow.ids import AttemptId, Partition, TaskId
+from onceflow.errors import (
+    Fenced,
+    OutcomeUnknown,
+    ProcessingError,
+    StaleAttempt,
+    TransactionAborted,
+)
+from onceflow.ids import AttemptId, OnRetriesExhausted, Partition, TaskId
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import CLOSING_S_MAX, CLOSING_SHARE, CLOSING_TIMES_BOUNDED
 from onceflow.observe import metric_definitions
@@ -119,12 +131,14 @@ class FailedCallbackTracker(EpochListener):
         ran_out_of_time: whether the last attempt ran out of time before all callbacks had run.
             The retry then runs as few callbacks as possible. Any further callback could also
             be slow and fail, which would abort the retry too.
+        size_errors: the errors of the skipped callbacks whose window or timer is dead-lettered.
     """
 
     def __init__(self) -> None:
         self.has_new_failure = False
         self.ran_out_of_time = False
         self._failed: set[WindowOrTimerId] = set()
+        self.size_errors: dict[WindowOrTimerId, RecordTooLarge] = {}
         self._skipped: set[WindowOrTimerId] = set()
 
     def add(self, target: WindowOrTimerId) -> None:
@@ -153,6 +167,8 @@ class FailedCallbackTracker(EpochListener):
         """
         del ended
         self._failed -= self._skipped
+        for target in self._skipped:
+            self.size_errors.pop(target, None)
         self._skipped.clear()
         self.ran_out_of_time = False
 
@@ -289,6 +305,8 @@ class WindowAndTimerCallbackRunner:
         self.call_count += 1
         target = WindowOrTimerId(table.name, part.number, arguments.text, arguments.set_ms)
         if self.skipped.skip_if_failed_before(target):
+            if error := self.skipped.size_errors.get(target):
+                await self._divert_oversized(table, arguments, error)
             return
         partition, topic = self._choose_partition_for_callback(table, part)
         run = RecordRun(
@@ -303,6 +321,14 @@ class WindowAndTimerCallbackRunner:
             event.live = False
             current_event_ref.reset(token)
         if failure is None:
+            return
+        action = OversizedResultHandler(self.context, self.sender, table).action
+        if isinstance(failure, RecordTooLarge) and action is OnRetriesExhausted.DEAD_LETTER:
+            if event.has_no_sends_or_writes:
+                await self._divert_oversized(table, arguments, failure)
+            else:
+                self.skipped.add(target)
+                self.skipped.size_errors[target] = failure.with_traceback(None)
             return
         if self.context.settings.on_error is not OnError.SKIP:
             raise ProcessingError(
@@ -322,6 +348,20 @@ class WindowAndTimerCallbackRunner:
         if not event.has_no_sends_or_writes:
             self.skipped.add(target)
 
+    async def _divert_oversized(
+        self, table: StoredTable, arguments: WindowOrTimerCallbackArgs, error: RecordTooLarge
+    ) -> None:
+        """Dead-letter a window or timer whose callback sends or writes too much."""
+        transaction = self.sender.transaction
+        if transaction is None or self.gate.attempt_id is not self.attempt_id:
+            raise _build_aborted_error(table)
+        handler = OversizedResultHandler(self.context, self.sender, table)
+        try:
+            await handler.divert(transaction, arguments.text, arguments.row, error)
+        except (TransactionAborted, Fenced, OutcomeUnknown) as lost:
+            mark_attempt_uncommittable(self.gate, lost)
+            raise _build_aborted_error(table) from lost
+
     async def _invoke_callback(
         self, table: StoredTable, arguments: WindowOrTimerCallbackArgs
     ) -> BaseException | None:
@@ -338,11 +378,15 @@ class WindowAndTimerCallbackRunner:
             reraise_interruption(error)
             failure = error
         if self.gate.attempt_id is not self.attempt_id or self.gate.rejected is not None:
-            raise StaleAttempt(
-                f"The transaction in which {table.callback} of {table.name} ran was aborted. The "
-                "callback is called again at the end of the next transaction. No action is needed."
-            )
+            raise _build_aborted_error(table)
         return failure
+
+
+def _build_aborted_error(table: StoredTable) -> StaleAttempt:
+    return StaleAttempt(
+        f"The transaction in which {table.callback} of {table.name} ran was aborted. The "
+        "callback is called again at the end of the next transaction. No action is needed."
+    )
 
 
 async def _await_with_timeout(timeout_s: float, running: Coroutine[Any, Any, None]) -> None:

@@ -22,6 +22,7 @@ from onceflow.engine.execution.stream_reader import (
     StreamReader,
     SuspectedFailureRecords,
 )
+from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.errors import (
     ColumnDecodeError,
     DeserializationError,
@@ -252,6 +253,8 @@ def build_record_failure(
     failure stops the worker.
     """
     agent, _, culprits = suspected
+    if isinstance(error, RecordTooLarge):
+        kind = kind or FailureKind.TOO_LARGE
     is_permanent = isinstance(error, _UNREADABLE) or (
         isinstance(error, (RowsRefused, SerializationError)) and error.is_lasting
     )

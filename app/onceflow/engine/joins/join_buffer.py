@@ -418,6 +418,17 @@ class JoinBufferPartition(GraceWindowPartition):
                     more.append(text)
         return more
 
+    def check_newest_rows(self, segment: JoinBufferTimeSegment, text: bytes) -> None:
+        """Raise `RecordTooLarge` if the record that was just buffered for a key does not fit.
+
+        That record is in one of the key's last two rows. ``text`` is the encoded key.
+        """
+        for number, block in [*enumerate(segment.get_rows(text))][-2:]:
+            tail = b"%b,%d" % (text, number) if number else text
+            if tail in segment.changed:
+                store_key = b"%b%b]" % (segment.prefix, tail)
+                self.check_entry_size(store_key, pack_buffered_records(block))
+
     # -- the epoch --
 
     @property

@@ -36,16 +36,17 @@ from onceflow.engine.clients.topic_creation import (
     clear_declared_partition_counts,
 )
 from onceflow.engine.clients.worker_context import DeclaredJoin
-from onceflow.engine.output.sender import OutputRecordSender
+from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
+from onceflow.engine.output.oversized_records import build_size_error, find_size_errors
 from onceflow.engine.serde.type_preserving_json import read_leading_hint
 from onceflow.engine.stores.cache_entry import TableCacheEntry
-from onceflow.engine.stores.changelog_flush import produce_timestamped_results
+from onceflow.engine.stores.oversized_results import OversizedResultHandler
 from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
 from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 from onceflow.environment import env
-from onceflow.errors import ConfigError
+from onceflow.errors import ConfigError, StaleAttempt
 from onceflow.ids import Incarnation, Partition, TaskId
 from onceflow.observe import metric_definitions
 from onceflow.state.join_buffer_codec import pack_joined_values, unpack_joined_values
@@ -105,8 +106,8 @@ A table stores a ``str`` key in quotes, and a key of the other two types without
 class JoinResultProducer:
     """Produces and counts the records that a join emits in one epoch."""
 
-    def __init__(self, transaction: TransactionalProducer, sender: OutputRecordSender) -> None:
-        self._rules = sender.timestamps
+    def __init__(self, transaction: TransactionalProducer, state: StoredTable) -> None:
+        self._results = OversizedResultHandler(state.context, state.sender, state)
         self.produced: Counter[str] = Counter()
         self.pairs = self.unmatched = 0
         self._transaction = transaction
@@ -117,10 +118,9 @@ class JoinResultProducer:
         """Produce keyed records to one partition, all with the same timestamp."""
         keys, values = list(records), list(records.values())
         times_ms = None if at_ms is None else [at_ms] * len(keys)
-        await produce_timestamped_results(
-            self._transaction, self._rules, str(topic), number, keys, values, times_ms
+        self.produced[str(topic)] += await self._results.produce_results(
+            self._transaction, str(topic), number, keys, values, times_ms
         )
-        self.produced[str(topic)] += len(keys)
 
 
 def check_tables_joinable(name: str, *tables: Any) -> None:
@@ -322,7 +322,7 @@ class TableJoin(ABC):
         self, transaction: TransactionalProducer, watermarks: TaskWatermarks
     ) -> Counter[str]:
         """Emit the results of this epoch's changes. Return the number of records sent per topic."""
-        out = JoinResultProducer(transaction, self.left.sender)
+        out = JoinResultProducer(transaction, self.state)
         await self.emit_changes(out, watermarks)
         self._sent = out
         return out.produced
@@ -358,10 +358,15 @@ class TableJoin(ABC):
         A result of None is sent as a tombstone, which retracts the key's previous result.
         """
         records = {key: pair and pack_joined_values(*pair) for key, pair in results.items()}
+        self.check_result_sizes(records)
         alone = sum([None in pair for pair in results.values() if pair is not None])
         out.unmatched += alone
         out.pairs += len(records) - list(records.values()).count(None) - alone
         await out.send(self.pairs, number, records, at_ms)
+
+    def check_result_sizes(self, records: Mapping[bytes, bytes | None]) -> None:
+        """A hook for joins that can trace an oversized result to the record that causes it."""
+        del records
 
     def result_timestamp_ms(self, watermarks: TaskWatermarks, task: TaskId) -> int | None:
         """Return the timestamp to put on a task's join results, or None if it is unknown.
@@ -389,7 +394,53 @@ class JoinRegistry(list[TableJoin]):
 
 
 class PrimaryKeyJoin(TableJoin):
-    """A join of two co-partitioned tables that matches the entries with equal keys."""
+    """A join of two co-partitioned tables that matches the entries with equal keys.
+
+    A write fails if its join result would be too large for Kafka. That check reads the other
+    table, so it normally covers only large writes. If a small write causes an oversized result, the
+    transaction is repeated with a check of every write.
+    """
+
+    def __init__(self, left: StoredTable, right: StoredTable, kind: JoinKind, name: str) -> None:
+        super().__init__(left, right, kind, name)
+        self._is_checking_all = False
+        for table in (left, right):
+            table.result_size_checks.append(self._check_result_size)
+
+    def _check_result_size(self, written: TablePartition, key: bytes, row: bytes | None) -> None:
+        parts = [table.parts.get(written.number) for table in (self.left, self.right)]
+        left, right = (
+            row if part is written else None if part is None else part.read_changes([key])[0].now
+            for part in parts
+        )
+        pair = join_values(self.kind, left, right)
+        record = prefix_key_with_type_hint(key, left, right), pair and pack_joined_values(*pair)
+        if excess := self.left.sender.size_limits[str(self.pairs)].describe_excess(*record):
+            subject = f"Table {written.codec.name}: the result of the join {self.name}"
+            raise build_size_error(subject, key, excess)
+
+    def _set_checked_writes(self, *, is_checking_all: bool) -> None:
+        self._is_checking_all = is_checking_all
+        for table in (self.left, self.right):
+            limit = table.sender.size_limits[str(table.changelog_topic_name)]
+            limit.set_shortcut(has_shortcut=not is_checking_all)
+
+    def check_result_sizes(self, records: Mapping[bytes, bytes | None]) -> None:
+        """Abort the transaction if a result is too large, and a write may have caused that."""
+        limit = self.left.sender.size_limits[str(self.pairs)]
+        if not self._is_checking_all and find_size_errors(limit, [*records], [*records.values()]):
+            self._set_checked_writes(is_checking_all=True)
+            error = StaleAttempt(
+                f"A result of the join {self.name} is too large for Kafka. The transaction is "
+                "repeated to find the record that causes it; no data is lost."
+            )
+            mark_attempt_uncommittable(self.left.gate, error)
+            raise error
+
+    def settle(self) -> None:
+        super().settle()
+        if self._is_checking_all:
+            self._set_checked_writes(is_checking_all=False)
 
     async def create_topics(self, sources: Mapping[str, Collection[str]]) -> None:
         """Validate the key types and partition counts, and create the join's topic."""

@@ -51,6 +51,7 @@ from onceflow.engine.execution.side_effect_guard import (
     mark_attempt_uncommittable,
     reject_write_outside_transaction,
 )
+from onceflow.engine.output.oversized_records import find_size_error, find_size_errors
 from onceflow.engine.output.pending_sends import (
     AcceptedSendCache,
     AcceptedSendResult,
@@ -72,12 +73,15 @@ from onceflow.errors import (
     TransactionAborted,
 )
 from onceflow.kafka.errors import ProducerFull
+from onceflow.kafka.records import total_size_bytes
 from onceflow.limits import PENDING_SENDS_MAX, TIMESTAMP_AHEAD_MAX_MS
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.topic_creation import TopicCreator
     from onceflow.kafka.idempotent_producer import NonTransactionalProducer
     from onceflow.kafka.producer import TransactionalProducer
+
+_ENCODED_TYPES: Final = frozenset({bytes, bytearray, str})
 
 _TRANSACTION_ERRORS: Final = (ProducerFull, TransactionAborted, Fenced, OutcomeUnknown)
 """The send errors that are caused by the transaction rather than by the record."""
@@ -92,6 +96,7 @@ class OutputRecordSender(EpochListener):
     Fields:
         existing: the topics that are known to exist. `TopicCreator` creates the other topics.
         compacted: the compacted topics, which reject records without a key.
+        commit_callbacks: the functions to call if the current transaction commits.
         behind_max_ms: maps topics to the maximum age of a record's timestamp, if they have
             such a limit.
         timestamps: decides whether an event time is sent as the Kafka timestamp or in a
@@ -129,6 +134,8 @@ class OutputRecordSender(EpochListener):
         self.topic_creator = topic_creator
         self.existing = topic_creator.existing
         self.compacted = topic_creator.compacted
+        self.size_limits = topic_creator.size_limits
+        self.commit_callbacks: list[Callable[[], None]] = []
         self.behind_max_ms = topic_creator.behind_max_ms
         self.timestamps = OutputTimestampPolicy(topic_creator, read)
         self._inheriting_topics, self._safe_age_ms = (
@@ -188,14 +195,16 @@ class OutputRecordSender(EpochListener):
         reference = get_current_ref(None)
         event: Any = reference() if reference is not None else None
         if event.__class__ is not RecordEvent:
-            if event is None and reference.__class__ is CurrentRecordWeakRef:
-                raise _record_finished_error(topic)
-            check_send_or_write_allowed(event, f"sends to {topic}")
-            self._check_agent_context(reference, topic)
+            self._check_pending_send_allowed(reference, event, topic)
             abort_flag = event.abort_flag if isinstance(event, ChannelEvent) else None
             return self._queue_pending_send(
                 topic, key, value, partition, timestamp_ms, headers, abort_flag
             )
+        # The producer rejects other types.
+        size_bytes = len(value or b"") if value.__class__ in _ENCODED_TYPES else 0
+        size_bytes += len(key or b"") if key.__class__ in _ENCODED_TYPES else 0
+        if size_bytes > self.size_limits[topic].safe_bytes:
+            self._check_size(topic, key, value, headers)
         transaction = self._check_send_and_get_producer(event, topic, _take_savepoint)
         try:
             try:
@@ -207,9 +216,23 @@ class OutputRecordSender(EpochListener):
             mark_attempt_uncommittable(self.gate, error)
             raise
         self.sent += 1
-        self.sent_bytes += (len(value) if value else 0) + (len(key) if key else 0)
+        self.sent_bytes += size_bytes
         self.produced[topic] = self.produced.get(topic, 0) + 1
         return self._accepted[topic] if partition is None else AcceptedSendResult(topic, partition)
+
+    def _check_pending_send_allowed(
+        self, reference: ref[Any] | None, event: Any, topic: str
+    ) -> None:
+        if event is None and reference.__class__ is CurrentRecordWeakRef:
+            raise _record_finished_error(topic)
+        check_send_or_write_allowed(event, f"sends to {topic}")
+        self._check_agent_context(reference, topic)
+
+    def _check_size(self, topic: str, key: bytes | None, value: bytes | None, headers: Any) -> None:
+        """Raise `RecordTooLarge` if Kafka would reject the record because of its size."""
+        check_key_and_value_encoded(topic, key, value)
+        if error := find_size_error(self.size_limits[topic], key, value, headers):
+            raise error
 
     def _resolve_timestamp(
         self, topic: str, timestamp: float | None, headers: Any
@@ -307,7 +330,7 @@ class OutputRecordSender(EpochListener):
 
         Raises:
             SerializationError, OutsideRecord, StaleAttempt, ConfigError: as for `send`. If a
-                record is too large, the records before it are already in the transaction.
+                record is too large, the records before it may already be in the transaction.
         """
         if topic not in self.existing:
             self._create_topic_in_background(topic)
@@ -324,6 +347,11 @@ class OutputRecordSender(EpochListener):
                 at_s = time_class(at_ms / 1000) if at_ms >= 0 else None
                 self.send(topic, key, value, partition, at_s)
             return min(len(keys), _SINGLE_SENDS_MAX)
+        size_bytes = total_size_bytes(keys, values)
+        if size_bytes > self.size_limits[topic].safe_bytes and (
+            errors := find_size_errors(self.size_limits[topic], keys, values)
+        ):
+            raise errors[min(errors)]
         transaction = self._check_send_and_get_producer(record, topic, None)
         # Counted first: even after an error the epoch may contain some of them.
         self.sent += len(values)
@@ -334,8 +362,8 @@ class OutputRecordSender(EpochListener):
             raise
         if done < len(values):
             self._wait_for_queue_space(transaction)
-        self.sent_bytes += sum(map(len, filter(None, values[:done])))
-        self.sent_bytes += sum(map(len, filter(None, keys[:done])))
+            size_bytes = total_size_bytes(keys[:done], values[:done])
+        self.sent_bytes += size_bytes
         self.produced[topic] = self.produced.get(topic, 0) + done
         return done
 
@@ -608,6 +636,7 @@ class OutputRecordSender(EpochListener):
         Raises:
             SerializationError: the record is too large.
         """
+        self._check_size(topic, key, value, headers)
         try:
             admit_send_or_write(self.gate, None, SEND, topic)
             try:
@@ -659,6 +688,9 @@ class OutputRecordSender(EpochListener):
         entries, self.in_epoch = self.in_epoch, []
         for entry in entries:
             entry.resolve()
+        callbacks, self.commit_callbacks = self.commit_callbacks, []
+        for callback in callbacks:
+            callback()
 
     def on_abort(self, ended: EpochEnded | None = None) -> None:
         """After an abort, requeue the sends of timers, tasks and web views, in order.
@@ -673,6 +705,7 @@ class OutputRecordSender(EpochListener):
         self.sent = 0
         self.sent_bytes = 0
         self.transaction = None
+        self.commit_callbacks.clear()
         self.gate.abort_flag.is_aborted = True
         self.gate.abort_flag = EpochAbortFlag()
         entries = [*self.in_epoch, *self.waiting]

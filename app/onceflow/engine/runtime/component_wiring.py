@@ -400,6 +400,7 @@ class EngineComponents:
             offset_backup=self.offset_backup,
             stores=self.stores,
             changelog_guard=self.changelog_guard,
+            topic_creator=self.topic_creator,
             conflict_detector=self.conflict_detector,
             witnesses=witnesses,
             key_quoting=self.key_quoting,

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.json_key_quoting import KeyQuotingResolver
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
+    from onceflow.engine.clients.topic_creation import TopicCreator
     from onceflow.engine.runtime.app_id_conflict import AppIdConflictDetector
     from onceflow.engine.runtime.strong_read_probe_partition import ProbePartitionSelector
     from onceflow.engine.stores.changelog_guard import ChangelogGuard
@@ -53,6 +54,7 @@ class TopicChangeWatcher:
     context: WorkerContext
     state_registry: StatefulOperatorRegistry
     clients: KafkaClients
+    topic_creator: TopicCreator
     offset_backup: OffsetBackup
     stores: StoreManager
     changelog_guard: ChangelogGuard
@@ -203,6 +205,7 @@ class TopicChangeWatcher:
             await self.check_all()
             await self.changelog_guard.check_owned()
             await self.conflict_detector.check_conflict()
+            await self.topic_creator.refresh_size_limits()
         except OnceflowError as error:
             if self.context.transient_errors.is_transient(error):
                 self.context.transient_errors.record(error)

@@ -55,7 +55,7 @@ from onceflow.engine.stores.stale_read_guard import AsyncCallTableReadGuard
 from onceflow.engine.stores.store_manager import get_store_manager
 from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.table_kind_check import is_written_by_other_table_kind
-from onceflow.engine.stores.table_partition import TablePartition, create_savepoint
+from onceflow.engine.stores.table_partition import ResultSizeCheck, TablePartition, create_savepoint
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.stores.window_type import WindowType
 from onceflow.engine.topology.agent_inspection import ObjectsUsedByCode, find_objects_used_by
@@ -391,6 +391,7 @@ class StoredTable(TableMapping[K, V]):
             )
         super().__init__(app, **options)
         self.parts = {}
+        self.result_size_checks: list[ResultSizeCheck] = []
         self.context, self.gate = get_context(app), get_delivery_gate(app)
         self.sender, self._stores = get_sender(app), get_store_manager(app)
         self._verified_topics: set[str] = set()
@@ -711,6 +712,8 @@ class StoredTable(TableMapping[K, V]):
                 "interchangeable. No records were processed. Give the table a new name, or deploy "
                 "the previous code again. See app/docs/deploying-changes.md."
             )
+        part.size_limit = self.sender.size_limits[str(self.changelog_topic_name)]
+        part.result_size_checks = self.result_size_checks
         self.parts[number] = part
         self._unchecked_partitions.add(number)
         return part

@@ -6,7 +6,8 @@ abort clears the cache.
 
 A mutable value is encoded as soon as it is set. An encoding error therefore fails the record that
 caused it, and later changes to the object have no effect. Numbers and booleans are encoded just
-before the commit, because encoding them cannot fail.
+before the commit, because encoding them cannot fail. Likewise, a write fails at once, and changes
+nothing, if its changelog record would be too large for Kafka.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from itertools import filterfalse, repeat
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeAlias
 
 from faust.exceptions import KeyDecodeError
 
@@ -23,6 +24,7 @@ from onceflow.decisions.event_time.end_of_input import DueTimeRange
 from onceflow.decisions.joins.table_join import TableValueChange
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
 from onceflow.engine.execution.savepoints import Savepoint
+from onceflow.engine.output.oversized_records import RecordTooLarge, build_size_error
 from onceflow.engine.serde.key_equality import (
     KeyEncodingCount,
     contains_enum_or_model,
@@ -47,6 +49,7 @@ from onceflow.engine.stores.window_expiry import (
 )
 from onceflow.environment import env
 from onceflow.errors import SerializationError
+from onceflow.kafka.record_size import RecordSizeLimit
 from onceflow.kafka.records import RecordRun
 from onceflow.state.task_store import TaskStore
 from onceflow.state.window_key_codec import (
@@ -102,6 +105,16 @@ _WITHOUT_NAN: frozenset[type[Any]] = frozenset({str, bytes})
 """Classes whose values are always equal to their copies after encoding and decoding.
 
 ``float`` is not included, because NaN does not equal itself.
+"""
+
+
+ResultSizeCheck: TypeAlias = "Callable[[TablePartition, bytes, bytes | None], None]"
+"""Raises `RecordTooLarge` if writing a store key and row would cause an oversized join result."""
+
+WriteHistory: TypeAlias = "tuple[TableCacheEntry, bytes | None, Any, bool, WriteHistory] | None"
+"""A linked list of cache entries, each with its ``row``, ``value`` and ``fresh`` before a write.
+
+Adding to it takes no call, which matters because every write to a window does so.
 """
 
 
@@ -217,6 +230,8 @@ class TablePartition(ExpiringPartition):
             expire.
         closed: persists the time up to which windows are permanently closed; None if windows
             never close.
+        size_limit: the limit on the size of changelog records. `StoredTable.open_part` sets it.
+        result_size_checks: the checks of the primary-key joins that this table is part of.
     """
 
     rows_from: bytes | None = None
@@ -272,9 +287,11 @@ class TablePartition(ExpiringPartition):
         "panes",
         "prefetch_size",
         "prefetched",
+        "result_size_checks",
         "row_bytes",
         "saved",
         "settled_time",
+        "size_limit",
         "store",
         "store_keys",
         "stream_time",
@@ -303,6 +320,8 @@ class TablePartition(ExpiringPartition):
         self.expired = ExpiredRows()
         self.grace: Any = None
         self.closed: WindowCloseTimeStore | None = None
+        self.size_limit = RecordSizeLimit(codec.name, {})
+        self.result_size_checks: Iterable[ResultSizeCheck] = ()
 
     def cell_to_write(self, key: Any) -> TableCacheEntry:
         """Return the cache entry for a write to ``key``, loading it if necessary.
@@ -602,6 +621,7 @@ class TablePartition(ExpiringPartition):
         """Set a cache entry's value. A mutable value is encoded immediately.
 
         Raises:
+            RecordTooLarge: the entry does not fit into a changelog record.
             Exception: the table's serializer failed, so the current record fails.
         """
         if self.saved is not None:
@@ -615,20 +635,48 @@ class TablePartition(ExpiringPartition):
             or (cls is float and value - value == 0.0)
             or cls is bool
         ):
+            if not cell.dirty and len(cell.store_key) > self.size_limit.safe_bytes:
+                self.check_entry_size(cell.store_key, cell.mark + self.codec.encode_value(value))
             cell.row = None
             cell.value = value
             cell.fresh = True
         else:
             before = cell.row if cell.dirty else None
             row, copy = self.codec.encode_with_copy(value)
-            cell.row = cell.mark + row
-            self.changed_bytes += len(cell.row) - (0 if before is None else len(before))
+            row = cell.mark + row
+            row_bytes = len(row)
+            if row_bytes + len(cell.store_key) > self.size_limit.safe_bytes:
+                self.check_entry_size(cell.store_key, row)
+            cell.row = row
+            self.changed_bytes += row_bytes - (0 if before is None else len(before))
             cell.fresh = stable and cls in _WITHOUT_NAN
             cell.value = value if cell.fresh else copy
         if not cell.dirty:
             cell.dirty = True
             self.dirty.append(cell)
             self.changed_bytes += len(cell.store_key)
+
+    def check_entry_size(self, store_key: bytes, row: bytes | None) -> None:
+        """Raise `RecordTooLarge` if Kafka would reject the changelog record of an entry.
+
+        Callers skip this check for entries of at most ``size_limit.safe_bytes``.
+        """
+        if excess := self.size_limit.describe_excess(self.codec.changelog_key(store_key), row):
+            subject = f"Table {self.codec.name}: the entry"
+            raise build_size_error(subject, store_key[self.head_bytes :], excess)
+        for check in self.result_size_checks:
+            check(self, store_key, row)
+
+    def write_windows(self, cells: Iterable[TableCacheEntry], value: Any) -> None:
+        """Set a key's value in several windows, or in none if an entry would be too large."""
+        history: WriteHistory = None
+        try:
+            for cell in cells:
+                history = cell, cell.row, cell.value, cell.fresh, history
+                self.write(cell, value)
+        except RecordTooLarge:
+            undo_writes(history)
+            raise
 
     def delete(self, cell: TableCacheEntry) -> None:
         """Mark a cache entry's key as deleted in the current transaction."""
@@ -851,6 +899,13 @@ class TablePartition(ExpiringPartition):
             value = cell.value if cell.fresh else self.decode_cell(cell)
             if value is not ABSENT:
                 yield store_key, cell.row or cell.mark, value
+
+
+def undo_writes(history: WriteHistory) -> None:
+    """Restore the windows that an update has written, because a later window is too large."""
+    while history is not None:
+        cell, row, value, is_fresh, history = history
+        cell.row, cell.value, cell.fresh = row, value, is_fresh
 
 
 def extract_type_hint(row: bytes) -> bytes:

@@ -20,6 +20,7 @@ from faust.types import TopicT
 
 from onceflow.columns.type_inspection import has_fields
 from onceflow.engine.intake.table_catch_up_wait import TableWaitTracker, get_table_wait_tracker
+from onceflow.engine.output.oversized_records import RecordTooLarge, find_large_records
 from onceflow.engine.serde.structured_type_codecs import needs_model_reader
 from onceflow.engine.serde.topic_codecs import TopicCodecs, build_topic_codecs
 from onceflow.engine.stores.structured_value_codec import create_typed_codec
@@ -156,15 +157,23 @@ def write_latest_values(
     """
     keys = batch.keys
     last = dict(zip(keys, range(len(keys)), strict=True))
+    # An oversized change must fail even if a later change of its key is in the same batch.
+    large = find_large_records(keys, batch.values, part.size_limit.safe_bytes)
     # Keep record order: one key may have several encodings, such as JSON with and without spaces.
-    for index in sorted(last.values()):
+    for index in sorted({*last.values(), *large} if large else last.values()):
         row = batch.values[index]
         cell = part.cell_to_write(decode_change_key(table, keys[index], codecs))
         value = None if row is None else codecs.decode_value(row)
-        if value is None:
+        try:
+            if value is not None:
+                part.write(cell, value)
+                continue
+            if len(cell.store_key) > part.size_limit.safe_bytes:
+                part.check_entry_size(cell.store_key, None)
             part.delete(cell)
-        else:
-            part.write(cell, value)
+        except RecordTooLarge as error:
+            source = batch.topic, batch.partition
+            raise error.attribute_to(source, index, batch.offsets[index]) from None
 
 
 def decode_change_key(table: StoredTable, key: bytes | None, codecs: TopicCodecs) -> Any:

@@ -22,6 +22,7 @@ from faust.types import AppT, TopicT
 from onceflow.engine.api_types import K, V
 from onceflow.engine.event_time.windowed_table import WindowSet, WindowWrapper
 from onceflow.engine.execution.cross_thread_calls import callable_from_any_thread
+from onceflow.engine.output.oversized_records import build_size_error
 from onceflow.engine.serde.json_codec import is_json_serializer
 from onceflow.engine.serde.key_equality import KeyEncodingCount, count_equal_key_encodings
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
@@ -226,6 +227,14 @@ class SetTablePartition(TablePartition):
         is_varied = self.store_keys.may_have_other_key_encoding(codec.variety(key))
         return [*codec.iter_equal_prefixes(key, seek)] if is_varied else []
 
+    def check_entry_size(self, store_key: bytes, row: bytes | None) -> None:
+        """Raise `RecordTooLarge` if Kafka would reject the record that adds a member."""
+        del row
+        codec = cast("SetTableCodec", self.codec)
+        if excess := self.size_limit.describe_excess(*codec.encode_operation(ADD, store_key)):
+            _, key, _ = split_member_key(store_key, windowed=codec.is_windowed)
+            raise build_size_error(f"Table {codec.name}: a member of the set", key, excess)
+
     def seal(self) -> PartitionRowChanges:
         """Return the changes to commit, with one add or discard operation per changed member."""
         rows = PartitionRowChanges()
@@ -394,9 +403,9 @@ class WindowedSetsOfKey(WindowSet, faust_sets.SetWindowSet):  # pyright: ignore[
         table: Any = self.table
         part = table.part_for_write()
         timestamp = wrapper.get_timestamp(event or self.event)
-        wrapper.on_set_key(self.key, element)
         for window_range in wrapper.find_windows(timestamp):
             getattr(table[(self.key, window_range)], op)(element)
+        wrapper.on_set_key(self.key, element)
         part.stream_time = max(part.stream_time, timestamp)
 
 

@@ -34,6 +34,7 @@ from onceflow.engine.joins.join_buffer import (
     build_join_side_spec,
     is_row_full,
 )
+from onceflow.engine.output.oversized_records import RecordTooLarge, find_large_records
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.tables.table import Table
 from onceflow.kafka.records import RecordRun
@@ -208,14 +209,43 @@ class StreamJoinBufferTable(Table):
         part = cast("JoinBufferPartition", self.part_for_write())
         run, index, results = event.batch.run, event.index, StreamJoinResults()
         stop = min(stop, index + _RECORDS_PER_STEP)
-        for other in (*_find_unmatchable_records(run, index, stop, part.late.late_before_s), stop):
+        unmatchable = {*_find_unmatchable_records(run, index, stop, part.late.late_before_s)}
+        large = find_large_records(
+            run.keys[index:stop], run.values[index:stop], part.size_limit.safe_bytes
+        )
+        for other in sorted({*unmatchable, *(index + each for each in large), stop}):
             if index < other:
                 index = self._join_record_range(part, run, index, other, results)
             if index == stop or len(results.keys) >= _PAIRS_PER_STEP:
                 break
-            self._handle_unmatchable_record(part, event, index, results)
+            if index in unmatchable:
+                self._handle_unmatchable_record(part, event, index, results)
+            else:
+                self._join_large_record(part, run, index, results)
             index += 1
         return index, results
+
+    def _join_large_record(
+        self, part: JoinBufferPartition, run: RecordRun, index: int, results: StreamJoinResults
+    ) -> None:
+        """Join one record, and raise `RecordTooLarge` if its buffer row does not fit into Kafka.
+
+        The record has had effects by then, so its failure aborts the transaction.
+        """
+        try:
+            self._join_record_range(part, run, index, index + 1, results)
+            [text] = self._encode_keys(run, index, index + 1)
+            [(plan, _)] = part.plan_lookups(self._roles[run.topic], [run.event_times[index]])
+            for search in plan.searches:
+                part.check_newest_rows(search.own, text)
+        except RecordTooLarge as error:
+            raise error.attribute_to(run.partition, index, run.offsets[index]) from None
+
+    def _encode_keys(self, run: RecordRun, start: int, stop: int) -> list[bytes]:
+        keys = cast("list[bytes]", run.keys[start:stop])
+        if run.topic in self._registry_keyed_topics:
+            keys = [strip_schema_prefix(key) for key in keys]
+        return encode_join_keys(keys)
 
     def _handle_unmatchable_record(
         self, part: JoinBufferPartition, event: RecordEvent, index: int, results: StreamJoinResults
@@ -254,10 +284,7 @@ class StreamJoinBufferTable(Table):
         the first record that was not processed, or ``stop`` if all records were processed.
         """
         roles, index = self._roles[run.topic], start
-        keys = cast("list[bytes]", run.keys[start:stop])
-        if run.topic in self._registry_keyed_topics:
-            keys = [strip_schema_prefix(key) for key in keys]
-        texts = encode_join_keys(keys)
+        texts = self._encode_keys(run, start, stop)
         plans = part.plan_lookups(roles, run.event_times[start:stop])
         part.prefetch_rows(plans, texts)
         for plan, count in plans:

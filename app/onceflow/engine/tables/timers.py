@@ -159,10 +159,10 @@ class Timers(Table[K, Timer[V]]):
                 "Unix timestamp in seconds, or a datetime."
             )
         part = cast("TimerPartition", self.part_for_write())
-        part.store_timers_or_sessions(
-            part.get_timer_or_session_cell(key),
-            (self._build_stored_timer(part, round(at_s * 1000), value),),
-        )
+        cell = part.get_timer_or_session_cell(key)
+        timer = self._build_stored_timer(part, round(at_s * 1000), value)
+        part.check_span_size(cell, timer)
+        part.store_timers_or_sessions(cell, (timer,))
 
     def set_first_timer_of_key(self, key: Any, at_ms: int, value: Any) -> None:
         """Set the timer of a key that never had one, without reading the store."""

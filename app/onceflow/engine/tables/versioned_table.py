@@ -40,6 +40,7 @@ from onceflow.engine.event_time.windowed_table import (
 )
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError
 from onceflow.engine.execution.record_event import current_record
+from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.engine.serde.topic_codecs import TopicCodecs
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_base import StoredTable, parse_duration_ms
@@ -72,6 +73,9 @@ _INEXACT_S: Final = 5e-7
 A time that is at most this many seconds short of a whole millisecond is rounded up
 instead. No clock is that precise, so the difference must be a floating-point error.
 """
+
+_TREE_RESERVE: Final = bytes(range(128))
+"""Incompressible filler for the room that a version needs in its row as the history grows."""
 
 _HEADS = split_window_key(HEADS_FROM)[1:]
 """The dummy window bounds that mark a stored entry as the latest version of its key.
@@ -291,20 +295,30 @@ def write_versions(table: StoredTable, part: Any, batch: RecordBatch, codecs: To
     """Add each record of a batch as a version at its timestamp. A tombstone deletes its key."""
     encode = part.codec.row_of
     by_key: dict[bytes, tuple[Any, list[ValueVersion]]] = {}
-    forms: dict[bytes | None, list[ValueVersion]] = {}
-    """Maps the raw key bytes of a record to the key's list of versions in ``by_key``.
+    forms: dict[bytes | None, tuple[bytes, list[ValueVersion]]] = {}
+    """Maps the raw key bytes of a record to the encoded key and its versions in ``by_key``.
 
     Different bytes can decode to the same key, such as JSON with and without spaces. They
     then share one list.
     """
-    for sent, row, at_ms in zip(batch.keys, batch.values, batch.timestamps, strict=True):
-        versions = forms.get(sent)
-        if versions is None:
+    records = zip(batch.keys, batch.values, batch.timestamps, strict=True)
+    for index, (sent, row, at_ms) in enumerate(records):
+        form = forms.get(sent)
+        if form is None:
             key = decode_change_key(table, sent, codecs)
-            versions = by_key.setdefault(part.codec.encode_inner_key(key), (key, []))[1]
-            forms[sent] = versions
+            text = part.codec.encode_inner_key(key)
+            form = forms[sent] = text, by_key.setdefault(text, (key, []))[1]
+        text, versions = form
         value = None if row is None else codecs.decode_value(row)
-        versions.append(ValueVersion(at_ms, None if value is None else encode(value)))
+        version = ValueVersion(at_ms, None if value is None else encode(value))
+        if len(text) + len(version.row or b"") > part.size_limit.safe_bytes:
+            try:
+                packed = pack_version_row(VersionTreeHead(version))
+                part.check_entry_size(HEADS_FROM + text, packed + _TREE_RESERVE)
+            except RecordTooLarge as error:
+                source = batch.topic, batch.partition
+                raise error.attribute_to(source, index, batch.offsets[index]) from None
+        versions.append(version)
     for key, versions in by_key.values():
         part.add_versions(key, versions)
 

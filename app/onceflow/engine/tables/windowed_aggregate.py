@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from mode.utils.times import want_seconds
 
+from onceflow.columns.aggregate_input_extraction import AggregateInputExtractor
 from onceflow.columns.aggregate_spec import (
     RECORD_TIMESTAMP,
     AggregateSpec,
@@ -28,6 +29,7 @@ from onceflow.columns.window_state_codec import (
     NUMBERS_KEY,
     SIZE_KEY,
     WINDOW_KEYS_END,
+    encode_window_key_prefix,
     has_time_prefix,
 )
 from onceflow.columns.windowed_aggregation import ColumnarWindowAggregator
@@ -40,8 +42,10 @@ from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
 from onceflow.engine.execution.record_delivery_pausing import get_delivery_gate
 from onceflow.engine.execution.record_event import current_record, filter_inherited_headers
 from onceflow.engine.execution.side_effect_guard import AGGREGATE_UPDATE, admit_send_or_write
+from onceflow.engine.output.oversized_records import build_size_error, find_large_records
 from onceflow.engine.output.sender import get_sender
-from onceflow.engine.stores.changelog_flush import PartitionRowChanges, produce_timestamped_results
+from onceflow.engine.stores.changelog_flush import PartitionRowChanges
+from onceflow.engine.stores.oversized_results import OversizedResultHandler
 from onceflow.engine.stores.table_base import check_topic_subscribed_at_start, resolve_late_topic
 from onceflow.engine.stores.table_lookup import LookupMixin
 from onceflow.engine.tables.aggregate_partition import (
@@ -270,6 +274,7 @@ class WindowedAggregate(LookupMixin):
             check_topic_subscribed_at_start(self._context, self.name, batch.topic)
         part = self.parts[batch.partition]
         try:
+            self._check_key_sizes(batch)
             late = part.update(batch)
         except ColumnDecodeError:  # raised before any record of the batch was added
             record.has_effects = not was_untouched
@@ -277,6 +282,21 @@ class WindowedAggregate(LookupMixin):
         self._touched.add(batch.partition)
         if late:
             self._divert_late_records(batch, late, part)
+
+    def _check_key_sizes(self, batch: RecordBatch) -> None:
+        """Raise `BatchRecordTooLarge` if a grouping key does not fit into a changelog record."""
+        limit = self._sender.size_limits[self.changelog_topic_name]
+        column = batch.keys if self.spec.key is None else batch.values
+        if max(map(len, filter(None, column)), default=0) <= limit.safe_bytes:
+            return
+        extractor = AggregateInputExtractor(self.spec)
+        for index in find_large_records(batch.keys, batch.values, limit.safe_bytes):
+            [chunk] = extractor.extract(batch[index : index + 1]).chunks.values()
+            [key] = chunk.keys
+            if excess := limit.describe_excess(encode_window_key_prefix(0) + key, None):
+                error = build_size_error(f"Aggregate {self.name}: the entry", key, excess)
+                source = batch.topic, batch.partition
+                raise error.attribute_to(source, index, batch.offsets[index])
 
     def _divert_late_records(self, batch: RecordBatch, late: list[int], part: Any) -> None:
         """Count late records and send them unchanged to the late topic."""
@@ -404,6 +424,7 @@ class WindowedAggregate(LookupMixin):
             SerializationError: a sum is too large to store.
         """
         produced: Counter[str] = Counter()
+        results = OversizedResultHandler(self._context, self._sender, self)
         self.windows_closed = 0
         for number in sorted(self.parts if self.follows_clock else self._touched):
             part, watermark_ms = self.parts[number], clocks.pending_watermark_ms(self, number)
@@ -422,11 +443,10 @@ class WindowedAggregate(LookupMixin):
                 part.grace.record_closed(watermark_ms)
             for emit, (keys, values, times_ms) in emitted.records.items():
                 if keys:
-                    topic, rules = self.outputs[emit].topic_name, self._sender.timestamps
-                    await produce_timestamped_results(
-                        transaction, rules, topic, None, keys, values, times_ms
+                    topic = self.outputs[emit].topic_name
+                    produced[topic] += await results.produce_results(
+                        transaction, topic, None, keys, values, times_ms
                     )
-                    produced[topic] += len(keys)
         return produced
 
     def seal(self) -> dict[int, PartitionRowChanges]:

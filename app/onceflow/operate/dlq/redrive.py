@@ -68,7 +68,7 @@ class RedriveStatus(StrEnum):
     REPLAYED = "replayed"
     """The record was already replayed, and is skipped."""
     NO_ORIGIN = "no_origin"
-    """Another program wrote the dead letter, so its original topic is unknown."""
+    """The dead letter holds an oversized result, or another program wrote it."""
     NO_PARTITION = "no_partition"
     """The topic or partition that the failed record came from no longer exists."""
     NO_READER = "no_reader"

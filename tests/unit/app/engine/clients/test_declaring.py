@@ -52,6 +52,7 @@ def make():
     def made(admin, **options):
         app = faust.App("declaring", broker="onceflow://localhost:1", **options)
         clients = types.SimpleNamespace(admin=admin, fitted=[], retry_until_s=0.0)
+        clients.config = types.SimpleNamespace(options={})
         clients.retry_transient_errors = lambda ask, _until_s: ask()
         clients.limit_batch_size, clients.features = (
             clients.fitted.append,

@@ -28,6 +28,7 @@ from onceflow.errors import (
 )
 from onceflow.ids import AttemptId, Partition
 from onceflow.kafka.errors import ProducerFull
+from onceflow.kafka.record_size import RecordSizeLimits
 from onceflow.limits import PENDING_SENDS_MAX
 
 
@@ -58,6 +59,7 @@ class Declarations:
         self.compacted, self.behind_max_ms = {"latest"}, {"fresh": 3_600_000}
         self.safe_age_ms, self.oldest_ms = {"fresh": 1_800_000}, {"fresh": 3_540_000}
         self.retention_ms = {}
+        self.size_limits = RecordSizeLimits({})
         self.creation_errors = {"gone": TopologyError("gone does not exist")}
 
     def ensure_in_background(self, topic):
