@@ -377,6 +377,7 @@ class OutboxSinkWriter(OutboxState):
         self.inbox = inbox
         self.partition_count = 0
         self._source = ""
+        self._assigned: frozenset[int] = frozenset()
         self._reader: ChangelogReader | None = None
         self.dead_letters = OutboxDeadLetterSender(context, sender, self)
         self._monitor = OutboxMonitor(context, clients, self)
@@ -437,7 +438,7 @@ class OutboxSinkWriter(OutboxState):
 
         Writing stops after ``timeout_s`` seconds, even if messages are left.
         """
-        if self.partition_numbers and not any(task.done() for task in self._tasks):
+        if self._assigned and not any(task.done() for task in self._tasks):
             with suppress(TimeoutError, Unreachable):
                 await asyncio.wait_for(self._wait_until_drained(), timeout_s)
         for task in self._tasks:
@@ -453,7 +454,8 @@ class OutboxSinkWriter(OutboxState):
         self.sink.close()
 
     async def _wait_until_drained(self) -> None:
-        ends = await self.clients.admin.fetch_end_offsets(self.partitions)
+        partitions = [Partition(self.topic, number) for number in sorted(self._assigned)]
+        ends = await self.clients.admin.fetch_end_offsets(partitions)
         while not (await self._request_verification() and self._has_applied_up_to(ends)):
             if self.failing_since_s is not None and self._has_applied_up_to(ends):
                 return  # The next owner verifies the progress.
@@ -463,7 +465,7 @@ class OutboxSinkWriter(OutboxState):
 
     async def is_drained(self) -> bool:
         """Return whether the sink confirms that it has all messages of this worker's partitions."""
-        if self.partition_numbers != self._owned_partition_numbers():
+        if self.partition_numbers != self.refresh_assignment():
             return False
         ends = await self.clients.admin.fetch_end_offsets(self.partitions)
         return not ends or (
@@ -484,18 +486,18 @@ class OutboxSinkWriter(OutboxState):
             if not future.done():
                 future.set_result(is_verified)
 
-    def _owned_partition_numbers(self) -> frozenset[int]:
-        """Return the numbers of the outbox partitions that this worker applies to the sink.
+    def refresh_assignment(self) -> frozenset[int]:
+        """Update and return the numbers of the outbox partitions that this worker applies.
 
         Outbox partitions follow the assignment of one input topic (see `set_source_topic`).
         The worker that owns partition N of that topic applies outbox partition N. During a
         shutdown, the worker keeps its outbox partitions, even after it has released its input
         partitions.
         """
-        if self.context.is_stopping:
-            return self.partition_numbers
         claimed = self.inbox.machine.committed_offsets
-        return frozenset(p.number for p in claimed if p.topic == self._source)
+        numbers = frozenset(p.number for p in claimed if p.topic == self._source)
+        self._assigned = numbers | self._assigned if self.context.is_stopping else numbers
+        return self._assigned
 
     async def _run_apply_loop(self) -> None:
         """Write outbox messages to the sink in an endless loop.
@@ -540,7 +542,7 @@ class OutboxSinkWriter(OutboxState):
         )
 
     async def _poll_and_apply(self) -> None:
-        numbers = self._owned_partition_numbers()
+        numbers = self.refresh_assignment()
         if numbers != self.partition_numbers or (numbers and self._reader is None):
             await self._seek_to_sink_offsets(numbers)
         reader = self._reader
@@ -690,7 +692,7 @@ class OutboxSinkWriter(OutboxState):
         """
         left = deque(runs)
         while left:
-            if self.partition_numbers != self._owned_partition_numbers():
+            if self.partition_numbers != self.refresh_assignment():
                 raise ProgressMoved(f"The assignment of {self.topic} has changed.")
             batch = self._take_batch(left)
             try:

@@ -164,6 +164,7 @@ class OutboxSinks(EpochListener):
         del ended
         for applier in self.appliers.values():
             applier.checkpoints.mark_committed()
+            applier.refresh_assignment()  # The worker may stop before the applier's next poll.
 
     def on_abort(self, ended: EpochEnded) -> None:
         del ended

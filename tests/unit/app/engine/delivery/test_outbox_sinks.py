@@ -105,6 +105,13 @@ async def test_yielded_rows_are_applied_once_after_the_commit(tmp_path, path):
     assert sample(app, f"{duration}_count") >= 2
 
 
+async def test_a_worker_that_stops_at_once_still_applies_its_rows(tmp_path, path):
+    async with TopologyDriver(new_app(new_sink(path)), tmp_path, sinks="real") as driver:
+        await feed(driver, "a")
+        await driver.settle()
+    assert rows(path) == ["a"]
+
+
 async def test_rows_of_an_aborted_attempt_are_not_applied(tmp_path, path):
     app = new_app(new_sink(path), on_error="skip")
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
