@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 
-from simulation.workers.directed import SCENARIOS
+from simulation.workers.directed_catalogue import SCENARIOS
 from simulation.workers.sweep import run_requests
 
 

@@ -77,10 +77,18 @@ class FaultKind(StrEnum):
     """Calls to the databases take effect, but some of their responses are lost."""
     SLOW_SINK = "slow_sink"
     """The databases take so long for each row that only small batches are written in time."""
+    SINK_LOSES_COMMITS = "sink_loses_commits"
+    """The databases fail over to lagging replicas, which may rightly stop the workers."""
     CLOCK_AHEAD = "clock_ahead"
     CLOCK_BEHIND = "clock_behind"
     GARBAGE_COLLECTION = "garbage_collection"
     """The garbage collector runs, and finalizes abandoned generators."""
+
+
+SURVIVABLE_FAULTS: Final = tuple(
+    each for each in FaultKind if each is not FaultKind.SINK_LOSES_COMMITS
+)
+"""The kinds of fault after which every application must continue without an operator."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +122,7 @@ _GOOD_READS: Final = (0, 0, 1, 2, 3, 5, 8, 13, 21, 55)
 """How many reads may succeed before a store is damaged."""
 
 _LOSS: Final = 0.1
+_LOST_COMMITS: Final = (1, 1, 2, 3, 5, 9)
 _SLOW_ROW_S: Final = 1.5
 _AT_POINT_PROBABILITY: Final = 0.7
 _DURATIONS_S: Final = (0.02, 0.02, 0.2, 0.2, 0.2, 1.0, 1.0, 4.0, 4.0, 12.0)
@@ -137,7 +146,12 @@ _LONG_DURATIONS_S: Final = {
 These faults matter most when they last longer than a restart or a timeout.
 """
 
-_SINK_FAULTS: Final = (FaultKind.SINK_OUTAGE, FaultKind.SLOW_SINK, FaultKind.LOSSY_SINK)
+_SINK_FAULTS: Final = (
+    FaultKind.SINK_LOSES_COMMITS,
+    FaultKind.SINK_OUTAGE,
+    FaultKind.SLOW_SINK,
+    FaultKind.LOSSY_SINK,
+)
 
 _FATES: Final = {
     FaultKind.COMMIT_REQUEST_LOST: Fate.REQUEST_LOST,
@@ -149,7 +163,7 @@ _FATES: Final = {
 
 
 def draw_faults(
-    random: Random, workers: int, duration_s: float, kinds: Sequence[FaultKind] = (*FaultKind,)
+    random: Random, workers: int, duration_s: float, kinds: Sequence[FaultKind] = SURVIVABLE_FAULTS
 ) -> list[Fault]:
     """Choose random faults that begin within ``duration_s`` seconds, sorted by time."""
     # Use only a few kinds, so that faults of one kind repeat and overlap.
@@ -287,6 +301,8 @@ class _FaultInjector:
                 return _create_attribute_toggle_actions(self._databases, "loss", _LOSS * 3, 0.0)
             case FaultKind.SLOW_SINK:
                 return _create_attribute_toggle_actions(self._databases, "row_s", _SLOW_ROW_S, 0.0)
+            case FaultKind.SINK_LOSES_COMMITS:
+                return self._fail_over_databases, nothing
             case FaultKind.CLOCK_AHEAD | FaultKind.CLOCK_BEHIND:
                 skew_s = SKEW_S if kind is FaultKind.CLOCK_AHEAD else -SKEW_S
                 return partial(worker.set_clock_skew, skew_s), partial(worker.set_clock_skew, 0.0)
@@ -294,6 +310,11 @@ class _FaultInjector:
                 return gc.collect, nothing
             case _:
                 assert_never(kind)
+
+    def _fail_over_databases(self) -> None:
+        random = self._simulation.scheduler.get_random(f"failover.{self._fault.at_s}")
+        for database in self._databases:
+            database.lose_last_commits(random.choice(_LOST_COMMITS))
 
     def _shut_down_worker(self, worker: SimulatedWorker, end: Callable[[], None]) -> None:
         worker.restart_s = self._fault.duration_s

@@ -126,6 +126,7 @@ class SimulatedDatabase:
             in the database.
         row_s: The time to write one row. A write that would exceed `PREPARE_S_MAX` fails after that
             time and has no effect, as with a statement timeout.
+        has_lost_commits: Whether `lose_last_commits` has undone anything.
         rows: The committed rows in order, as dicts of plain values or as `Delete` objects.
     """
 
@@ -139,6 +140,7 @@ class SimulatedDatabase:
         self.name = name
         self.is_available = True
         self.loss = 0.0
+        self.has_lost_commits = False
         self.row_s = 0.0
         self.rows: list[Any] = []
         self._scheduler = scheduler
@@ -171,7 +173,14 @@ class SimulatedDatabase:
         del self._undo_log[-count:], self.rows[snapshot.row_count :]
         for key, tables in self._tables.items():
             tables.revert_to(snapshot.tables.get(key, _SinkBookkeepingTables()))
+        self.has_lost_commits = True
+        if lost:
+            self._scheduler.count_path(f"sink.rows_lost.{self.name}")
         return lost
+
+    def count_path(self, path: str) -> None:
+        """Record that a request of a sink has reached a rare path."""
+        self._scheduler.count_path(f"sink.{path}")
 
     def _take_snapshot(self) -> _DatabaseSnapshot:
         tables = {key: each.copy_durable_state() for key, each in self._tables.items()}
@@ -332,6 +341,8 @@ class SimulatedTwoPhaseSink(Participant):
             if marker.raised is Standing.RAISED or marker.commit_epoch >= branch.commit_epoch:
                 raise Superseded(f"the marker row in {database.name} does not allow this epoch")
             tables.prepared[branch] = written
+            if not written:
+                database.count_path("empty_prepare")
 
         request = tables.preparing[branch] = _DatabaseRequest(prepare_in_database, can_be_late=True)
         request.rows = sum(map(_count_rows, payloads))

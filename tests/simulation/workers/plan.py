@@ -40,6 +40,7 @@ from simulation.workers.model import (
 )
 from simulation.workers.program import describe
 from simulation.workers.simplify import simplifications
+from simulation.workers.sink_loss import with_sink_loss
 from simulation.workers.sweep import upgrade_seeds
 from simulation.workers.themes import THEMES
 from simulation.workers.ttl_plan import with_ttl_features, with_ttls
@@ -93,7 +94,7 @@ def draw_plan(seed: int) -> Plan:
         plan = with_upgrades(rng, with_ttl_features(ttl_rng, next(filter(is_small, plans))))
     else:
         plan = with_ttl_features(ttl_rng, _draw_free_plan(rng, seed))
-    return with_ttls(ttl_rng, plan)
+    return with_sink_loss(Random(f"sink loss {seed}"), with_ttls(ttl_rng, plan))
 
 
 def _draw_free_plan(rng: Random, seed: int) -> Plan:

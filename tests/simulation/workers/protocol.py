@@ -68,10 +68,15 @@ class ProtocolChecker:
         self._version = version
         self._is_undisturbed = is_undisturbed
         self._simulation = simulation
-        self._database = database
+        self._sink = database
         self._last: dict[Partition, _Commit] = {}
         self._superseded: set[Incarnation] = set()
         """The instances that have lost a partition without releasing it."""
+
+    @property
+    def _database(self) -> SimulatedDatabase | None:
+        """The two-phase sink's database, as long as it shows all that the workers have done."""
+        return None if self._sink is None or self._sink.has_lost_commits else self._sink
 
     def start(self) -> None:
         self._simulation.kafka.on_commit.append(self._check_commit)

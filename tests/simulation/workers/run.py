@@ -16,7 +16,7 @@ import onceflow
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from simulation.workers.coverage import PAIR_WINDOW_S, RARE_PATHS
-from simulation.workers.directed import SCENARIOS
+from simulation.workers.directed_catalogue import SCENARIOS
 from simulation.workers.plan import Plan, draw_plan
 from simulation.workers.scenario import run_plan
 

@@ -24,6 +24,7 @@ from simulation.workers.oracle_joins import check_joins, joined_records
 from simulation.workers.oracle_time import check_event_time
 from simulation.workers.program import Program
 from simulation.workers.protocol import ProtocolChecker, check_open_tasks
+from simulation.workers.sink_loss import SinkLossOracle
 from simulation.workers.upgrader import Upgrader
 from simulation.workers.versions import app_id, internal_topics
 
@@ -31,8 +32,9 @@ FIRST_ASSIGNMENT_S = 20
 PROGRESS_S = 150
 """How long after the last fault all work must be done. Expired sessions and transactions, and
 repeated processing timeouts, take most of it."""
-SILENCE_S = 60
-"""After so long without input or a commit, wrong results are final: all sessions have expired."""
+SILENCE_S = 80
+"""After so long without input or a commit, wrong results are final: all sessions have expired,
+and the workers have scanned the sinks for orphaned transactions."""
 QUIET_S = 0.25
 """How long no transaction must have committed before the results are compared."""
 
@@ -61,6 +63,7 @@ class _Run:
         self._operator = Operator(simulation, self._ledger, self._program)
         self._upgrader = Upgrader(simulation, self._ledger, self._program, self._databases)
         self._processed = oracle.processed_records(self._ledger)
+        self._losses = SinkLossOracle(simulation, self._ledger, self._databases.get(Sink.TWO_PHASE))
         self._start_s = 0.0
 
     def run(self) -> None:
@@ -140,6 +143,8 @@ class _Run:
             inputs.append_sentinels(self._simulation.kafka, self._plan)
 
     def _is_expected_exit(self, ended: WorkerExit) -> bool:
+        if self._losses.accept_exit(ended):
+            return True
         stopping = [agent.name for agent in self._plan.agents if agent.on_error == "stop"]
         message = str(ended.error)
         if isinstance(ended.error, TaskCorrupted):
@@ -170,7 +175,7 @@ class _Run:
         self._report(oracle.check_commit(self._ledger, self._processed))
         self._report(oracle_ttl.check_ttl_commit(self._ledger, self._processed))
         self._report(check_deduplication(self._ledger))
-        if database := self._databases.get(Sink.TWO_PHASE):
+        if (database := self._databases.get(Sink.TWO_PHASE)) and not database.has_lost_commits:
             rows = [*database.rows, *(row for rows in database.prepared.values() for row in rows)]
             durable = Counter(row["tag"] for row in rows)
             if missing := Counter(oracle.tags_for(Sink.TWO_PHASE, self._processed)) - durable:
@@ -198,6 +203,9 @@ class _Run:
         while not simulation.problems and simulation.scheduler.now < deadline_s:
             commits = ledger.commits
             simulation.sleep(wait_s)
+            if self._losses.has_stopped:
+                self._losses.check_report()
+                return
             is_quiet = ledger.commits == commits
             if lag := self._lag():
                 problems = [GuaranteeViolation("stalled", f"{lag} records wait. {self._waiting()}")]

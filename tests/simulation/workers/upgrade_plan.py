@@ -12,7 +12,7 @@ from itertools import accumulate
 from random import Random
 
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.simulation.faults import Fault, FaultKind
+from onceflow.simulation.faults import SURVIVABLE_FAULTS, Fault, FaultKind
 from simulation.workers.model import (
     AIMED_STAGES,
     DEADLINES,
@@ -48,7 +48,7 @@ SCRIPTS = (
     (Action.CUTOVER, Action.STOP_OLD, Action.ROLLBACK),
     (Action.CUTOVER, Action.ROLLBACK, Action.CUTOVER),
 )
-FAULT_KINDS = (*[FaultKind.KILL] * 24, *[FaultKind.STOP, FaultKind.PAUSE] * 3, *FaultKind)
+FAULT_KINDS = (*[FaultKind.KILL] * 24, *[FaultKind.STOP, FaultKind.PAUSE] * 3, *SURVIVABLE_FAULTS)
 FAULTS_MAX = 3
 """More could make a worker take a good record for a poison pill, which a rebuild cannot repeat."""
 

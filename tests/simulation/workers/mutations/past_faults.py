@@ -189,4 +189,36 @@ _STORE_ERRORS = (
     ),
 )
 
-MUTATIONS = (*_CARRIED_RECORDS, *_STORE_ERRORS, *_FAILING_RECORDS, *_EVENT_TIME, _STRONG_READ)
+_LOSS_DETECTION = "engine.delivery.sink_loss_detection"
+_SINK_LOSSES = (
+    Mutation(
+        "takeover-forgets-sink-commits",
+        "After a restart, a worker does not notice that a sink has lost its predecessor's rows.",
+        Edit(
+            _LOSS_DETECTION,
+            "CommittedOffset(at.offset, markers[p].marker)",
+            "CommittedOffset(at.offset, None)",
+        ),
+    ),
+    Mutation(
+        "prepare-hides-sink-loss",
+        "A PREPARE that reconnects to a lagging replica moves the marker row past the lost rows.",
+        Edit(_LOSS_DETECTION, "if self.find_loss().commits:", "if False:"),
+        scenario="loss_during_prepare",
+    ),
+    Mutation(
+        "scan-rolls-back-old-commit",
+        "A committed transaction that a replica holds as prepared is taken for an orphan.",
+        Edit("decisions.commit.prepared_txn_recovery", "not in read.recorded", "not in ()"),
+        scenario="replica_has_old_commit_prepared",
+    ),
+)
+
+MUTATIONS = (
+    *_SINK_LOSSES,
+    *_CARRIED_RECORDS,
+    *_STORE_ERRORS,
+    *_FAILING_RECORDS,
+    *_EVENT_TIME,
+    _STRONG_READ,
+)
