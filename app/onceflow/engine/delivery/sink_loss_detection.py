@@ -251,11 +251,13 @@ class SinkLossDetector:
                 yield encode_backup_record(*build_json_record(key, history))
 
     async def check_periodically(self) -> None:
-        """Check the sinks whenever no PREPARE has done so for a while, until cancelled."""
+        """Check the sinks whenever no PREPARE has done so for a while, until the worker stops."""
         while True:
             before = self._last_commit
             await asyncio.sleep(CHECK_INTERVAL_S)
             for handle in self.participants:
+                if self.inbox.stopped.is_set():
+                    return
                 if self._last_commit != before or self.inbox.machine.branch.is_pending:
                     break
                 expected = self.build_expected_commits(handle)
