@@ -13,6 +13,7 @@ from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.sinks import Files, MySQL, PostgreSQL
 from onceflow.sinks.gid import Scope
+from onceflow.sinks.participant import TAKEOVER_ROW_PREFIX
 from onceflow.testing import TopologyDriver
 from onceflow.testing.driver import WorkerFailed
 
@@ -64,6 +65,9 @@ async def check_database(run, create_sink, sql, tmp_path):
     await check_restore(run, create_sink, back_up, restore, tmp_path)
     sink = create_sink()
     sink.open(Scope.of("cluster", "app"))
+    sink.raise_marker(f"{TAKEOVER_ROW_PREFIX}0")
+    sink.delete_bookkeeping()
+    assert sink.marker_row(f"{TAKEOVER_ROW_PREFIX}0") is None
     sql("DROP TABLE onceflow_markers")
     assert sink.marker_row("worker") is None
     sink.close()

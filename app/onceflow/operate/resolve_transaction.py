@@ -29,7 +29,8 @@ from onceflow.decisions.commit.offset_metadata_codec import (
 )
 from onceflow.decisions.commit.prepared_txn_recovery import collect_committed_epochs
 from onceflow.engine.clients.kafka_clients import read_offsets_by_owner
-from onceflow.errors import OnceflowError, Unreachable
+from onceflow.engine.delivery.sink_loss_detection import find_recorded_commits
+from onceflow.errors import ConfigError, OnceflowError, Unreachable
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
 from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.sinks.participant import MarkerRow
@@ -94,6 +95,8 @@ class TxnCommitEvidence:
             the prepared transactions, then fence the worker, and then read ``markers`` and
             ``rows``. The value is ``READ_ONLY`` if the worker was not fenced, or if Kafka has
             deleted commit markers.
+        is_in_history: Whether a sink commit history has the transaction. That is the only evidence
+            if a replica holds it as prepared after its partitions were taken over.
     """
 
     branch: BranchId
@@ -102,6 +105,7 @@ class TxnCommitEvidence:
     rows: Mapping[str, MarkerRow | None]
     earlier: frozenset[BranchId]
     fencing: EvidenceFencingMode
+    is_in_history: bool = False
 
     @property
     def proofs(self) -> list[str]:
@@ -120,6 +124,8 @@ class TxnCommitEvidence:
             for name, row in sorted(self.rows.items())
             if row is not None and row.commit_epoch == commit_epoch
         ]
+        if self.is_in_history and not found:
+            return ["the offset backup records it as committed"]
         return found
 
     @property
@@ -168,7 +174,18 @@ async def gather_commit_evidence(
         {name: row for (name, _), row in rows.items()},
         frozenset(each for _, each in listed if each < branch),
         fencing,
+        branch in await _read_recorded_commits(runtime),
     )
+
+
+async def _read_recorded_commits(runtime: EngineRuntime) -> frozenset[BranchId]:
+    backup = runtime.offset_backup
+    try:
+        if backup.topic not in await runtime.clients.admin.describe_topics([backup.topic]):
+            return frozenset()
+        return find_recorded_commits(await backup.read_stable_metadata())
+    except ConfigError:
+        return frozenset()  # The command has fewer ACLs than the workers, and relies on markers.
 
 
 async def fetch_committed_epochs(

@@ -30,10 +30,16 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.sinks.gid import Scope
+
+TAKEOVER_ROW_PREFIX: Final = "taken-"
+"""Begins the id of a marker row that records a takeover, and belongs to no worker instance.
+
+`decisions.commit.sink_commit_history` explains these rows.
+"""
 
 
 class Standing(StrEnum):

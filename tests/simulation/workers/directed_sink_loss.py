@@ -5,6 +5,7 @@ from __future__ import annotations
 from harness.sinks.loss_reports import affected_offsets
 from onceflow.engine.delivery.prepared_txn_resolution import resolve_orphaned_sink_txns
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.operate.resolve_transaction import EvidenceFencingMode, gather_commit_evidence
 from onceflow.simulation.simulation import Simulation
 from simulation.workers.directed import EXPIRY_S, PATIENCE_S, Script
 from simulation.workers.sink_loss import restart_one_worker
@@ -71,8 +72,14 @@ def replica_has_old_commit_prepared(simulation: Simulation) -> None:
     _restart_workers(simulation)
     while not script.database.prepared:
         script.database.lose_last_commits(1)
-    [worker] = simulation.workers
+    [worker], [branch] = simulation.workers, script.database.prepared
     worker.call(lambda app: resolve_orphaned_sink_txns(get_runtime(app).branches), PATIENCE_S)
+    mode = EvidenceFencingMode.READ_ONLY
+    evidence = worker.call(
+        lambda app: gather_commit_evidence(get_runtime(app), branch, mode), PATIENCE_S
+    )
+    assert evidence.is_in_history
+    assert evidence.verdict == "commit"
     script.wait(lambda: len(script.database.rows) == 2)
     script.finish()
 

@@ -42,7 +42,14 @@ from onceflow.sinks.mysql.startup_checks import (
     create_sink_table,
 )
 from onceflow.sinks.mysql.table import MySQLTable
-from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant, Standing
+from onceflow.sinks.participant import (
+    TAKEOVER_ROW_PREFIX,
+    EncodedRows,
+    FinishOutcome,
+    MarkerRow,
+    Participant,
+    Standing,
+)
 from onceflow.sinks.row_conversion import build_sink_not_open_error, resolve_key_columns
 from onceflow.sinks.sql_table import SqlTableSink, UncheckedRows
 
@@ -220,7 +227,8 @@ class MySQL(Participant, SqlTableSink):
 
     def delete_bookkeeping(self) -> bool:
         scope, _, markers = self._require_open()
-        ours = f"scope = '{scope.scope}' AND participant = '{self.name}' AND standing = 'active'"
+        unfenced = f"standing = 'active' OR INSTR(incarnation, '{TAKEOVER_ROW_PREFIX}') = 1"
+        ours = f"scope = '{scope.scope}' AND participant = '{self.name}' AND ({unfenced})"
         self._call_with_retries(
             lambda: self._control_session.execute_update(f"DELETE FROM {markers} WHERE {ours}")
         )

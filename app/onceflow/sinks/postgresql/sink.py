@@ -23,7 +23,14 @@ from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import FENCE_ROW_LOCK_S, FINISH_S_MAX, PREPARE_S_MAX
 from onceflow.output_name_suffix import add_name_suffix
 from onceflow.sinks.gid import Scope, derive_sink_name, format_gid, parse_gid, validate_sink_name
-from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant, Standing
+from onceflow.sinks.participant import (
+    TAKEOVER_ROW_PREFIX,
+    EncodedRows,
+    FinishOutcome,
+    MarkerRow,
+    Participant,
+    Standing,
+)
 from onceflow.sinks.postgresql.outbox import PostgreSQLOutbox
 from onceflow.sinks.postgresql.session import PostgreSQLSession, format_error
 from onceflow.sinks.postgresql.startup_checks import (
@@ -254,7 +261,8 @@ class PostgreSQL(Participant, SqlTableSink):
 
     def delete_bookkeeping(self) -> bool:
         own = "scope = %s AND participant = %s"
-        statement = f"DELETE FROM {self._markers} WHERE {own} AND standing = 'active'"
+        unfenced = f"standing = 'active' OR starts_with(incarnation, '{TAKEOVER_ROW_PREFIX}')"
+        statement = f"DELETE FROM {self._markers} WHERE {own} AND ({unfenced})"
         values = [self._require_open()[0].scope, self.name]
         self._call_with_retries(lambda: self._session.execute_update(statement, values))
         return True
