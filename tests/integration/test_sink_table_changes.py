@@ -148,9 +148,11 @@ def test_unchecked_rows_are_encoded_for_the_table_at_the_time_of_the_write(targe
         assert target.rows() == target.rows("plain") != [], (old, new)
 
 
-def build_app(sink, rows, **options):
+def build_app(sink, rows, record_timeout_s=300, **options):
     """Return an app that yields ``rows[n]`` for the record n."""
-    app = onceflow.App("rows", topic_partitions=1, retry_backoff_ms=1)
+    app = onceflow.App(
+        "rows", topic_partitions=1, retry_backoff_ms=1, record_timeout_s=record_timeout_s
+    )
 
     @app.agent(app.topic("numbers", value_serializer="json"), sink=[sink], **options)
     async def write(stream):
@@ -214,6 +216,27 @@ async def test_a_row_is_not_rejected_while_the_columns_cannot_be_read(target, tm
     assert target.rows() == [(1, "new")]
     [(error,)] = target.sql("SELECT error FROM onceflow_refused")
     assert "'unknown'" in error
+
+
+@only(["sqlite"])
+async def test_a_record_does_not_time_out_while_the_database_is_silent(target, tmp_path):
+    answers = threading.Event()
+
+    class Silent(SQLite):
+        def refresh_columns(self):
+            answers.wait(60)
+            super().refresh_columns()
+
+    recreate(target, None)
+    sink = Silent(target.dsn, table="t")
+    app = build_app(sink, [{"id": 1, "c": "new"}], record_timeout_s=5, on_error="stop")
+    async with TopologyDriver(app, tmp_path, sinks="real") as driver:
+        alter(target, None, "text")
+        await driver.feed("numbers", 0)
+        await driver.settle()
+        answers.set()
+        await driver.finish()
+    assert target.rows() == [(1, "new")]
 
 
 @only(["sqlite"])
