@@ -20,8 +20,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, TypeVar
 
-from pymysql.constants import ER
-
 from onceflow.errors import ParticipantUnavailable, Superseded
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import FINISH_S_MAX, PARTICIPANT_LOCK_S_MAX, PREPARE_S_MAX
@@ -29,6 +27,7 @@ from onceflow.output_name_suffix import add_name_suffix
 from onceflow.sinks.gid import Scope, derive_sink_name, format_gid, parse_gid, validate_sink_name
 from onceflow.sinks.mysql.session import (
     LOCK_WAIT_TIMEOUT,
+    NO_SUCH_TABLE,
     READ_ONLY_ERRORS,
     XAER_NOTA,
     MySQLError,
@@ -351,7 +350,7 @@ class MySQL(Participant, SqlTableSink):
                 f" participant = '{self.name}' AND incarnation = '{incarnation}'{locking}"
             )
         except MySQLError as error:
-            if get_error_code(error) != ER.NO_SUCH_TABLE:
+            if get_error_code(error) != NO_SUCH_TABLE:
                 raise
             return None  # The database was restored to a time before the sink's first start.
         return MarkerRow(CommitEpoch(found[0][0]), Standing(found[0][1])) if found else None

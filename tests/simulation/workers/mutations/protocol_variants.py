@@ -258,10 +258,8 @@ _SINKS = (
         ),
         Edit(
             BRANCHES,
-            "    if orphans:\n"
-            "        markers = check_response_type((yield ReadAllCommitMarkers()), "
-            "AllCommitMarkersRead).markers\n",
-            "    if orphans:\n",
+            "read = check_response_type((yield ReadAllCommitMarkers()), AllCommitMarkersRead)",
+            "read = AllCommitMarkersRead(markers)",
         ),
         scenario="scan_during_claim",
     ),
