@@ -40,6 +40,7 @@ LEVELS_KEPT = {
     """,
     "info, warning": "transaction_forgotten",
     "info, debug": """
+        epoch_size_limited
         topic_created worker_started worker_stopping worker_stopped partitions_assigned
         partitions_revoked task_taken_over task_restoring task_restored task_running
         task_closed record_retried run_goes_on run_over nothing_subscribed
