@@ -181,6 +181,18 @@ def commits_keep_failing(shop):
     assert shop.simulation.wait_until(shop.is_ready, 5)
 
 
+def full_producer_queue(shop):
+    """Sends fail inside the agent while the broker accepts no records, but no record is blamed."""
+    shop.start(_forward, kafka={"queue.buffering.max.messages": 10}, retries_max=0)
+    shop.kafka.network.disturb_all(shop.worker.process, "Produce", Fate.REQUEST_LOST)
+    shop.send(1000)
+    shop.simulation.sleep(90)
+    shop.kafka.network.disturb_all(shop.worker.process, "Produce", None)
+    shop.await_output(120)
+    assert shop.count("log.epoch_size_limited")
+    assert not shop.count("log.record_failed")
+
+
 def idle_after_an_abort(shop):
     shop.start(_forward)
     shop.worker.call(lambda _: shop.worker.runtime.epochs.abort_and_reprocess(), 5)

@@ -15,6 +15,8 @@ REGULAR = (
     "deleted_output_topic",
 )
 OTHERS = (
+    "slow_outbox_sink",
+    "full_producer_queue",
     "slow_sink_with_take",
     "slow_sink_with_two_agents",
     "slow_sink_with_a_failing_record",

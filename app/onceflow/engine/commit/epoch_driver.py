@@ -18,6 +18,7 @@ from onceflow.decisions.commit import state_machine_effects as fx
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.commit_scheduling import CommitPacer, TableWriteStats
 from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.decisions.commit.epoch_sizing import TIMEOUT_S_MIN
 from onceflow.decisions.commit.epoch_states import UNDECIDED, EpochState
 from onceflow.decisions.commit.offset_tracking import TransactionPurpose
 from onceflow.decisions.commit.state_machine import CommitStateMachine
@@ -174,11 +175,15 @@ class EpochDriver:
         if isinstance(event, ev.EpochOutputsProduced):
             self._sealed_s = env.monotonic()
             return
-        # A full producer queue ends an epoch before its commit begins.
-        since_s = self.opened_s if isinstance(self.gate.rejected, ProducerFull) else self._sealed_s
-        if since_s is None:
+        limiter, busy = self.intake.size_limiter, self.intake.inputs.busy
+        if self._sealed_s is None:
+            # A full producer queue ends an epoch before its commit begins.
+            is_abort = isinstance(event, (ev.SendFailed, ev.DrainTimedOut))
+            if is_abort and self.sender.queue_full_s >= self.opened_s:
+                open_s = max(env.monotonic() - self.opened_s, TIMEOUT_S_MIN)
+                limiter.on_commit_failed([at.partition for at in busy], open_s)
             return
-        limiter, took_s = self.intake.size_limiter, env.monotonic() - since_s
+        took_s = env.monotonic() - self._sealed_s
         match event:
             case ev.TransactionEnded(outcome=ev.CommitOutcome.COMMITTED):
                 limiter.on_committed(took_s, self.intake.inputs.values())
@@ -192,7 +197,7 @@ class EpochDriver:
                 | ev.OffsetsRejected()
                 | ev.TransactionEnded()
             ):
-                limiter.on_commit_failed([at.partition for at in self.intake.inputs.busy], took_s)
+                limiter.on_commit_failed([at.partition for at in busy], took_s)
             case _:
                 return
         self._sealed_s = None

@@ -144,6 +144,8 @@ class OutputRecordSender(EpochListener):
         )
         self.transaction: TransactionalProducer | None = None
         self.waiting: deque[PendingSend] = deque()
+        self.queue_full_s = float("-inf")
+        """The monotonic time at which a send last waited for space in the producer's queue."""
         self.pace = SendThrottle(self.waiting)
         self.in_epoch: list[PendingSend] = []
         self.sent = 0
@@ -475,6 +477,7 @@ class OutputRecordSender(EpochListener):
         """Block for up to 5 s until the producer's queue has space, so that no send is dropped."""
         for _ in range(_QUEUE_POLLS_MAX):
             transaction.poll()
+            self.queue_full_s = env.monotonic()
             if transaction.queued < _QUEUED_RECORDS_MAX:
                 return
             env.sleep(_QUEUE_POLL_S)

@@ -428,6 +428,7 @@ class EngineComponents:
         return (
             self.topic_creator.is_ensuring_topic
             or self.key_quoting.is_resolving_format
+            or env.monotonic() - self.sender.queue_full_s < self.context.settings.record_bound_s / 2
             or self.clients.admin.unresponsive_s > self.context.settings.record_bound_s / 2
         )
 
