@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import traceback
 from collections import Counter
+from functools import partial
 
 import onceflow
 from onceflow.ids import Partition
@@ -266,10 +267,33 @@ def a_message_that_exceeds_the_timeout_gets_more_time(shop):
     assert shop.events["participant_unavailable"] <= 2
 
 
-def play(name: str) -> str:
-    """Run the scenario with this name, and return its failure or ""."""
+@scenario
+def random_failovers_and_rebalances_while_the_outbox_is_trimmed(shop):
+    rng = shop.simulation.scheduler.get_random("failovers")
+    shop.settings, shop.rejected = {"outbox_retention": "20s"}, set(range(3, 200, 7))
+    shop.start()
+    shop.simulation.add_worker(shop.make_app).start()
+    for _ in range(6):
+        replicated, worker = len(shop.database.rows), rng.choice(shop.simulation.workers)
+        steps = [
+            *[partial(shop.send, 4), partial(shop.lose_rows_after, replicated)] * 2,
+            rng.choice((worker.kill, worker.stop)),
+        ]
+        for step in rng.sample(steps, len(steps)):
+            step()
+            shop.sleep(rng.choice((0.05, 0.3, 2)))
+        shop.expect_rows(but=shop.rejected)
+        shop.sleep(rng.choice((0, 0, 35)))
+    shop.wait(lambda: not shop.count_retained(), 90)
+    letters = [each.value for each in shop.kafka.records("shop-dead-letter")]
+    assert len(letters) == len(set(letters)) == len(range(3, shop.sent, 7)), letters
+
+
+def play(run: str) -> str:
+    """Run the scenario ``NAME`` or ``NAME SEED``, and return its failure or ""."""
+    name, _, seed = run.partition(" ")
     with temporary_run_directory() as directory:
-        simulation = Simulation(0, directory)
+        simulation = Simulation(int(seed or 0), directory)
         try:
             simulation.run(lambda: SCENARIOS[name](Shop(simulation)))
         except AssertionError:

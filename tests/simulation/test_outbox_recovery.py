@@ -14,3 +14,11 @@ def failures():
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_outbox_recovery(failures, name):
     assert not failures[name], failures[name]
+
+
+@pytest.mark.long
+def test_outbox_recovery_with_more_seeds():
+    runs = [f"{name} {seed}" for name in SCENARIOS if "random" in name for seed in range(1, 31)]
+    results = run_in_subprocesses("simulation.outbox_recovery:play", runs)
+    failed = [f"{run}: {failure}" for run, failure in results if failure]
+    assert not failed, "\n".join(failed)
