@@ -17,17 +17,18 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.outbox_batch_size import OutboxBatchSizer
 from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
 from onceflow.decisions.outbox_progress import Progress, split_around_rejected_message
-from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.delivery.outbox_checkpoints import OutboxCheckpointStore
+from onceflow.engine.delivery.outbox_delivery_state import OutboxState
 from onceflow.engine.delivery.outbox_progress_check import RECOVERY_ADVICE, OutboxProgressChecker
 from onceflow.engine.delivery.two_phase_participants import STUCK_FACTOR
 from onceflow.engine.failures.dead_letters import ROWS, SINK, build_dead_letter_headers
@@ -42,7 +43,6 @@ from onceflow.errors import (
     Unreachable,
 )
 from onceflow.ids import Partition, is_same_topic
-from onceflow.kafka.blocking_call_thread import BlockingCallThread
 from onceflow.kafka.changelog_reader import ChangelogReader
 from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.kafka.records import RecordRun
@@ -56,7 +56,6 @@ from onceflow.limits import (
     PARTICIPANT_RETRY_S,
     PARTICIPANT_RETRY_S_MAX,
     PARTICIPANT_STOP_S,
-    PREPARE_S_MAX,
     SEEK_RETRIES_MAX,
     SINK_OPEN_S_MAX,
     TRIM_INTERVAL_S,
@@ -77,78 +76,9 @@ if TYPE_CHECKING:
 
 log = EventLogger(__name__)
 
-T = TypeVar("T")
 
 OUTBOX_STALL_S = 30.0
 """A worker is not ready if committed rows have waited this long without any delivery."""
-
-
-class OutboxState:
-    """Tracks how much of an outbox topic this worker has written to the sink's database.
-
-    Fields:
-        topic_id: Kafka's id of the outbox topic. It is empty until it has been fetched.
-        scope: identifies the application and its Kafka cluster.
-        identity: the id of the target database. Every outbox message has this id as its key.
-        partition_numbers: the outbox partitions that this worker writes to the database.
-        progress: maps each partition number to the offset that the database has stored for it (the
-            progress row). The value is None if nothing was written yet.
-        read_to: maps each partition number to the offset below which all messages are written.
-            Unlike ``progress``, this offset also advances over Kafka's control records.
-        pending_ms: the timestamp of the oldest message that was read but is not yet written.
-        failing_since_s: the monotonic time at which the database began to fail.
-        advanced_s: the monotonic time at which the writer last delivered rows or had none.
-        expired: the offsets before which messages may be deleted. The database has just confirmed
-            that it has their rows.
-        thread: the thread that runs all calls to the sink, except ``encode``.
-    """
-
-    def __init__(self, sink: OutboxSink, topic: str, checkpoints: OutboxCheckpointStore) -> None:
-        self.sink = sink
-        self.checkpoints = checkpoints
-        self.scope = ""
-        self.topic = topic
-        self.topic_id = ""
-        self.identity = b""
-        self.partition_numbers: frozenset[int] = frozenset()
-        self.progress: dict[int, Progress | None] = {}
-        self.read_to: dict[int, int] = {}
-        self.pending_ms: int | None = None
-        self.failing_since_s: float | None = None
-        self.advanced_s = env.monotonic()
-        self.expired: dict[int, int] = {}
-        self.thread = BlockingCallThread(f"onceflow-{sink.name}")
-
-    async def call_sink(
-        self, operation: Callable[..., T], *arguments: object, timeout_s: float = PREPARE_S_MAX
-    ) -> T:
-        """Call the sink once on its thread, propagating any error.
-
-        Raises:
-            OutcomeUnknown: the call is stuck; the worker must exit.
-        """
-        return await self.thread.run(operation, *arguments, timeout_s=timeout_s * STUCK_FACTOR)
-
-    async def read_progress(self) -> dict[int, Progress]:
-        """Return a copy of the sink's progress rows."""
-        return dict(await self.call_sink(self.sink.progress))
-
-    @property
-    def partitions(self) -> list[Partition]:
-        """The outbox partitions whose messages this worker writes to the sink."""
-        return [Partition(self.topic, number) for number in sorted(self.partition_numbers)]
-
-    @property
-    def sink_failure_duration_s(self) -> float:
-        """How many seconds the sink's database has been failing; 0 if it is working."""
-        since_s = self.failing_since_s
-        return 0.0 if since_s is None else env.monotonic() - since_s
-
-    def time_lag_s(self) -> float:
-        """Return the age in seconds of the oldest message not yet written to the sink."""
-        if self.pending_ms is None:
-            return self.sink_failure_duration_s
-        return max(self.sink_failure_duration_s, (wall_ms() - self.pending_ms) / 1000, 0.0)
 
 
 class OutboxDeadLetterSender:

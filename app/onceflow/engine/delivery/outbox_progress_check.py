@@ -28,7 +28,7 @@ from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
-    from onceflow.engine.delivery.outbox_applier import OutboxState
+    from onceflow.engine.delivery.outbox_delivery_state import OutboxState
 
 log = EventLogger(__name__)
 
