@@ -214,10 +214,12 @@ def describe_losses(losses: Mapping[Partition, ChangelogLoss]) -> str:
 
 def build_loss_error(app_id: str, losses: Mapping[Partition, ChangelogLoss]) -> DataAtRisk:
     """Return the error with which a worker or a command refuses incomplete changelogs."""
+    is_recreated = ChangelogLoss.TOPIC in losses.values()
+    mirrored = "A move to a mirrored cluster needs other steps. " if is_recreated else ""
     return DataAtRisk(
         f"{describe_losses(losses)} If the table's entries were restored from it, their values "
         "would be lost. Keep all data directories, because a state store may be the only complete "
         f"copy. Stop the workers of {app_id}, and run 'onceflow state repair MODULE:APP' for that "
         "application on their machines. To reprocess the input instead, run 'onceflow reset "
-        "MODULE:APP --execute'. See app/docs/disaster-recovery.md."
+        f"MODULE:APP --execute'. {mirrored}See app/docs/disaster-recovery.md."
     )
