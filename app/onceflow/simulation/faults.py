@@ -19,6 +19,7 @@ from random import Random
 from typing import Final, assert_never
 
 from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.engine.execution.record_event import current_record
 from onceflow.limits import COMMIT_S_MAX
 from onceflow.simulation.kafka import Fate
 from onceflow.simulation.simulation import Simulation
@@ -267,8 +268,7 @@ class _FaultInjector:
             case FaultKind.STALE_DISK:
                 return worker.back_up_disk, worker.restore_disk
             case FaultKind.DAMAGED_STORE:
-                random = self._simulation.scheduler.get_random(f"damage {self._fault.at_s}")
-                damage = StoreDamage(self._simulation, worker, random.choice(_GOOD_READS))
+                damage = self._draw_store_damage(worker)
                 return damage.arm, damage.disarm
             case FaultKind.PAUSE:
                 return worker.pause, worker.resume
@@ -315,6 +315,13 @@ class _FaultInjector:
         random = self._simulation.scheduler.get_random(f"failover.{self._fault.at_s}")
         for database in self._databases:
             database.lose_last_commits(random.choice(_LOST_COMMITS))
+
+    def _draw_store_damage(self, worker: SimulatedWorker) -> StoreDamage:
+        simulation = self._simulation
+        random = simulation.scheduler.get_random(f"damage {self._fault.at_s}")
+        if random.randrange(2):  # Few reads of user code get past the caches, so aim at them.
+            return StoreDamage(simulation, worker, random.randrange(3), is_counted=current_record)
+        return StoreDamage(simulation, worker, random.choice(_GOOD_READS))
 
     def _shut_down_worker(self, worker: SimulatedWorker, end: Callable[[], None]) -> None:
         worker.restart_s = self._fault.duration_s

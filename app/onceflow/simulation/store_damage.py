@@ -21,6 +21,7 @@ class StoreDamage:
     """Damages the store that a worker reads after ``good_reads`` successful reads.
 
     All further reads of that store fail with RocksDB's ``status``, until the store is closed.
+    Reads during which ``is_counted`` returns False succeed until then, and do not count.
     """
 
     def __init__(
@@ -29,11 +30,13 @@ class StoreDamage:
         worker: SimulatedWorker,
         good_reads: int = 0,
         status: str = "Corruption: simulated block checksum mismatch",
+        is_counted: Callable[[], object] = lambda: True,
     ) -> None:
         self._simulation = simulation
         self._worker = worker
         self._good_reads = good_reads
         self._status = status
+        self._is_counted = is_counted
         self._is_armed = False
         self._damaged: RocksDatabase | None = None
 
@@ -58,7 +61,7 @@ class StoreDamage:
                 database.families[table] = cast("Any", _InterceptedFamily(family, check))
 
     def _check_read(self, database: RocksDatabase) -> None:
-        self._good_reads -= 1
+        self._good_reads -= bool(self._is_counted())
         if self._is_armed and self._good_reads < 0:
             self._is_armed, self._damaged = False, database
             self._simulation.scheduler.count_path("store.read_failed")
