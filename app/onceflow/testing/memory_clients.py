@@ -283,7 +283,8 @@ def create_client_factories(log: MemoryLog) -> ClientFactories:
         describe_consumer_group,
         find_blocked_partitions,
         prefetch_cluster_id,
-        send_record=lambda *_: None,  # Only a later worker would read the record.
+        # Only a later worker would read the record.
+        send_record=lambda _config, _partition, _record, _timeout_s: None,
     )
 
 

@@ -77,19 +77,20 @@ class StoreFailureHandler:
                 mark_attempt_uncommittable(self.gate, StaleAttempt(str(error)))
             if self._damaged.get(store.path) is not store:
                 self._damaged[store.path] = store
-                self._request_rebuild(store.path, error)
+                self._report_damage(store.path, error)
+                self.inbox.post(ev.StoreDamaged())
 
-    def _request_rebuild(self, path: Path, error: TaskCorrupted) -> None:
+    def _report_damage(self, path: Path, error: TaskCorrupted) -> None:
         now_s = env.monotonic()
         recent = [s for s in self._rebuilt_at_s.get(path, ()) if now_s - s < _REBUILD_PERIOD_S]
         if len(recent) >= REBUILDS_MAX:
-            self.context.fail(
-                StorageFailed(
-                    f"A state store is damaged again after {len(recent)} rebuilds, so its disk is "
-                    "probably failing. No data is lost. Replace the disk, then start the worker "
-                    f"again. See app/docs/disaster-recovery.md. The last error was: {error}"
-                )
+            failing = StorageFailed(
+                f"A state store is damaged again after {len(recent)} rebuilds, so its disk is "
+                "probably failing. No data is lost. Replace the disk, then start the worker "
+                f"again. See app/docs/disaster-recovery.md. The last error was: {error}"
             )
+            # Exit after the read has ended, so that the reader holds no lock.
+            self.gate.loop.post(partial(self.context.fail, failing))
             return
         self._rebuilt_at_s[path] = [*recent, now_s]
         log.error(
@@ -100,7 +101,6 @@ class StoreFailureHandler:
         )
         if not self.context.is_stopping:
             self.context.report_state(WorkerState.RESTORING)
-        self.inbox.post(ev.StoreDamaged())
 
     @contextmanager
     def abandon_if_damaged(self) -> Generator[None]:
