@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
@@ -96,8 +96,13 @@ class OutboxDeadLetterSender:
     """
 
     def __init__(
-        self, context: WorkerContext, sender: OutputRecordSender, outbox: OutboxState
+        self,
+        context: WorkerContext,
+        sender: OutputRecordSender,
+        outbox: OutboxState,
+        can_send: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._can_send = can_send
         self.context = context
         self.sender = sender
         self.outbox = outbox
@@ -142,6 +147,8 @@ class OutboxDeadLetterSender:
         if copied:
             await outbox.call_sink(outbox.sink.told, copied)
         waiting = [each for each in unsent if each not in copied]
+        if waiting and not self._can_send():
+            return
         try:
             for message in waiting[:capacity]:
                 self._sent[message.place] = (
@@ -153,6 +160,18 @@ class OutboxDeadLetterSender:
             return
         if len(found) < OUTBOX_UNTOLD_MAX and len(waiting) <= capacity:
             self._needs_rescan = False
+
+    def withdraw_aborted_copies(self) -> None:
+        """Keep an aborted transaction's copies out of the next one, which may lack the partition.
+
+        A copy that a broker has rejected stays queued, so that its second rejection ends it.
+        """
+        aborted = {each.future: each for each in self.sender.in_epoch if each.rejection is None}
+        for place, (_, future) in list(self._sent.items()):
+            if future in aborted:
+                self.sender.in_epoch.remove(aborted[future])
+                del self._sent[place]
+                self.request_rescan()
 
     def _has_committed_copy(self, message: RefusedMessage) -> bool:
         index = self.outbox.checkpoints.find_dead_lettered(message.number, [message.offset])
@@ -309,7 +328,9 @@ class OutboxSinkWriter(OutboxState):
         self._source = ""
         self._assigned: frozenset[int] = frozenset()
         self._reader: ChangelogReader | None = None
-        self.dead_letters = OutboxDeadLetterSender(context, sender, self)
+        self.dead_letters = OutboxDeadLetterSender(
+            context, sender, self, self._can_send_dead_letters
+        )
         self._monitor = OutboxMonitor(context, clients, self)
         self._tasks: list[asyncio.Task[None]] = []
         self._wait_s = PARTICIPANT_RETRY_S
@@ -428,6 +449,17 @@ class OutboxSinkWriter(OutboxState):
         numbers = frozenset(p.number for p in claimed if p.topic == self._source)
         self._assigned = numbers | self._assigned if self.context.is_stopping else numbers
         return self._assigned
+
+    def _can_send_dead_letters(self) -> bool:
+        """Return whether a send would join an open transaction that owns the outbox partitions.
+
+        A queued send could commit after a rebalance, in addition to the next owner's copy.
+        """
+        return (
+            self.dead_letters.sender.transaction is not None
+            and not self.context.is_stopping
+            and self.partition_numbers == self.refresh_assignment()
+        )
 
     async def _run_apply_loop(self) -> None:
         """Write outbox messages to the sink in an endless loop.

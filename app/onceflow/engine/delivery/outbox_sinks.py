@@ -170,6 +170,7 @@ class OutboxSinks(EpochListener):
         del ended
         for applier in self.appliers.values():
             applier.checkpoints.discard_uncommitted()
+            applier.dead_letters.withdraw_aborted_copies()  # before the sender queues them again
 
     async def stop(self) -> None:
         """Write the committed messages to the sinks until a timeout, then close the sinks.
