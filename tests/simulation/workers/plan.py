@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
-from onceflow.simulation.faults import FaultKind, draw_faults
+from onceflow.simulation.faults import Fault, FaultKind, draw_faults
 from onceflow.simulation.scheduler import START_WALL_S
 from simulation.workers.model import (
     AGGREGATES,
@@ -135,6 +135,11 @@ def _draw_free_plan(rng: Random, seed: int) -> Plan:
         damage = draw_faults(disk_rng, workers, duration_s, [FaultKind.DAMAGED_STORE])
         plan = replace(plan, faults=(*plan.faults, *damage))
     plan = replace(plan, limits=_draw_limits(Random(f"limits {seed}")))
+    if {Sink.TWO_PHASE, Sink.OUTBOX} & {*plan.sinks} and Random(f"slow {seed}").random() < 0.12:
+        # Only a sink that is slow from the start gets batches that are large enough to time out.
+        plan = replace(
+            plan, faults=(Fault(FaultKind.SLOW_SINK, 0, duration_s=20), *plan.faults)
+        )
     if rng.random() < 0.2 and _has_only_own_readers(plan):
         plan = replace(plan, settings=plan.settings | {"on_error": "skip"})
     return _with_downstream_window(rng, _with_state_access(rng, plan, duration_s))
