@@ -135,7 +135,7 @@ def _draw_free_plan(rng: Random, seed: int) -> Plan:
         damage = draw_faults(disk_rng, workers, duration_s, [FaultKind.DAMAGED_STORE])
         plan = replace(plan, faults=(*plan.faults, *damage))
     plan = replace(plan, limits=_draw_limits(Random(f"limits {seed}")))
-    if {Sink.TWO_PHASE, Sink.OUTBOX} & {*plan.sinks} and Random(f"slow {seed}").random() < 0.12:
+    if {Sink.TWO_PHASE, Sink.OUTBOX} & {*plan.sinks} and Random(f"slow {seed}").random() < 0.3:
         # Only a sink that is slow from the start gets batches that are large enough to time out.
         plan = replace(
             plan, faults=(Fault(FaultKind.SLOW_SINK, 0, duration_s=20), *plan.faults)
