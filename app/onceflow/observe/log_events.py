@@ -302,6 +302,12 @@ class LogEvent(StrEnum):
     Action: None after an outage. Otherwise look for a slow database or a producer quota.
     """
 
+    SIZE_LIMIT_NOT_INHERITED = "size_limit_not_inherited"
+    """warning: The worker could not read or copy the ``max.message.bytes`` of the other version's
+    topics. This version may reject records that the other version accepts.
+
+    Action: If you have raised that limit, raise it on this version's topics too."""
+
     RESULT_TOO_LARGE = "result_too_large"
     """error: The result of a callback, a table-table join or an aggregate was too large for Kafka,
     and was not emitted. ``outcome`` says whether its data was dead-lettered or skipped.

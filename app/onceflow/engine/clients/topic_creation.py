@@ -23,6 +23,7 @@ from onceflow.decisions.commit.copartition import (
     infer_table_partitions,
     infer_topic_partitions,
 )
+from onceflow.engine.clients.size_limit_inheritance import SizeLimitInheritance
 from onceflow.errors import ConfigError, NameRefused, SerializationError, TopologyError, Unreachable
 from onceflow.kafka.blocking_admin_requests import is_topic_auto_created
 from onceflow.kafka.record_size import TOPIC_LIMIT_CONFIG, RecordSizeLimits
@@ -230,6 +231,7 @@ class TopicCreator:
         self.invalid_names: dict[str, NameRefused] = {}
         self.compacted: set[str] = set()
         self.size_limits = RecordSizeLimits(clients.config.options)
+        self.inheritance = SizeLimitInheritance(app, clients)
         self.ahead_max_ms: dict[str, int] = {}
         self.behind_max_ms: dict[str, int] = {}
         self.retention_ms: dict[str, int] = {}
@@ -538,7 +540,11 @@ class TopicCreator:
         plan, create = self.plans.get(name), self._clients.admin.create_topic
         partitions = self.planned_partition_count(name)
         replicas = self.replication_factor(plan.replicas if plan else None)
-        config = plan.config if plan else {}
+        declared = plan.config if plan else {}
+        inherited = await self.inheritance.fetch_config_of_new_topic(
+            name, is_repartition=name.endswith(REPARTITION_SUFFIX)
+        )
+        config = {**inherited, **declared}
         adapted: dict[str, Any] = {}
         try:
             description = await create(name, partitions, replication_factor=replicas, config=config)
@@ -546,7 +552,7 @@ class TopicCreator:
             # A service may impose its own number of replicas, which is at least one.
             enough = -1 if replicas == 1 else replicas
             own = plan is not None and plan.is_internal
-            needed = {n: v for n, v in config.items() if not (own and n in _OPTIONAL_CONFIGS)}
+            needed = {n: v for n, v in declared.items() if not (own and n in _OPTIONAL_CONFIGS)}
             if (enough, needed) == (replicas, config):
                 raise
             description = await create(name, partitions, replication_factor=enough, config=needed)
@@ -579,6 +585,20 @@ class TopicCreator:
         limits = [*self.size_limits.values()]
         if names := [each.topic for each in limits if each.is_limited_by_topic]:
             await self._fetch_topic_limits([*await self._clients.admin.describe_topics(names)])
+
+    async def inherit_size_limits(self) -> None:
+        """Raise the size limits of the app's own topics to those of the active version.
+
+        A limit that the code declares stays as it is.
+        """
+        names = [
+            name
+            for name, plan in self.plans.items()
+            if (plan.is_internal or plan is DEAD_LETTER_PLAN)
+            and TOPIC_LIMIT_CONFIG not in plan.config
+        ]
+        for name, limit_bytes in (await self.inheritance.raise_limits(names)).items():
+            self.size_limits[name].set_topic_limit(limit_bytes)
 
     def cache_topic_limits(self, configs: Mapping[str, Mapping[str, str]]) -> None:
         """Cache each topic's limits on record sizes, timestamps and keys, from its config."""

@@ -19,7 +19,10 @@ from onceflow.engine.clients.upgrade_role_enforcement import (
     build_report_record,
 )
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
+from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
+from onceflow.engine.output.oversized_records import RecordTooLarge, find_size_errors
 from onceflow.engine.stores.changelog_flush import produce_record_with_retry
+from onceflow.errors import ConfigError, StaleAttempt, Unreachable
 from onceflow.ids import Offset, Partition
 
 if TYPE_CHECKING:
@@ -284,6 +287,7 @@ class StandbyEpochListener(EpochListener):
         if not self._upgrade.is_shadow:
             return []
         self._copied, records = self.copier.collect_records_to_commit()
+        await self._require_copies_to_fit()
         if self._is_plan_unpublished():
             self._publishing = self._build_plan_records()
             records += self._publishing
@@ -292,6 +296,32 @@ class StandbyEpochListener(EpochListener):
                 transaction, self.offset_backup.topic, value, key, partition=0
             )
         return self._copied
+
+    async def _require_copies_to_fit(self) -> None:
+        """Raise `ConfigError` if a copied entry is too large even with inherited size limits."""
+        if self._find_oversized_copy() is None:
+            return
+        try:  # The active version's limit may have been raised a moment ago.
+            await self.sender.topic_creator.refresh_size_limits()
+            await self.sender.topic_creator.inherit_size_limits()
+        except Unreachable as unreachable:
+            aborted = StaleAttempt(str(unreachable))
+            mark_attempt_uncommittable(self.sender.gate, aborted)
+            raise aborted from unreachable
+        if error := self._find_oversized_copy():
+            raise ConfigError(
+                f"{self.context.app.conf.id} cannot copy a table entry from "
+                f"{self._upgrade.role.other}. The active version is not affected. {error}"
+            )
+
+    def _find_oversized_copy(self) -> RecordTooLarge | None:
+        for table in self._copied:
+            limit = self.sender.size_limits[table.changelog_topic_name]
+            for rows in table.rows.values():
+                values = rows.get_changelog_values()
+                if errors := find_size_errors(limit, rows.changelog_keys, values):
+                    return errors[min(errors)]
+        return None
 
     def add_progress_report_if_due(self) -> None:
         """Add the upgrade progress report to the current transaction, if a report is due."""

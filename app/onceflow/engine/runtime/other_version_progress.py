@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.decisions.commit.offset_metadata_codec import parse_marker
-from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
+from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
 from onceflow.decisions.upgrade.table_manifest import ActiveVersionPosition
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.upgrade_role_enforcement import (
@@ -80,6 +80,7 @@ class PeerVersionTracker:
         self._offset_backup: OffsetBackup | None = None
         self._offsets: CommittedOffsetReader | None = None
         self._pending: _PendingReadLimits | None = None
+        self._inheriting_role: UpgradeRole | None = None
 
     def get_offset_backup(self, other: str) -> OffsetBackup:
         """Return the reader of a version's offset backup topic."""
@@ -95,6 +96,12 @@ class PeerVersionTracker:
         upgrade.names = map_renamed_tables_and_agents(
             find_version_info(other_metadata), own_id, upgrade.version_info
         )
+
+    async def inherit_size_limits(self, role: UpgradeRole) -> None:
+        """Adopt the active version's size limits, once for each role of the standby."""
+        if role.stage in SHADOW_STAGES and role != self._inheriting_role:
+            await self.topic_creator.inherit_size_limits()
+            self._inheriting_role = role
 
     def reset_read_limits(self) -> None:
         """After a rebalance, pause the input of the standby version in a blue/green upgrade.

@@ -124,6 +124,7 @@ class StandbyPlanner:
         if predecessor_metadata is None:
             return
         self._check_changelogs_not_shared(after, predecessor_metadata)
+        self._topic_creator.inheritance.other = after
         if manifest.carries_state:
             if settings.upgrade_from:
                 self._check_no_rebuild_after_activation(manifest)
@@ -132,7 +133,9 @@ class StandbyPlanner:
                 self._build_version_pair(role.other, predecessor_metadata)
             )
             self.update_manifest()
-            match_tables_across_versions(self._build_version_pair(role.other, predecessor_metadata))
+            pairing = self._build_version_pair(role.other, predecessor_metadata)
+            match_tables_across_versions(pairing)
+            self._match_topics(role.other, pairing)
 
     def _check_changelogs_not_shared(self, other: str, metadata: MetadataRecords) -> None:
         """Raise `ConfigError` if the two application versions would share a changelog topic.
@@ -202,6 +205,16 @@ class StandbyPlanner:
             if theirs is not None and name not in rebuilt:
                 counts[table.changelog] = theirs.partitions
         self._topic_creator.inherited_counts = counts
+
+    def _match_topics(self, other: str, pairing: UpgradeVersionPair) -> None:
+        """Record from which of the active version's topics this version inherits size limits."""
+        active, inheritance = pairing.active, self._topic_creator.inheritance
+        found = {name.removeprefix(f"{other}-"): name for name in active.repartition_topics}
+        for name, table in pairing.standby.tables.items():
+            theirs = active.tables.get(resolve_source_table_name(name, table, pairing.names))
+            if theirs is not None:
+                found[table.changelog.removeprefix(f"{self._app_id}-")] = theirs.changelog
+        inheritance.other, inheritance.counterparts = other, found
 
     def update_manifest(self) -> None:
         """Update this version's description (manifest) of its tables, agents and topics."""
@@ -299,6 +312,7 @@ class StandbyPlanner:
             self._build_version_pair(role.other, other_metadata),
             find_deactivation(metadata),
         )
+        self._match_topics(role.other, pairing)
         plan = plan_standby(pairing, flow, deactivation.period)
         published = find_standby_plan(metadata)
         if published is not None and (changed := find_invalidated_tables(published, plan)):

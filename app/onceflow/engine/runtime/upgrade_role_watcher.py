@@ -395,6 +395,7 @@ class UpgradeRoleWatcher:
             if is_moved:
                 self._peer_metadata = await self.peer.get_offset_backup(role.other).read_metadata()
             await self.peer.refresh(role, self._peer_metadata)
+            await self.peer.inherit_size_limits(role)
         self._ends = ends  # not reached on errors, so the next poll reads again
         self._set_latest_role(role)
         if role.stage is UpgradeStage.READY:
