@@ -32,11 +32,12 @@ from onceflow.engine.event_time.window_and_timer_callbacks import (
 )
 from onceflow.engine.execution.record_event import RecordEvent, current_record, get_current_ref
 from onceflow.engine.execution.uncommitted_records import get_watermark_times
+from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_partition import TableCodec, TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryScanner, ExpiryTimeSource
 from onceflow.environment import env
-from onceflow.errors import ConfigError, invariant
+from onceflow.errors import ConfigError, ProcessingError, invariant
 from onceflow.state.ttl_codec import (
     INDEX_END,
     TIME_DIGITS,
@@ -320,7 +321,13 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         Such an entry has no write time, so ``time_ms`` becomes its write time. Call this only
         at the end of a transaction, when no savepoint can roll back writes.
         """
-        cell.row = (cell.row or b"") + encode_write_time(time_ms)
+        row = (cell.row or b"") + encode_write_time(time_ms)
+        try:
+            self.check_entry_size(cell.store_key, row)
+        except RecordTooLarge as error:  # No input record is to blame.
+            message = f"An existing entry has no room for the write time that ttl= adds. {error}"
+            raise ProcessingError(message) from error
+        cell.row = row
         self.unindexed.append(cell)
         if not cell.dirty:
             cell.dirty = True

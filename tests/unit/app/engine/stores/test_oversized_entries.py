@@ -10,7 +10,8 @@ import pytest
 
 import onceflow
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.errors import SerializationError
+from onceflow.engine.stores.cache_entry import TableCacheEntry
+from onceflow.errors import ProcessingError, SerializationError
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 START_S = 1_700_000_040
@@ -360,3 +361,19 @@ async def test_a_waiting_record_is_processed_once_the_limit_is_raised(tmp_path):
         await driver.settle()
         assert [*driver.table("t")] == ["hot"]
         assert not read_letters(driver)
+
+
+async def test_no_record_is_blamed_if_a_full_entry_has_no_room_for_a_new_ttl(tmp_path):
+    app, source = create_app()
+    table = app.Table("t", ttl=60)
+
+    @app.agent(source)
+    async def store(stream):
+        async for key, value in stream.items():
+            table[key] = value
+
+    async with TopologyDriver(app, tmp_path):
+        full = TableCacheEntry(b'"hot"', b"1" * (LIMIT - 50))
+        with pytest.raises(ProcessingError, match="ttl=") as raised:
+            table.parts[0].start_ttl(full, START_S * 1000)
+        assert_describes(str(raised.value), "Table t")
