@@ -19,6 +19,7 @@ LEVELS_KEPT = {
         store_damaged
         record_failed record_dead_lettered records_given_up outbox_refused
         window_close_failed partitions_held_back branch_in_doubt coordinator_refused
+        result_too_large
         stands_still
     """,
     "warning, error": "participant_unavailable offsets_pending topic_missing",
@@ -36,6 +37,7 @@ LEVELS_KEPT = {
         global_table_conflict late_after_silence positions_recalled positions_not_kept
         past_not_kept state_memory_low timestamp_near_retention timestamp_replaced
         topic_settings_unknown coordinator_unreachable http_port_taken web_port_taken
+        size_limit_not_inherited
         calls_not_blocked cutover_cancelled deduplication_late
     """,
     "info, warning": "transaction_forgotten",

@@ -130,16 +130,16 @@ class GraceWindowSet(WindowSet):
         except WrongThreadError as wrong:
             return wrong.loop.call(self.apply, op, value, event)
         history: WriteHistory = None
-        for cell in wrapper.select_open_cells(part, self.key, event or self.event):
-            present = cell.value if cell.fresh else part.decode_cell(cell)
-            if present is ABSENT:
-                present = wrapper.table.__missing__(self.key)
-            history = cell, cell.row, cell.value, cell.fresh, history
-            try:
+        try:
+            for cell in wrapper.select_open_cells(part, self.key, event or self.event):
+                present = cell.value if cell.fresh else part.decode_cell(cell)
+                if present is ABSENT:
+                    present = wrapper.table.__missing__(self.key)
+                history = cell, cell.row, cell.value, cell.fresh, history
                 part.write(cell, op(present, value))
-            except RecordTooLarge:
-                undo_writes(history)
-                raise
+        except RecordTooLarge:
+            undo_writes(history)
+            raise
         return self
 
 
