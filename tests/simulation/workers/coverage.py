@@ -87,6 +87,8 @@ REQUIRED = (
     "program.bounded_run",
     "program.due_windows_left",
     "program.failure.hang",
+    "program.failure.oversized",
+    "log.result_too_large",
     "program.failure.swallowed.TaskCorrupted",
     "program.failure.timeout",
     "program.failure.wrapped.TaskCorrupted",

@@ -92,6 +92,7 @@ class Ledger:
         self.last_commit_s = 0.0
         self.consumed: defaultdict[str, list[Delivery]] = defaultdict(list)
         self.outputs: defaultdict[str, list[Output]] = defaultdict(list)
+        self.dead_lettered_timers: list[str] = []
         self.dead_letters: list[DeadLetter] = []
         self.active = plan.first_version
         self.skipped: defaultdict[tuple[str, Position], list[str]] = defaultdict(list)
@@ -213,6 +214,8 @@ class Ledger:
                 self.active,
             )
             self.outputs[kind].append(output)
+        elif name == "dead-letter" and "onceflow-table" in dict(record.headers):
+            self.dead_lettered_timers.append(json.loads(record.key))
         elif name == "dead-letter":
             headers = {name: value.decode() for name, value in record.headers}
             position = Position(

@@ -32,6 +32,7 @@ DEADLINE_DELAYS_S = (None, None, -20, 0, 1, 4, 4, 9, 30)
 """How far ahead of its record a deadline is set. None cancels the deadline."""
 TTL_ACTIONS = ("append", "append", "append", "append", "read", "read", "delete")
 FOREVER_S = 10_000
+OVERSIZED_TEXT = "x" * 1_000_000
 
 
 def weight(text: str) -> int:
@@ -131,6 +132,16 @@ def is_failing_callback(name: str, share: float) -> bool:
     return weight(f"callback {name}") < share * 2**32
 
 
+def oversized_timer_share(plan: Plan) -> float:
+    """Return the share of the timers that are dead-lettered because they send too much."""
+    has_default_policy = "on_error" not in plan.settings
+    return plan.callback_failure_share if has_default_policy and not plan.operations else 0
+
+
+def is_oversized_timer(share: float, tag: str) -> bool:
+    return is_failing_callback(f"oversized {tag}", share)
+
+
 class Service:
     """The outside world of a program, which is slow and fails as the plan says.
 
@@ -140,6 +151,7 @@ class Service:
 
     def __init__(self, plan: Plan) -> None:
         self._seed = plan.seed
+        self._oversized_share = oversized_timer_share(plan)
         self._sleep_share = plan.sleep_share
         self._callback_s = plan.callback_s
         self._callback_failure_share = plan.callback_failure_share
@@ -172,7 +184,8 @@ class Service:
         failure = failure_of(agent, item.id)
         if failure is None or failure_place(agent, failure) != place:
             return
-        if failure.error is Error.REJECTED_ROW or self._count(item.tag) > failure.times:
+        is_raised_elsewhere = failure.error in (Error.REJECTED_ROW, Error.OVERSIZED)
+        if is_raised_elsewhere or self._count(item.tag) > failure.times:
             return
         self.events[failure.error] += 1
         if failure.error is Error.VALUE_ERROR:
@@ -181,6 +194,21 @@ class Service:
             raise OSError(item.tag)
         async with asyncio.timeout(None if failure.error is Error.HANG else self.timeout_s(item)):
             await asyncio.sleep(FOREVER_S)
+
+    def oversized_text(self, item: Item, place: str) -> str:
+        """Return a text that is too large for Kafka if the plan has one at this place, or ""."""
+        agent = self._agents[item.agent]
+        failure = failure_of(agent, item.id)
+        if failure is None or failure.error is not Error.OVERSIZED:
+            return ""
+        if failure_place(agent, failure) != place:
+            return ""
+        self.events[failure.error] += 1
+        return OVERSIZED_TEXT
+
+    def timer_padding(self, tag: str) -> str:
+        """Return what a timer's callback sends in addition, which is too much or nothing."""
+        return OVERSIZED_TEXT if is_oversized_timer(self._oversized_share, tag) else ""
 
     async def unreliable_call(self, item: Item) -> None:
         """Return immediately, or never for one item in five."""
@@ -228,4 +256,5 @@ class Service:
 def failure_place(agent: Agent, failure: Failure) -> str:
     """Return the step before which a failure occurs, "ahead" or "end"."""
     is_in_call = failure.before == "ahead" and agent.style.startswith("ahead")
+    is_in_call &= failure.error is not Error.OVERSIZED  # An async call may not write or send.
     return failure.before if is_in_call or failure.before in agent.steps else "end"

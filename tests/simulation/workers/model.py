@@ -130,6 +130,8 @@ class Error(StrEnum):
     """The agent exceeds the processing timeout."""
     REJECTED_ROW = auto()
     """The two-phase sink rejects the agent's row."""
+    OVERSIZED = auto()
+    """The agent writes or sends too much: to the table of the next step, or else to a topic."""
 
 
 class Action(StrEnum):

@@ -14,7 +14,13 @@ from typing import Any
 from onceflow.simulation.faults import FaultKind
 from onceflow.simulation.simulation import GuaranteeViolation
 from simulation.workers.ledger import DeadLetter, Delivery, Ledger, Output
-from simulation.workers.library import failure_of, passes_filter, weight
+from simulation.workers.library import (
+    failure_of,
+    is_oversized_timer,
+    oversized_timer_share,
+    passes_filter,
+    weight,
+)
 from simulation.workers.model import (
     ALWAYS,
     DEADLINES,
@@ -188,6 +194,9 @@ def _check_repartitions(ledger: Ledger) -> Iterator[GuaranteeViolation]:
 def _check_dead_letters(ledger: Ledger) -> Iterator[GuaranteeViolation]:
     letters = Counter((each.agent, each.position) for each in ledger.dead_letters)
     agents = {agent.name: agent for agent in ledger.plan.all_agents}
+    for tag in ledger.dead_lettered_timers:
+        if not is_oversized_timer(oversized_timer_share(ledger.plan), str(tag)):
+            yield GuaranteeViolation("dead letter: of a good callback", str(tag))
     for letter in ledger.dead_letters:
         consumed = ledger.consumed[common_name(letter.position.topic)]
         delivery = next((each for each in consumed if each.position == letter.position), None)

@@ -14,7 +14,13 @@ from onceflow.simulation.faults import SKEW_S
 from onceflow.simulation.simulation import GuaranteeViolation
 from simulation.workers.inputs import partition_of
 from simulation.workers.ledger import Delivery, Ledger, Output, ids_in
-from simulation.workers.library import SENTINEL, is_failing_callback, weight
+from simulation.workers.library import (
+    SENTINEL,
+    is_failing_callback,
+    is_oversized_timer,
+    oversized_timer_share,
+    weight,
+)
 from simulation.workers.model import (
     AGGREGATES,
     DEADLINES,
@@ -238,9 +244,11 @@ def _check_timers(
         tags = [tag_of(agent, each) for each in deliveries]
         fired = [each.fields[0] for each in ledger.outputs["fired"]]
         own = [tag for tag in fired if tag.startswith(f"{agent.name}:")]
-        yield from compare(
-            "timer", own, [tag for tag in tags if not is_failing_callback(tag, share)]
-        )
+        oversized = [tag for tag in tags if is_oversized_timer(oversized_timer_share(plan), tag)]
+        failed = {*oversized, *(tag for tag in tags if is_failing_callback(tag, share))}
+        yield from compare("timer", own, [tag for tag in tags if tag not in failed])
+        letters = [tag for tag in ledger.dead_lettered_timers if tag.startswith(f"{agent.name}:")]
+        yield from compare("dead letter of a timer", letters, oversized)
     for step in DEADLINES:
         if step in agent.steps:
             yield from _check_deadlines(ledger, agent, step, deliveries)

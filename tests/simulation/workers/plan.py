@@ -318,6 +318,8 @@ def _with_failures(rng: Random, plan: Plan, agent: Agent, features: set[str]) ->
     is_blocking = agent.on_error in ("wait", "stop")
     if is_blocking or Sink.TWO_PHASE not in agent.sinks:
         errors = [error for error in errors if error is not Error.REJECTED_ROW]
+    if is_blocking:
+        errors = [error for error in errors if error is not Error.OVERSIZED]
     if plan.settings["record_bound_s"] != 2:
         errors = [error for error in errors if error is not Error.HANG]
     places = [*agent.steps, "end", *["ahead"] * (agent.style in AHEAD_STYLES)]
@@ -328,7 +330,7 @@ def _with_failures(rng: Random, plan: Plan, agent: Agent, features: set[str]) ->
         error = rng.choice(errors or [Error.OS_ERROR])
         times = rng.choice((1, 1, 2) if is_blocking else (1, 2, ALWAYS, ALWAYS))
         # A skipped record leaves no trace, so the oracle has to know the outcome in advance.
-        if agent.on_error == "skip" or error is Error.REJECTED_ROW:
+        if agent.on_error == "skip" or error in (Error.REJECTED_ROW, Error.OVERSIZED):
             times = ALWAYS
         failures.append(Failure(record, str(rng.choice(places)), error, times))
     return replace(agent, failures=tuple(failures))

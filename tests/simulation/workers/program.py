@@ -28,6 +28,7 @@ from simulation.workers.model import (
     WALL_TTL_STEPS,
     WINDOW_S,
     Agent,
+    Error,
     Plan,
     Sink,
     Source,
@@ -44,6 +45,8 @@ from simulation.workers.templates import (
     HANDLER_CODE,
     HEADER,
     LOOP_CODE,
+    OVERSIZED_SEND_CODE,
+    OVERSIZED_WRITE_CODE,
     SINK_CODE,
     STEP_CODE,
     TABLE_CODE,
@@ -226,6 +229,7 @@ def _agent(plan: Plan, version: Version, agent: Agent) -> str:
         if step in places:
             places.remove(step)
             steps.append(f'await service.attempt(item, "{step}")')
+            steps += _oversized_effect(version, agent, step)
         if step in STEP_CODE and agent.table(step) not in version.omitted:
             steps.append(_with_handler(plan, STEP_CODE[step].format(table=agent.table(step))))
     each_item = f'for item in items("{agent.name}", "{agent.key_field}", values):\n'
@@ -245,6 +249,14 @@ def _agent(plan: Plan, version: Version, agent: Agent) -> str:
         + indent(_stream_operation(plan, agent) + loop, " " * 4)
         + "\n"
     )
+
+
+def _oversized_effect(version: Version, agent: Agent, step: Any) -> Iterator[str]:
+    if any(each.error is Error.OVERSIZED for each in agent.failures):
+        code = OVERSIZED_SEND_CODE
+        if step in OVERSIZED_WRITE_CODE and agent.table(step) not in version.omitted:
+            code = OVERSIZED_WRITE_CODE[step].format(table=agent.table(step))
+        yield f'if text := service.oversized_text(item, "{step}"):\n    {code}'
 
 
 def _with_handler(plan: Plan, code: str) -> str:

@@ -105,6 +105,8 @@ TABLE_CODE = {
     Step.TIMER: """
 async def fire_{table}(tag, key):{fee}
     await out.send(key=key, value=["fired", tag])
+    if padding := service.timer_padding(tag):
+        await out.send(key=key, value=padding)
     await service.finish_timer(tag)
 
 {table} = app.Timers("{name}", on_due=fire_{table}, grace={grace})""",
@@ -256,6 +258,24 @@ try:
 except HistoryGone:
     found = {{"id": "expired"}}
 await out.send(key=item.key, value=["versioned_lookup", item.tag, found and found["id"]])""",
+}
+
+OVERSIZED_SEND_CODE = "await out.send(key=item.key, value=text)"
+OVERSIZED_WRITE_CODE = {
+    **dict.fromkeys(
+        (Step.LIST, Step.NESTED, Step.EXPIRING, *TTL_STEPS), "{table}[item.key] = [text]"
+    ),
+    **dict.fromkeys((Step.COUNT, Step.GLOBAL, Step.BALANCE), "{table}[text] += 1"),
+    **dict.fromkeys(
+        (Step.TIMER, Step.DEADLINE, Step.WALL_DEADLINE), "{table}.set(item.key, at=0, value=text)"
+    ),
+    Step.SET: "{table}[item.key].add(text)",
+    # A late record writes nothing, so it has to fail at a send.
+    **dict.fromkeys(
+        (Step.TUMBLING, Step.HOPPING, Step.SESSION, Step.CHAINED),
+        "{table}[item.key] += [text]; " + OVERSIZED_SEND_CODE,
+    ),
+    Step.SLIDING: "{table}[item.key] += text; " + OVERSIZED_SEND_CODE,
 }
 
 GROUP_BY_CODE = {
