@@ -132,14 +132,12 @@ def _draw_free_plan(rng: Random, seed: int) -> Plan:
         faults=tuple(draw_faults(rng, workers, duration_s)) if rng.random() < 0.8 else (),
     )
     if (disk_rng := Random(f"disk {seed}")).random() < 0.15:
-        damage = draw_faults(disk_rng, workers, duration_s, [FaultKind.DAMAGED_STORE])
+        damage = draw_faults(disk_rng, workers, duration_s / 2, [FaultKind.DAMAGED_STORE])
         plan = replace(plan, faults=(*plan.faults, *damage))
     plan = replace(plan, limits=_draw_limits(Random(f"limits {seed}")))
     if {Sink.TWO_PHASE, Sink.OUTBOX} & {*plan.sinks} and Random(f"slow {seed}").random() < 0.3:
         # Only a sink that is slow from the start gets batches that are large enough to time out.
-        plan = replace(
-            plan, faults=(Fault(FaultKind.SLOW_SINK, 0, duration_s=20), *plan.faults)
-        )
+        plan = replace(plan, faults=(Fault(FaultKind.SLOW_SINK, 0, duration_s=20), *plan.faults))
     if rng.random() < 0.2 and _has_only_own_readers(plan):
         plan = replace(plan, settings=plan.settings | {"on_error": "skip"})
     return _with_downstream_window(rng, _with_state_access(rng, plan, duration_s))
