@@ -498,6 +498,43 @@ def compaction_and_aborts_are_no_loss(shop):
 
 
 @scenario
+def a_damaged_checkpoint_file_is_no_loss(shop):
+    worker, _ = shop.fill()
+    shop.stop(worker)
+    (file,) = worker.directory.rglob("changelog-checkpoints.json")
+    data = bytearray(file.read_bytes())
+    data[data.index(b"[") + 3] ^= 1  # a digit of the record's fingerprint
+    file.write_bytes(data)
+    shop.boot(worker)
+    assert shop.read_balances() == [100, 0, 7]
+    assert not shop.events["worker_failed"]
+
+
+@scenario
+def a_checkpoint_file_out_of_step_with_its_store_is_no_loss(shop):
+    worker, _ = shop.fill()
+    shop.stop(worker)
+    (file,) = worker.directory.rglob("changelog-checkpoints.json")
+    earlier = shutil.copytree(file.parent, shop.simulation.directory / "earlier")
+    shop.boot(worker)
+    shop.pay("ann", 20)
+    shop.stop(worker)
+    shop.kafka.clean_logs()
+
+    shutil.copy(earlier / file.name, file)
+    shop.boot(worker)
+    assert shop.pay("ann", 3) == 123
+    shop.stop(worker)
+
+    shutil.copy(file, earlier)
+    shutil.rmtree(file.parent)
+    shutil.move(earlier, file.parent)
+    shop.boot(worker)
+    assert shop.read_balances() == [123, 0, 7]
+    assert not shop.events["worker_failed"]
+
+
+@scenario
 def retention_of_windows_is_no_loss(shop):
     shop.declare = lambda app: windows(app, size_s=60)
     worker = shop.boot()

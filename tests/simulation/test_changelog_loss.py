@@ -13,6 +13,7 @@ REGULAR = (
     "an_upgrade_from_a_changelog_without_its_head",
     "a_replica_misses_a_tombstone",
     "compaction_and_aborts_are_no_loss",
+    "a_damaged_checkpoint_file_is_no_loss",
 )
 
 

@@ -3,6 +3,9 @@
 A killed worker loses the writes that RocksDB had not flushed, including their changelog offsets.
 This file is overwritten after every commit, so it still shows what the changelog must contain. It
 is not synced: an outdated or unreadable file only gives less evidence.
+
+The first line is JSON, and the second is its CRC-32. A torn write or a flipped bit can leave valid
+JSON, which would make a complete changelog look truncated.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+from zlib import crc32
 
 import msgspec
 
@@ -35,17 +39,20 @@ class StoreCheckpoints(msgspec.Struct):
 
 def read_checkpoints(directory: Path) -> StoreCheckpoints:
     try:
-        line = (directory / FILE_NAME).read_bytes().partition(b"\n")[0]
+        line, checksum, *_ = (directory / FILE_NAME).read_bytes().split(b"\n")
+        if int(checksum) != crc32(line):
+            return StoreCheckpoints()
         return msgspec.json.decode(line, type=StoreCheckpoints)
     except (OSError, ValueError, msgspec.DecodeError):
         return StoreCheckpoints()
 
 
 def write_checkpoints(directory: Path, checkpoints: StoreCheckpoints) -> None:
-    """Overwrite the file's first line with a single write, which a kill cannot leave empty."""
+    """Overwrite the file's start with a single write, which a kill cannot leave empty."""
+    line = msgspec.json.encode(checkpoints)
     with suppress(OSError):  # RocksDB reports a failing disk.
         file = os.open(directory / FILE_NAME, os.O_WRONLY | os.O_CREAT, 0o644)
         try:
-            os.write(file, msgspec.json.encode(checkpoints) + b"\n")
+            os.write(file, b"%b\n%d\n" % (line, crc32(line)))
         finally:
             os.close(file)
