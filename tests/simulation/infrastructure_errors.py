@@ -7,10 +7,12 @@ import json
 import shutil
 import signal
 from contextlib import contextmanager, nullcontext, suppress
+from unittest.mock import Mock, patch
 
 import onceflow
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, Unreachable, invariant
+from onceflow.ids import TaskId
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.store_damage import StoreDamage
@@ -173,6 +175,39 @@ def outage(shop):
         raise Unreachable("the database is down")
 
     _fail_once(shop, fail)
+
+
+def store_without_memory(shop):
+    shop.start(_counts)
+    shop.pay("a")
+    families = shop.worker.runtime.tasks.get_store(TaskId(1, 0))._families
+    families["counts"] = Mock(wraps=families["counts"], get=Mock(side_effect=MemoryError))
+    shop.pay("b", wait_s=15)
+
+
+def _send_copies(shop, errors, **options):
+    def declare(app):
+        copies = app.topic("copies")
+
+        async def copy(key):
+            client = shop.worker.runtime.sender.transaction._client
+            failing = errors and patch.object(client, "produce", side_effect=errors.pop())
+            with failing or nullcontext():
+                await copies.send(value=key, **options)
+            return key
+
+        return copy, {}
+
+    shop.start(declare)
+    shop.pay("a", wait_s=20)
+
+
+def client_bug(shop):
+    _send_copies(shop, [SystemError("error return without exception set")], partition=0)
+
+
+def invalid_argument(shop):
+    _send_copies(shop, [], partition="first")
 
 
 def _exit_repeatedly(shop, end, after_exit):

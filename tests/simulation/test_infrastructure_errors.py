@@ -19,6 +19,11 @@ EXPECTED = {
     "readiness raised": "1 1 2 2 rebuilt",
     "violation caught": "a InvariantViolation",
     "violation wrapped": "a InvariantViolation",
+    "store_without_memory raised": "1 1 StorageFailed",
+    "store_without_memory caught": "1 1 StorageFailed",
+    "client_bug raised": "a SystemError",
+    "client_bug caught": "a SystemError",
+    "invalid_argument raised": "dead:a blamed",
     "outage wrapped": "a",
     "exits_with_new_disks raised": "a b DataAtRisk",
     "exits_without_kafka raised": "a b DataAtRisk",
@@ -31,6 +36,7 @@ REGULAR = (
     "damaged_get wrapped",
     "broken_disk raised",
     "violation caught",
+    "client_bug caught",
     "exits_with_new_disks raised",
 )
 

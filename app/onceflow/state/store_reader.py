@@ -8,14 +8,14 @@ reports any damage. If the error was transient, the iterator finds a row that th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple, cast
 from weakref import WeakSet
 
 from rocksdict import Rdict, RdictIter, ReadOptions
 
-from onceflow.errors import OnceflowError, StorageFailed, TaskCorrupted
+from onceflow.errors import InvariantViolation, OnceflowError, StorageFailed, TaskCorrupted
 from onceflow.state.rocksdb_database import BLOOM_BITS, RocksDatabase
 from onceflow.state.store_directory import StoreDirectory
 
@@ -48,7 +48,8 @@ class StoreReader:
     Each read raises:
         TaskCorrupted: a block is damaged. Close the store and open it again: it then starts empty,
             reports the reason, and is restored.
-        StorageFailed: the disk failed. Stop the worker.
+        StorageFailed: the disk failed, or the read failed for another reason than its key.
+            Stop the worker.
 
     Attributes:
         on_failure: A function that receives the store and each of these errors, also of a write,
@@ -77,7 +78,7 @@ class StoreReader:
         try:
             value: bytes | None = self._families[table].get(key)
         except Exception as error:
-            raise self._database.report_error(error) from error
+            raise self._report_read_error(error, [key]) from error
         return value
 
     def get_many(self, table: str, keys: list[bytes]) -> list[bytes | None]:
@@ -89,7 +90,7 @@ class StoreReader:
         try:
             return cast("list[bytes | None]", self._families[table].get(wanted))
         except Exception as error:
-            raise self._database.report_error(error) from error
+            raise self._report_read_error(error, keys) from error
 
     def scan(
         self, table: str, start: bytes | None = None, stop: bytes | None = None
@@ -122,7 +123,7 @@ class StoreReader:
         try:
             return _seek_first_key(self._families[table], start)
         except Exception as error:
-            raise self._database.report_error(error) from error
+            raise self._report_read_error(error, _list_bounds(start)) from error
 
     def last_key(self, table: str, limit: bytes | None = None) -> bytes | None:
         """Return the highest key of a table, or None if there is no key.
@@ -132,7 +133,7 @@ class StoreReader:
         try:
             return _seek_last_key(self._families[table], limit)
         except Exception as error:
-            raise self._database.report_error(error) from error
+            raise self._report_read_error(error, _list_bounds(limit)) from error
 
     def read_table_sizes(self) -> dict[str, TableStorageStats]:
         """Return the sizes of each table."""
@@ -157,7 +158,7 @@ class StoreReader:
             )
         except Exception as error:
             rows = None  # The traceback keeps this frame, and an iterator keeps RocksDB's lock.
-            raise self._database.report_error(error) from error
+            raise self._report_read_error(error, _list_bounds(start, stop)) from error
 
     def _scan_keys(
         self, family: Rdict, start: bytes | None, stop: bytes | None
@@ -172,7 +173,7 @@ class StoreReader:
             )
         except Exception as error:
             keys = None  # as in `_scan`
-            raise self._database.report_error(error) from error
+            raise self._report_read_error(error, _list_bounds(start, stop)) from error
 
     def _check_scan_is_complete(
         self, family: Rdict, start: bytes | None, stop: bytes | None, writes: int
@@ -192,6 +193,25 @@ class StoreReader:
                 "this happens again, check the disk."
             )
 
+    def _report_read_error(self, error: Exception, keys: Iterable[object]) -> Exception:
+        """Report a failed read of ``keys`` unless its caller is at fault; return what to raise."""
+        explained = self._database.report_error(error)
+        if (
+            isinstance(explained, (OnceflowError, InvariantViolation))
+            or not self.is_open
+            # The application may have used up the stack, or its codec may return another type.
+            or isinstance(error, RecursionError)
+            or not all(isinstance(key, bytes) for key in keys)
+        ):
+            return explained
+        failure = StorageFailed(
+            f"The state store {self.path} cannot be read: {error!r}. No data is lost, and no "
+            "record counts as failed. Check the machine's memory and disk, then start the worker "
+            "again."
+        )
+        self._report_failure(failure)
+        return failure
+
     def _report_failure(self, error: OnceflowError) -> None:
         """Call ``on_failure``. Damage is first recorded, so that the next open rebuilds."""
         if isinstance(error, TaskCorrupted) and not self._is_marked_damaged:
@@ -202,6 +222,10 @@ class StoreReader:
                 error = unwritable
         if self.on_failure is not None:
             self.on_failure(self, error)
+
+
+def _list_bounds(*bounds: bytes | None) -> list[bytes]:
+    return [each for each in bounds if each is not None]
 
 
 def _build_read_options_with_upper_bound(stop: bytes | None) -> ReadOptions:

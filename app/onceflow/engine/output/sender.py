@@ -66,6 +66,7 @@ from onceflow.errors import (
     ApplicationEnded,
     ConfigError,
     Fenced,
+    OnceflowError,
     OutcomeUnknown,
     OutsideRecord,
     SerializationError,
@@ -85,6 +86,9 @@ _ENCODED_TYPES: Final = frozenset({bytes, bytearray, str})
 
 _TRANSACTION_ERRORS: Final = (ProducerFull, TransactionAborted, Fenced, OutcomeUnknown)
 """The send errors that are caused by the transaction rather than by the record."""
+
+_CALLER_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError)
+"""What the Kafka client raises for invalid arguments, or if its caller has used up the stack."""
 
 
 class OutputRecordSender(EpochListener):
@@ -214,13 +218,24 @@ class OutputRecordSender(EpochListener):
             except ProducerFull:
                 self._wait_for_queue_space(transaction)
                 transaction.produce(topic, value, key, partition, timestamp_ms, headers)
-        except _TRANSACTION_ERRORS as error:
-            mark_attempt_uncommittable(self.gate, error)
+        except Exception as error:
+            self._report_producer_error(error)
             raise
         self.sent += 1
         self.sent_bytes += size_bytes
         self.produced[topic] = self.produced.get(topic, 0) + 1
         return self._accepted[topic] if partition is None else AcceptedSendResult(topic, partition)
+
+    def _report_producer_error(self, error: Exception) -> None:
+        """Prevent the commit after an error that no record has caused, even if it is caught.
+
+        An unexpected exception also stops the worker, as it would during a commit.
+        """
+        if isinstance(error, _TRANSACTION_ERRORS):
+            mark_attempt_uncommittable(self.gate, error)
+        elif not isinstance(error, (OnceflowError, *_CALLER_ERRORS)):
+            mark_attempt_uncommittable(self.gate, error)
+            self.on_send_lost(error)
 
     def _check_pending_send_allowed(
         self, reference: ref[Any] | None, event: Any, topic: str
@@ -359,11 +374,12 @@ class OutputRecordSender(EpochListener):
         self.sent += len(values)
         try:
             done = transaction.produce_many(topic, partition, keys, values, timestamps_ms)
-        except _TRANSACTION_ERRORS as error:
-            mark_attempt_uncommittable(self.gate, error)
+            if done < len(values):
+                self._wait_for_queue_space(transaction)
+        except Exception as error:
+            self._report_producer_error(error)
             raise
         if done < len(values):
-            self._wait_for_queue_space(transaction)
             size_bytes = total_size_bytes(keys[:done], values[:done])
         self.sent_bytes += size_bytes
         self.produced[topic] = self.produced.get(topic, 0) + done
@@ -416,8 +432,8 @@ class OutputRecordSender(EpochListener):
             raise reject_write_outside_transaction(self.gate, f"{SEND} {topic}")
         try:
             admit_send_or_write(self.gate, record, SEND, topic, transaction, savepoint_of)
-        except _TRANSACTION_ERRORS as error:  # a savepoint flushes the producer's buffer
-            mark_attempt_uncommittable(self.gate, error)
+        except Exception as error:  # a savepoint flushes the producer's buffer
+            self._report_producer_error(error)
             raise
         return transaction
 
@@ -650,6 +666,9 @@ class OutputRecordSender(EpochListener):
         except (StaleAttempt, *_TRANSACTION_ERRORS) as error:
             mark_attempt_uncommittable(self.gate, error)
             return False
+        except Exception as error:
+            self._report_producer_error(error)
+            raise
         return True
 
     def check_for_rejected_pending_sends(self, *, is_alone: bool) -> bool:

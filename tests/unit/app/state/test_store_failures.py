@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from itertools import islice
 from types import SimpleNamespace
+from unittest.mock import Mock, patch
 
 import pytest
 
 from harness.state.task_stores import open_store
-from onceflow.errors import TaskCorrupted
+from onceflow.errors import StorageFailed, TaskCorrupted
 from onceflow.state.task_store import RebuildCause, TableChanges
 
 KEYS = [b"%06d" % n for n in range(5_000)]
@@ -57,6 +58,30 @@ def test_a_flipped_bit_is_reported_and_the_same_process_can_rebuild(tmp_path, op
 
     store = open_store(tmp_path)
     assert store.rebuild_reasons["*"].reason is RebuildCause.CORRUPT
+    store.close()
+
+
+@pytest.mark.parametrize("operation", sorted(OPERATIONS.keys() - {"compaction"}))
+def test_any_exception_of_a_read_is_reported(tmp_path, operation):
+    store, reported = open_store(tmp_path), []
+    store.on_failure = lambda _, error: reported.append(error)
+    fail = Mock(side_effect=MemoryError)
+    family = SimpleNamespace(get=fail, items=fail, keys=fail, iter=fail)
+    with patch.dict(store._families, counts=family), pytest.raises(StorageFailed, match="Memory"):
+        OPERATIONS[operation](store)
+    assert [type(each) for each in reported] == [StorageFailed]
+    store.close()
+
+
+def test_a_key_of_the_wrong_type_is_no_failure_of_the_store(tmp_path):
+    store, reported = open_store(tmp_path), []
+    store.on_failure = lambda _, error: reported.append(error)
+    for read in (store.get, store.first_key, store.last_key, store.scan, store.scan_keys):
+        with pytest.raises(KeyError):
+            list(read("counts", 0))
+    with pytest.raises(KeyError):
+        store.get_many("counts", [b"a", None])
+    assert not reported
     store.close()
 
 
