@@ -162,3 +162,29 @@ def test_restore_with_two_phase_commit(shop_of, private_postgres):
     shop.wait_for((4, 19))
     assert worker.stop() == 0
     assert shop.rows() == sorted({n % 15: n for n in range(20)}.items())
+
+
+def test_a_loss_from_before_a_reset(shop_of, private_postgres):
+    store_markers = read_steps("Failover with two-phase commit")[2]
+    private_postgres.sql("CREATE TABLE payments (id int PRIMARY KEY, total int)")
+    private_postgres.back_up()
+    shop = shop_of(private_postgres, WITH_KEY)
+    worker = shop.start_worker()
+    shop.pay([1])
+    shop.wait_for((1, 1))
+    assert worker.stop() == 0
+    reset = "onceflow reset shop:app --keep-tables --to latest --execute"
+    assert shop.execute(reset).wait() == 0, shop.tails()
+    worker = shop.start_worker()
+    worker.wait_log("task_running")
+    assert worker.stop() == 0
+    private_postgres.restore()
+
+    worker = shop.execute(WORKER)
+    assert worker.wait() == 4, worker.tail()
+    row = re.search(r"Expected baseline row: (.*?)\.", worker.log())[1]
+    private_postgres.sql(re.sub(r"VALUES .*", f"VALUES {row}", store_markers))
+    worker = shop.start_worker()
+    shop.pay([2])
+    shop.wait_for((2, 2))
+    assert worker.stop() == 0

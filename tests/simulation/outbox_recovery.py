@@ -289,13 +289,13 @@ def random_failovers_and_rebalances_while_the_outbox_is_trimmed(shop):
     assert len(letters) == len(set(letters)) == len(range(3, shop.sent, 7)), letters
 
 
-def play(run: str) -> str:
+def play(run: str, scenarios=SCENARIOS, shop=Shop) -> str:
     """Run the scenario ``NAME`` or ``NAME SEED``, and return its failure or ""."""
     name, _, seed = run.partition(" ")
     with temporary_run_directory() as directory:
         simulation = Simulation(int(seed or 0), directory)
         try:
-            simulation.run(lambda: SCENARIOS[name](Shop(simulation)))
+            simulation.run(lambda: scenarios[name](shop(simulation)))
         except AssertionError:
             return traceback.format_exc(-3)
         return ""

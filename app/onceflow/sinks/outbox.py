@@ -301,7 +301,7 @@ class OutboxSink(ABC):
         `onceflow outbox resume` uses it to correct a row.
 
         Args:
-            number: The partition number.
+            number: The partition number, or -1 for the row that records a blue/green cutover.
             expected: The present value, or None for a missing row. If it differs, do nothing.
             new: The value to store.
 

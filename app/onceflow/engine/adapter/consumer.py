@@ -269,6 +269,13 @@ class Consumer(FaustConsumer):
             with _exit_on_fatal_error(self.runtime):
                 await self.runtime.sink_losses.check_periodically()
 
+    @Service.task
+    async def _check_sink_baselines(self) -> None:
+        if self.runtime.inbox.is_running:
+            losses = self.runtime.sink_losses
+            with _exit_on_fatal_error(self.runtime):
+                await losses.baselines.check_periodically(losses.stop_if_rows_are_lost)
+
     # -- parts of Faust's interface that the engine replaces --
 
     async def _commit(self, offsets: Mapping[TP, int]) -> bool:

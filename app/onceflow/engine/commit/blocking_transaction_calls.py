@@ -107,7 +107,7 @@ class KafkaTransactionRunner:
         self.phases: dict[str, float] = {}
         self.begun = CommitEpoch(0)
         self._is_reported = False
-        self._outbox_records: list[tuple[bytes, bytes | None]] = []
+        self._sink_records: list[tuple[bytes, bytes | None]] = []
 
     async def begin(self, effect: fx.BeginTransaction) -> None:
         """Begin the next Kafka transaction.
@@ -198,9 +198,10 @@ class KafkaTransactionRunner:
         thread = self.clients.transaction_thread
         pending = self.inbox.machine.pending_transaction
         # These are built on the event loop, because outbox delivery continues during the commit.
-        self._outbox_records = self.outbox_sinks.build_metadata_records(
+        self._sink_records = self.outbox_sinks.build_metadata_records(
             is_release=pending is not None and pending.kind is TransactionPurpose.RELEASE
         )
+        self._sink_records += self.sink_losses.baselines.build_records()
         # The thread gets both calls at once: on a busy machine it takes milliseconds to return to
         # the event loop in between. The first has its own timeout, because it alone may never
         # return.
@@ -273,7 +274,7 @@ class KafkaTransactionRunner:
         due += [(backup.topic, entry.value, entry.key, 0) for entry in metadata]
         histories = self.sink_losses.build_records(effect.offsets)
         due += [(backup.topic, value, key, 0) for key, value in histories]
-        due += [(backup.topic, value, key, 0) for key, value in self._outbox_records]
+        due += [(backup.topic, value, key, 0) for key, value in self._sink_records]
         if is_claim and backup.is_enabled:
             upgrade = self.context.upgrade
             for entry in (

@@ -497,6 +497,7 @@ class EpochDriver:
             self.work.has_effects()
             or offset_backup.is_offset_recommit_due()
             or self.transactions.outbox_sinks.is_checkpoint_due()
+            or self.transactions.sink_losses.baselines.is_commit_due()
             or self.upgrade_listener.requires_commit
         )
         if not has_effects:

@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.delivery.sink_baselines import SinkBaselines
     from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkCaller, TwoPhaseSinkSet
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.sinks.participant import Participant
@@ -90,6 +91,13 @@ def find_recorded_commits(metadata: MetadataRecords) -> frozenset[BranchId]:
         for each in history.sinks.values()
         for checkpoint in each.checkpoints
     )
+
+
+def find_recorded_sinks(metadata: MetadataRecords) -> Iterator[str]:
+    """Yield the sink names of each stored history."""
+    for key in iter_sink_history_keys(metadata):
+        if history := read_json_record(metadata, key, SinkCommitHistory):
+            yield from history.sinks
 
 
 def _build_key(partition: Partition) -> Partition:
@@ -131,6 +139,7 @@ class SinkLossDetector:
     inbox: CommitEventInbox
     participants: TwoPhaseSinkSet
     offset_backup: OffsetBackup
+    baselines: SinkBaselines
 
     def __post_init__(self) -> None:
         self._histories: dict[Partition, SinkCommitHistory] = {}
@@ -169,6 +178,7 @@ class SinkLossDetector:
         markers: Mapping[Partition, CommittedOffset],
     ) -> None:
         """Load the histories of new partitions, and stop the worker if a sink is behind them."""
+        await self.baselines.take_over()
         if not self.participants.handles:
             return
         offsets = {p: CommittedOffset(at.offset, markers[p].marker) for p, at in starts.items()}
@@ -275,12 +285,16 @@ class SinkLossDetector:
 
     async def stop_if_rows_are_lost(self) -> None:
         """Check all partitions of the application, and stop the worker if commits are lost."""
-        if losses := await self._find_application_losses():
+        if self.participants.handles and (losses := await self._find_application_losses()):
             await self._stop(losses)
 
     async def explain_losses(self) -> str:
         """Describe what the sinks lack in all partitions of the application."""
-        return explain_sink_losses(await self._find_application_losses(), self._scope)
+        return await self._explain(await self._find_application_losses())
+
+    async def _explain(self, losses: Mapping[str, SinkLoss]) -> str:
+        earlier = await self.baselines.explain_losses()
+        return " ".join([explain_sink_losses(losses, self._scope), *earlier])
 
     async def _recommit_prepared(
         self, handle: TwoPhaseSinkCaller, expected: ExpectedCommits
@@ -332,7 +346,7 @@ class SinkLossDetector:
         )
 
     async def _stop(self, losses: Mapping[str, SinkLoss]) -> NoReturn:
-        message = explain_sink_losses(losses, self._scope)
+        message = await self._explain(losses)
         error = DataAtRisk(message)
         log.critical(LogEvent.HEURISTIC_OUTCOME, error=message)
         self.context.metrics.update(metric_definitions.HEURISTIC_OUTCOMES, 1)

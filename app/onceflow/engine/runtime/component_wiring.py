@@ -31,6 +31,7 @@ from onceflow.engine.commit.upgrade_listener import StandbyEpochListener
 from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
 from onceflow.engine.delivery.outbox_sinks import OutboxSinks
 from onceflow.engine.delivery.prepared_txn_resolution import InDoubtTransactionResolver
+from onceflow.engine.delivery.sink_baselines import SinkBaselines
 from onceflow.engine.delivery.sink_loss_detection import SinkLossDetector
 from onceflow.engine.delivery.two_phase_commit import TwoPhaseCommitter
 from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
@@ -326,8 +327,11 @@ class EngineComponents:
             sender=self.sender,
             offset_backup=self.offset_backup,
         )
+        baselines = SinkBaselines(
+            context, self.inbox, self.participants, self.outbox_sinks, self.offset_backup
+        )
         self.sink_losses = SinkLossDetector(
-            context, clients, self.inbox, self.participants, self.offset_backup
+            context, clients, self.inbox, self.participants, self.offset_backup, baselines
         )
         self.branches = InDoubtTransactionResolver(
             context=context,
@@ -510,6 +514,7 @@ class EngineComponents:
             self.punctuator.skipped,
             self.participants.rows,
             self.outbox_sinks,
+            self.sink_losses.baselines,
             self.sender,
             self.intake,
             self.failures.dead_letters,

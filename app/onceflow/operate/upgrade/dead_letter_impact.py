@@ -40,7 +40,8 @@ from onceflow.engine.clients.upgrade_metadata import (
     iter_standby_metadata_keys,
 )
 from onceflow.engine.clients.upgrade_role_enforcement import find_role
-from onceflow.engine.delivery.sink_loss_detection import iter_sink_history_keys
+from onceflow.engine.delivery.sink_baselines import build_baseline_requests
+from onceflow.engine.delivery.sink_loss_detection import find_recorded_sinks, iter_sink_history_keys
 from onceflow.engine.runtime.topology_description import may_be_internal_topic
 from onceflow.engine.runtime.upgrade_dead_letter_reader import DeadLetterReader
 from onceflow.environment import env
@@ -190,13 +191,14 @@ def _build_lineage_reset_records(
     Most changes are tombstones for records that have become obsolete:
 
     - Every reset deletes the records that say where the application began to read its input,
-      and which commits its two-phase sinks must have.
+      and which commits its two-phase sinks must have. It requests new sink baselines instead.
     - A reset that empties the tables also deletes the records of manual table edits.
     - If the emptied tables belong to the standby version of a blue/green upgrade, the
       standby's plan and progress are deleted too.
 
     In the last case, one more record increments the standby's reset count.
     """
+    yield from build_baseline_requests(metadata, find_recorded_sinks(metadata))
     outdated = [*iter_first_offset_keys(metadata), *iter_sink_history_keys(metadata)]
     if tables is TableResetMode.EMPTIED:
         outdated += iter_correction_keys(metadata)
