@@ -254,6 +254,7 @@ class SinkLossDetector:
             elif (
                 is_claim
                 or pending.positions[partition].released is not PartitionReleaseState.HELD
+                or partition not in self._stored_s  # The backup was disabled at the claim.
                 or env.monotonic() - self._stored_s[partition] > _STORE_INTERVAL_S
             ):
                 self._stored_s[partition] = env.monotonic()

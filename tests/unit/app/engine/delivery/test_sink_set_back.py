@@ -8,6 +8,8 @@ import pytest
 
 from harness.sinks.small_apps import copy_into, new_app
 from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows, prepared_branches
+from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.engine.delivery.sink_loss_detection import find_recorded_commits
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import OnceflowError
 from onceflow.testing import TopologyDriver
@@ -88,3 +90,23 @@ async def test_a_sink_that_lost_committed_rows_stops_the_worker_before_it_takes_
     assert committed_rows(path) == []
     text = get_runtime(app).context.metrics.render_prometheus().decode()
     assert "onceflow_heuristic_outcomes_total 1.0" in text
+
+
+async def test_an_offset_backup_that_is_permitted_after_the_claim_gets_the_history(
+    tmp_path, path, monkeypatch
+):
+    async def deny(_):
+        return "access denied"
+
+    app, words = new_app()
+    copy_into(app, words, SqliteParticipant(path))
+    monkeypatch.setattr(OffsetBackup, "_find_topic_problem", deny)
+    async with TopologyDriver(app, tmp_path, sinks="real") as driver:
+        await driver.settle()
+        monkeypatch.undo()
+        backup = get_runtime(app).offset_backup
+        await backup.declare_topic()
+        await driver.feed("words", "a", partition=0)
+        await driver.settle()
+        assert find_recorded_commits(await backup.read_metadata())
+    assert committed_rows(path) == [{"word": "a"}]
