@@ -41,6 +41,7 @@ class RecordSizeLimit:
     """The limits on the size of one topic's records.
 
     Fields:
+        is_enforced: false in tests without a broker, where the real limits are unknown.
         topic_bytes: the topic's ``max.message.bytes``; None if it is unknown.
         safe_bytes: a record whose key and value have roughly this size or less is certain to fit.
             It is half of the limit, so that callers may compare it with a cheap estimate.
@@ -50,15 +51,19 @@ class RecordSizeLimit:
         "_codec",
         "_has_shortcut",
         "_level",
+        "is_enforced",
         "producer_bytes",
         "safe_bytes",
         "topic",
         "topic_bytes",
     )
 
-    def __init__(self, topic: str, options: Mapping[str, object]) -> None:
+    def __init__(
+        self, topic: str, options: Mapping[str, object], *, is_enforced: bool = True
+    ) -> None:
         """Create the limit from ``options``, the application's librdkafka settings."""
         self.topic = topic
+        self.is_enforced = is_enforced
         self.producer_bytes = int(str(options.get("message.max.bytes", _PRODUCER_DEFAULT_BYTES)))
         codec = options.get("compression.codec", options.get("compression.type", "lz4"))
         self._codec = str(codec).lower()
@@ -86,6 +91,8 @@ class RecordSizeLimit:
         self, key: bytes | None, value: bytes | None, headers: Headers | None = None
     ) -> str:
         """Return a phrase with a record's size and the limit that it exceeds; "" if it may fit."""
+        if not self.is_enforced:
+            return ""
         packed = b"".join(
             [_pack_bytes(name.encode()) + _pack_bytes(data) for name, data in headers or ()]
         )
@@ -137,9 +144,18 @@ class RecordSizeLimits(dict[str, RecordSizeLimit]):
     def __init__(self, options: Mapping[str, object]) -> None:
         super().__init__()
         self._options = options
+        self._is_enforced = True
+
+    def disable(self) -> None:
+        """Accept records of any size."""
+        self._is_enforced = False
+        for limit in self.values():
+            limit.is_enforced = False
 
     def __missing__(self, topic: str) -> RecordSizeLimit:
-        return self.setdefault(topic, RecordSizeLimit(topic, self._options))
+        return self.setdefault(
+            topic, RecordSizeLimit(topic, self._options, is_enforced=self._is_enforced)
+        )
 
 
 def _pack_bytes(data: bytes | None) -> bytes:

@@ -107,6 +107,8 @@ class TopologyDriver:
         sinks: With `"records"`, each row that is yielded to a sink becomes a JSON record in the
             topic `sink-<table or directory name>`. With `"real"`, the sinks write to their
             databases and files.
+        size_limits: With `"enforce"`, table entries and output records must fit Kafka's size
+            limits, as far as the app's settings and topic declarations give them.
 
     Example:
         ```python
@@ -138,11 +140,13 @@ class TopologyDriver:
         *,
         settle_s: float = SETTLE_S_MAX,
         sinks: Literal["records", "real"] = "records",
+        size_limits: Literal["ignore", "enforce"] = "ignore",
     ) -> None:
         self._app = app
         self._directory = directory
         self._settle_s = settle_s
         self._sinks = sinks
+        self._has_size_limits = size_limits == "enforce"
         self._log = MemoryLog()
         self._runtime = get_runtime(app)
         self._failure: WorkerFailed | None = None
@@ -181,6 +185,8 @@ class TopologyDriver:
             }
         )
         runtime.clients.factories = create_client_factories(self._log)
+        if not self._has_size_limits:
+            runtime.sender.size_limits.disable()
         runtime.coordinator_reports.is_required = False
         runtime.context.is_embedded = False  # errors end the test as they would end a worker
         runtime.tune_process = lambda: None  # the process belongs to the test

@@ -262,12 +262,11 @@ await out.send(key=item.key, value=["versioned_lookup", item.tag, found and foun
 
 OVERSIZED_SEND_CODE = "await out.send(key=item.key, value=text)"
 OVERSIZED_WRITE_CODE = {
-    **dict.fromkeys(
-        (Step.LIST, Step.NESTED, Step.EXPIRING, *TTL_STEPS), "{table}[item.key] = [text]"
-    ),
+    # No step uses the key "big", so the entry is still too large when the record ends.
+    **dict.fromkeys((Step.LIST, Step.NESTED, Step.EXPIRING, *TTL_STEPS), "{table}['big'] = [text]"),
     **dict.fromkeys((Step.COUNT, Step.GLOBAL, Step.BALANCE), "{table}[text] += 1"),
     **dict.fromkeys(
-        (Step.TIMER, Step.DEADLINE, Step.WALL_DEADLINE), "{table}.set(item.key, at=0, value=text)"
+        (Step.TIMER, Step.DEADLINE, Step.WALL_DEADLINE), "{table}.set('big', at=0, value=text)"
     ),
     Step.SET: "{table}[item.key].add(text)",
     # A late record writes nothing, so it has to fail at a send.

@@ -51,6 +51,7 @@ from onceflow.engine.topology.agent_inspection import (
 )
 from onceflow.environment import random_uuid
 from onceflow.errors import ConfigError, OutsideRecord, ProcessingError, SerializationError
+from onceflow.kafka.record_size import RecordSizeLimit
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.settings import OnError
@@ -112,6 +113,8 @@ def open_in_memory_tables(app: AppT) -> None:
     if not runtime.inbox.is_running:
         for table in runtime.state_registry.list_tables():
             table.test_partition = table.test_partition or table.open_part(0, EmptyStateStoreStub())
+            table.test_partition.size_limit = RecordSizeLimit(table.name, {}, is_enforced=False)
+            table.test_partition.result_size_checks = ()
 
 
 class _LazyDebugLogger(CompositeLogger):

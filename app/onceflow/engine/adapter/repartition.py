@@ -283,6 +283,8 @@ class Repartitioner:
                 self._discard_key_result(new)
                 break
             event.live = False
+            if source.cursor.gate.oversized:
+                source.cursor.gate.check_oversized()
             keys.append(key)
         stop = start + len(keys)
         values, times_ms = run.values[start:stop], run.event_times[start:stop]

@@ -317,13 +317,13 @@ class Stream(faust.Stream[V_co]):
                         hooks.on_records_out()
                     if attempt_id is not gate.attempt_id:
                         await self._halt_after_abort()
-                    elif event.live is False:
-                        pass  # The agent has called event.ack().
-                    elif self.enable_acks or value is FILTERED:
+                    elif not self.enable_acks and value is not FILTERED:
+                        track_unacknowledged(event)
+                    elif event.live is False or gate.oversized:
+                        event.ack()  # Checks the entries, unless the agent has called it already.
+                    else:
                         event.live = False
                         cursor.in_progress -= 1
-                    else:
-                        track_unacknowledged(event)
                     if not index % _RECORDS_PER_TIME_CHECK and env.monotonic() > self._turn_ends_s:
                         await self._yield_to_event_loop()
                 self.current_event = None

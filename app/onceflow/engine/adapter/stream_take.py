@@ -228,5 +228,7 @@ class TakeBuffer:
         event.value = await self.process(value)
         if event.value is FILTERED:
             event.live = False
+            if self.gate.oversized:
+                self.gate.check_oversized()
             return None
         return event

@@ -213,6 +213,7 @@ class OpenEpoch:
         # transaction has begun.
         self.gate.close(())
         self.gate.attempt_id, self.gate.rejected, self.gate.is_punctuating = attempt_id, None, False
+        self.gate.oversized.clear()
         self.sealed = None
         for source in self.state_registry.list_state_sources():
             source.drop()

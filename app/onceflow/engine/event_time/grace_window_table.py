@@ -37,10 +37,9 @@ from onceflow.engine.execution.record_event import (
 )
 from onceflow.engine.execution.side_effect_guard import LATE_RECORD, admit_send_or_write
 from onceflow.engine.execution.stream_reader import InFlightBatch
-from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_base import StoredTable, parse_duration_ms
-from onceflow.engine.stores.table_partition import TablePartition, WriteHistory, undo_writes
+from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.window_expiry import WindowCloseTimeStore
 from onceflow.errors import ConfigError
 from onceflow.state.window_key_codec import GRACE_KEY
@@ -129,17 +128,11 @@ class GraceWindowSet(WindowSet):
             part: TablePartition = wrapper.table.part_for_write()
         except WrongThreadError as wrong:
             return wrong.loop.call(self.apply, op, value, event)
-        history: WriteHistory = None
-        try:
-            for cell in wrapper.select_open_cells(part, self.key, event or self.event):
-                present = cell.value if cell.fresh else part.decode_cell(cell)
-                if present is ABSENT:
-                    present = wrapper.table.__missing__(self.key)
-                history = cell, cell.row, cell.value, cell.fresh, history
-                part.write(cell, op(present, value))
-        except RecordTooLarge:
-            undo_writes(history)
-            raise
+        for cell in wrapper.select_open_cells(part, self.key, event or self.event):
+            present = cell.value if cell.fresh else part.decode_cell(cell)
+            if present is ABSENT:
+                present = wrapper.table.__missing__(self.key)
+            part.write(cell, op(present, value))
         return self
 
 
@@ -225,7 +218,8 @@ class GraceWindowWrapper(WindowWrapper):
     @callable_from_any_thread
     def _write_open_windows(self, key: Any, value: Any) -> None:
         part = cast("StoredTable", self.table).part_for_write()
-        part.write_windows(self.select_open_cells(part, key, current_record()), value)
+        for cell in self.select_open_cells(part, key, current_record()):
+            part.write(cell, value)
 
     @callable_from_any_thread
     def __delitem__(self, key: Any) -> None:

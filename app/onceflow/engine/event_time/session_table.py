@@ -61,10 +61,6 @@ if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import WindowRange
 
 
-_PAGING_RESERVE = bytes(range(128))
-"""Incompressible filler for the room that a session needs in its row if its key gets pages."""
-
-
 def configure_sessions(
     table: StoredTable, gap: Any, grace: Any, merge: Callable[[Any, Any], Any]
 ) -> Any:
@@ -413,7 +409,7 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
             return
         value = change(lambda: part.merge_sessions(touched) if touched else table.__missing__(key))
         session = TimerOrSession(first_ms, last_ms, part.codec.row_of(value))
-        part.check_span_size(cell, session, _PAGING_RESERVE)
+        part.check_span_size(cell, session)
         part.replace_sessions(cell, touched, session)
 
     @callable_from_any_thread

@@ -339,7 +339,7 @@ class SlidingKeyBlockAccessor:
         """Update the value that this key has at the timestamp ``at_ms``.
 
         The function ``change`` receives the old value, and returns the new value. See
-        `SlidingBlockUpdater`. If a block would be too large for Kafka, no block is changed.
+        `SlidingBlockUpdater`.
         """
         part, cells = self._part, self._cells
         changed = self._blocks.compute_changed_blocks(at_ms, change).items()
@@ -349,9 +349,8 @@ class SlidingKeyBlockAccessor:
             if values[0].__class__ in _SIZED_TYPES or values[-1].__class__ in _SIZED_TYPES:
                 size_bytes += _estimate_value_bytes(values)
             if size_bytes > part.size_limit.safe_bytes:
-                part.check_entry_size(cell.store_key, cell.mark + part.codec.encode_value(content))
-        for block, content in changed:
-            part.set_value_without_encoding(cells[block], content)
+                part.check_write_size(cell, cell.mark + part.codec.encode_value(content))
+            part.set_value_without_encoding(cell, content)
 
 
 class SlidingWindowWrapper(GraceWindowWrapper):

@@ -230,12 +230,20 @@ class TimerOrSessionPartition(TablePartition):
         self._write_row(cell, TimerOrSessionRow(index_time_ms, spans, pages or ()), grown_bytes)
 
     def check_span_size(
-        self, cell: TableCacheEntry, span: TimerOrSession, reserve: bytes = b""
+        self, cell: TableCacheEntry, span: TimerOrSession, *, is_final: bool = False
     ) -> None:
-        """Raise `RecordTooLarge` unless a row with only ``span`` and ``reserve`` would fit."""
+        """Check that a row with only ``span`` fits. Unless ``is_final``, an error is deferred."""
         if len(cell.store_key) + len(span.row or b"") > self.size_limit.safe_bytes:
-            row = pack_timer_or_session_row(TimerOrSessionRow(span.last_ms, (span,)))
-            self.check_entry_size(cell.store_key, cell.mark + row + reserve)
+            row = cell.mark + pack_timer_or_session_row(TimerOrSessionRow(span.last_ms, (span,)))
+            if is_final:
+                self.check_entry_size(cell.store_key, row)
+            else:
+                self.check_write_size(cell, row)
+
+    def check_current_size(self, cell: TableCacheEntry) -> None:
+        """Raise `RecordTooLarge` if the key's timer or one of its sessions is too large."""
+        for span in self.read_all_timers_or_sessions(cell):
+            self.check_span_size(cell, span, is_final=True)
 
     def store_first_timer_or_session(self, key: Any, span: TimerOrSession) -> None:
         """Store the timer or session of a key that has never had one.
@@ -244,7 +252,7 @@ class TimerOrSessionPartition(TablePartition):
         """
         store_key = self.codec.store_key(key)
         cell = self.by_store_key[store_key] = TableCacheEntry(store_key, None)
-        self.check_span_size(cell, span)
+        self.check_span_size(cell, span, is_final=True)
         self._write_row(cell, TimerOrSessionRow(span.last_ms + self.close_delay_ms, (span,)))
 
     def _write_row(

@@ -296,7 +296,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         write_time, before = encode_write_time(time_ms), cell.row
         key_bytes = len(cell.store_key)
         if key_bytes + len(encoded) > self.size_limit.safe_bytes:
-            self.check_entry_size(cell.store_key, cell.mark + encoded + write_time)
+            self.check_write_size(cell, cell.mark + encoded + write_time)
         if before is not None and self._is_expired_for_write(cell.store_key, before):
             self._evict_expired(cell)
             before = None

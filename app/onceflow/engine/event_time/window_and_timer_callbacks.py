@@ -320,8 +320,26 @@ class WindowAndTimerCallbackRunner:
         finally:
             event.live = False
             current_event_ref.reset(token)
-        if failure is None:
-            return
+        if self.gate.oversized and (oversized := self.gate.oversized.pop_failure()):
+            if failure is None or isinstance(failure, RecordTooLarge):
+                failure = oversized[1]
+            await self._handle_failure(table, arguments, target, event, failure)
+            # Abort now, or later callbacks would fail because of this one's oversized value.
+            self.skipped.ran_out_of_time = self.is_out_of_time
+            aborted = StaleAttempt(str(oversized[1]))
+            mark_attempt_uncommittable(self.gate, aborted)
+            raise aborted
+        if failure is not None:
+            await self._handle_failure(table, arguments, target, event, failure)
+
+    async def _handle_failure(
+        self,
+        table: StoredTable,
+        arguments: WindowOrTimerCallbackArgs,
+        target: WindowOrTimerId,
+        event: RecordEvent,
+        failure: BaseException,
+    ) -> None:
         action = OversizedResultHandler(self.context, self.sender, table).action
         if isinstance(failure, RecordTooLarge) and action is OnRetriesExhausted.DEAD_LETTER:
             if event.has_no_sends_or_writes:

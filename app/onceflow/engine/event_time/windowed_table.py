@@ -34,17 +34,11 @@ from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, ClosedWindow
 from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
-from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
 from onceflow.engine.stores.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.table_lookup import Found, WindowWrapperLookupMixin
-from onceflow.engine.stores.table_partition import (
-    KeyConflict,
-    TablePartition,
-    WriteHistory,
-    undo_writes,
-)
+from onceflow.engine.stores.table_partition import KeyConflict, TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.errors import DeserializationError
 from onceflow.state.restore import StoreKeyLayout
@@ -314,24 +308,18 @@ class WindowSet(FaustWindowSet[Any, V]):
         else:
             timestamp = wrapper.get_timestamp(record)
         key = self.key
+        if wrapper.key_index_table is not None:
+            wrapper.on_set_key(key, value)
         panes = part.panes
         pane = panes.get(int(timestamp // wrapper.pane_s))
         cells = None if pane is None or key.__class__ is not str else pane.get(key)
         if cells is None:
             cells = wrapper.get_window_cells(part, key, timestamp)
-        history: WriteHistory = None
         for cell in cells:
             present = cell.value if cell.fresh else part.decode_cell(cell)
             if present is ABSENT:
                 present = table.__missing__(key)
-            history = cell, cell.row, cell.value, cell.fresh, history
-            try:
-                part.write(cell, op(present, value))
-            except RecordTooLarge:
-                undo_writes(history)
-                raise
-        if wrapper.key_index_table is not None:
-            wrapper.on_set_key(key, value)
+            part.write(cell, op(present, value))
         if timestamp > part.stream_time:  # noqa: PLR1730 - `max` would cost five times as much
             part.stream_time = timestamp
         if event is None and wrapper.is_by_record and cells:
@@ -568,9 +556,10 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         except WrongThreadError as wrong:
             wrong.loop.call(self.__setitem__, key, value)
             return
-        timestamp = self.get_timestamp()
-        part.write_windows(self.get_window_cells(part, key, timestamp), value)
         self.on_set_key(key, value)
+        timestamp = self.get_timestamp()
+        for cell in self.get_window_cells(part, key, timestamp):
+            part.write(cell, value)
         part.stream_time = max(part.stream_time, timestamp)
 
     def _items(self, event: Any = None) -> Iterator[tuple[Any, Any]]:

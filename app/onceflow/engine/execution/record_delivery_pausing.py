@@ -42,6 +42,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.execution.cross_thread_calls import WorkerEventLoop
+from onceflow.engine.execution.oversized_entries import OversizedEntries
 from onceflow.engine.execution.stream_reader import (
     FailureOffsetRange,
     InFlightBatch,
@@ -422,6 +423,8 @@ class SubscriptionCursor:
         if self.unacknowledged:
             self.unacknowledged.pop((batch.partition, batch.run.offsets[index]), None)
         if batch.attempt_id is self.gate.attempt_id:
+            if self.gate.oversized:
+                self.gate.check_oversized()
             self.in_progress -= 1
             self.gate.signal_progress()
 
@@ -504,6 +507,8 @@ class RecordDeliveryGate:
             attempt with such an error is never committed (INV-EPOCH-8).
         excluded_records: the records that were skipped or dead-lettered, or are being
             retried. Their sink rows are dropped.
+        oversized: the table entries that their records must shrink before they end.
+        check_oversized: must be called when a record ends while there are such entries.
         undo: the savepoints for undoing the current record's writes and sends. It is None
             unless the running agent has failed recently.
         loop: the worker's event loop, on which calls from other threads run.
@@ -534,6 +539,8 @@ class RecordDeliveryGate:
         self.rejected: BaseException | None = None
         self.on_reader_idle: Callable[[SubscriptionCursor], None] = _noop_cursor_callback
         self.on_misrouted: Callable[[InFlightBatch], None] = _noop_batch_callback
+        self.oversized = OversizedEntries()
+        self.check_oversized: Callable[[], None] = lambda: None
         self.undo: RecordUndoLog | None = None
         self.on_missing_time: Callable[[InFlightBatch, str], None] = _noop_batch_callback
         self.attempt_id = attempt_id

@@ -180,6 +180,7 @@ class FailureHandler(EpochListener):
             self.context, self.gate, self.inbox, self.policy, self.dead_letters
         )
         self.gate.on_missing_time = self._on_missing_event_time
+        self.gate.check_oversized = self._check_oversized_entries
 
     def watch_invariants(self) -> None:
         """Stop the worker at a violation in this asyncio task, even if user code catches it."""
@@ -193,6 +194,14 @@ class FailureHandler(EpochListener):
     def is_caused_by_record(self, error: BaseException) -> bool:
         """Return whether the error policy applies to an exception of the application's code."""
         return not self.is_attempt_void and find_engine_error(error) is None
+
+    def _check_oversized_entries(self) -> None:
+        """Fail a record that has ended and left a table entry too large for Kafka."""
+        if not self.is_attempt_void and (failure := self.gate.oversized.pop_failure()):
+            suspected, error = failure
+            if suspected is not None:
+                self._report_and_abort(suspected, error)
+            mark_attempt_uncommittable(self.gate, StaleAttempt(str(error)))
 
     def _on_missing_event_time(self, batch: InFlightBatch, agent: str) -> None:
         """Handle a record that has no event time. ``batch`` contains only that record."""

@@ -713,6 +713,7 @@ class StoredTable(TableMapping[K, V]):
                 "the previous code again. See app/docs/deploying-changes.md."
             )
         part.size_limit = self.sender.size_limits[str(self.changelog_topic_name)]
+        part.oversized = None if self.materialized_topics else self.gate.oversized
         part.result_size_checks = self.result_size_checks
         self.parts[number] = part
         self._unchecked_partitions.add(number)

@@ -6,8 +6,8 @@ abort clears the cache.
 
 A mutable value is encoded as soon as it is set. An encoding error therefore fails the record that
 caused it, and later changes to the object have no effect. Numbers and booleans are encoded just
-before the commit, because encoding them cannot fail. Likewise, a write fails at once, and changes
-nothing, if its changelog record would be too large for Kafka.
+before the commit, because encoding them cannot fail. A record also fails if it leaves an entry
+too large for Kafka; see `oversized_entries`.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import filterfalse, repeat
 from typing import Any, Final, Protocol, TypeAlias
 
@@ -22,7 +23,13 @@ from faust.exceptions import KeyDecodeError
 
 from onceflow.decisions.event_time.end_of_input import DueTimeRange
 from onceflow.decisions.joins.table_join import TableValueChange
-from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
+from onceflow.engine.execution.oversized_entries import OversizedEntries, OversizedEntry
+from onceflow.engine.execution.record_event import (
+    RecordEvent,
+    current_record,
+    get_current_ref,
+    identify_failure_suspects,
+)
 from onceflow.engine.execution.savepoints import Savepoint
 from onceflow.engine.output.oversized_records import RecordTooLarge, build_size_error
 from onceflow.engine.serde.key_equality import (
@@ -110,12 +117,6 @@ _WITHOUT_NAN: frozenset[type[Any]] = frozenset({str, bytes})
 
 ResultSizeCheck: TypeAlias = "Callable[[TablePartition, bytes, bytes | None], None]"
 """Raises `RecordTooLarge` if writing a store key and row would cause an oversized join result."""
-
-WriteHistory: TypeAlias = "tuple[TableCacheEntry, bytes | None, Any, bool, WriteHistory] | None"
-"""A linked list of cache entries, each with its ``row``, ``value`` and ``fresh`` before a write.
-
-Adding to it takes no call, which matters because every write to a window does so.
-"""
 
 
 class TableCodec(Protocol):
@@ -231,6 +232,7 @@ class TablePartition(ExpiringPartition):
         closed: persists the time up to which windows are permanently closed; None if windows
             never close.
         size_limit: the limit on the size of changelog records. `StoredTable.open_part` sets it.
+        oversized: tracks oversized entries; None if writing one fails immediately.
         result_size_checks: the checks of the primary-key joins that this table is part of.
     """
 
@@ -284,6 +286,7 @@ class TablePartition(ExpiringPartition):
         "grace",
         "head_bytes",
         "number",
+        "oversized",
         "panes",
         "prefetch_size",
         "prefetched",
@@ -321,6 +324,7 @@ class TablePartition(ExpiringPartition):
         self.grace: Any = None
         self.closed: WindowCloseTimeStore | None = None
         self.size_limit = RecordSizeLimit(codec.name, {})
+        self.oversized: OversizedEntries | None = None
         self.result_size_checks: Iterable[ResultSizeCheck] = ()
 
     def cell_to_write(self, key: Any) -> TableCacheEntry:
@@ -621,7 +625,7 @@ class TablePartition(ExpiringPartition):
         """Set a cache entry's value. A mutable value is encoded immediately.
 
         Raises:
-            RecordTooLarge: the entry does not fit into a changelog record.
+            RecordTooLarge: see `check_write_size`.
             Exception: the table's serializer failed, so the current record fails.
         """
         if self.saved is not None:
@@ -636,7 +640,7 @@ class TablePartition(ExpiringPartition):
             or cls is bool
         ):
             if not cell.dirty and len(cell.store_key) > self.size_limit.safe_bytes:
-                self.check_entry_size(cell.store_key, cell.mark + self.codec.encode_value(value))
+                self.check_write_size(cell, cell.mark + self.codec.encode_value(value))
             cell.row = None
             cell.value = value
             cell.fresh = True
@@ -646,7 +650,7 @@ class TablePartition(ExpiringPartition):
             row = cell.mark + row
             row_bytes = len(row)
             if row_bytes + len(cell.store_key) > self.size_limit.safe_bytes:
-                self.check_entry_size(cell.store_key, row)
+                self.check_write_size(cell, row)
             cell.row = row
             self.changed_bytes += row_bytes - (0 if before is None else len(before))
             cell.fresh = stable and cls in _WITHOUT_NAN
@@ -667,16 +671,25 @@ class TablePartition(ExpiringPartition):
         for check in self.result_size_checks:
             check(self, store_key, row)
 
-    def write_windows(self, cells: Iterable[TableCacheEntry], value: Any) -> None:
-        """Set a key's value in several windows, or in none if an entry would be too large."""
-        history: WriteHistory = None
+    def check_write_size(self, cell: TableCacheEntry, row: bytes) -> None:
+        """If the new ``row`` is too large, check again when the record ends.
+
+        Raise `RecordTooLarge` instead if no record can shrink the entry.
+        """
         try:
-            for cell in cells:
-                history = cell, cell.row, cell.value, cell.fresh, history
-                self.write(cell, value)
+            self.check_entry_size(cell.store_key, row)
         except RecordTooLarge:
-            undo_writes(history)
-            raise
+            record = current_record()
+            if self.oversized is None or record is None or not record.live:
+                raise
+            suspected = identify_failure_suspects(record) if record.channel.is_read else None
+            check = partial(self.check_current_size, cell)
+            self.oversized.add(cell, OversizedEntry(check, suspected, {record}))
+
+    def check_current_size(self, cell: TableCacheEntry) -> None:
+        """Raise `RecordTooLarge` if the uncommitted value of ``cell`` is too large."""
+        if cell.dirty:
+            self.check_entry_size(cell.store_key, self._encode_cache_entry(cell))
 
     def delete(self, cell: TableCacheEntry) -> None:
         """Mark a cache entry's key as deleted in the current transaction."""
@@ -899,13 +912,6 @@ class TablePartition(ExpiringPartition):
             value = cell.value if cell.fresh else self.decode_cell(cell)
             if value is not ABSENT:
                 yield store_key, cell.row or cell.mark, value
-
-
-def undo_writes(history: WriteHistory) -> None:
-    """Restore the windows that an update has written, because a later window is too large."""
-    while history is not None:
-        cell, row, value, is_fresh, history = history
-        cell.row, cell.value, cell.fresh = row, value, is_fresh
 
 
 def extract_type_hint(row: bytes) -> bytes:

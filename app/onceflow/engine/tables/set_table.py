@@ -227,6 +227,10 @@ class SetTablePartition(TablePartition):
         is_varied = self.store_keys.may_have_other_key_encoding(codec.variety(key))
         return [*codec.iter_equal_prefixes(key, seek)] if is_varied else []
 
+    def check_write_size(self, cell: TableCacheEntry, row: bytes) -> None:
+        """Reject an oversized member immediately, as even its removal would be too large."""
+        self.check_entry_size(cell.store_key, row)
+
     def check_entry_size(self, store_key: bytes, row: bytes | None) -> None:
         """Raise `RecordTooLarge` if Kafka would reject the record that adds a member."""
         del row

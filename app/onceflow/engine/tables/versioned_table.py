@@ -74,9 +74,6 @@ A time that is at most this many seconds short of a whole millisecond is rounded
 instead. No clock is that precise, so the difference must be a floating-point error.
 """
 
-_TREE_RESERVE: Final = bytes(range(128))
-"""Incompressible filler for the room that a version needs in its row as the history grows."""
-
 _HEADS = split_window_key(HEADS_FROM)[1:]
 """The dummy window bounds that mark a stored entry as the latest version of its key.
 
@@ -314,7 +311,7 @@ def write_versions(table: StoredTable, part: Any, batch: RecordBatch, codecs: To
         if len(text) + len(version.row or b"") > part.size_limit.safe_bytes:
             try:
                 packed = pack_version_row(VersionTreeHead(version))
-                part.check_entry_size(HEADS_FROM + text, packed + _TREE_RESERVE)
+                part.check_entry_size(HEADS_FROM + text, packed)
             except RecordTooLarge as error:
                 source = batch.topic, batch.partition
                 raise error.attribute_to(source, index, batch.offsets[index]) from None

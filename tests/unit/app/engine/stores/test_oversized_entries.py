@@ -11,7 +11,7 @@ import pytest
 import onceflow
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.cache_entry import TableCacheEntry
-from onceflow.errors import ProcessingError, SerializationError
+from onceflow.errors import ProcessingError
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 START_S = 1_700_000_040
@@ -79,7 +79,7 @@ async def test_only_the_record_that_overfills_an_entry_fails(tmp_path, kind, is_
             found = table[key]
             await out.send(key=key, value=len(found if isinstance(found, str) else found.value()))
 
-    async with TopologyDriver(app, tmp_path) as driver:
+    async with TopologyDriver(app, tmp_path, size_limits="enforce") as driver:
         aborts = count_aborts(app)
         records = [("hot", 600_000), ("hot", 600_000), ("cold", 1), ("hot", 5)]
         for second, (key, size) in enumerate(records):
@@ -105,25 +105,21 @@ WRITES = {
 
 
 @pytest.mark.parametrize("kind", WRITES)
-async def test_a_caught_failure_writes_nothing(tmp_path, kind):
+async def test_an_oversized_key_member_or_timer_is_not_written(tmp_path, kind):
     app, source = create_app()
     declare, write = WRITES[kind]
-    table, errors = declare(app), []
+    table = declare(app)
 
     @app.agent(source)
     async def store(stream):
         async for size in stream:
-            try:
-                write(table, "x" * size)
-            except SerializationError as error:
-                errors.append(str(error))
+            write(table, "x" * size)
 
-    async with TopologyDriver(app, tmp_path) as driver:
+    async with TopologyDriver(app, tmp_path, size_limits="enforce") as driver:
         await driver.feed(source, LIMIT, key="k")
         await driver.settle()
-        [error] = errors
-        assert_describes(error, "Table t")
-        assert len(error) < 500
+        assert_only_failure(driver, 0, "Table t")
+        assert len(read_letters(driver)[0][1]["onceflow-error"]) < 500
         assert not table.keys()
 
 
@@ -135,14 +131,12 @@ async def test_a_failed_update_changes_none_of_the_hopping_windows(tmp_path, clo
     @app.agent(source)
     async def collect(stream):
         async for size in stream:
-            try:
-                table["hot"] += ["x" * size]
-            except SerializationError:
-                table["hot"] += ["cut"]
+            table["hot"] += ["x" * size]
 
-    async with TopologyDriver(app, tmp_path) as driver:
+    async with TopologyDriver(app, tmp_path, size_limits="enforce") as driver:
         await driver.feed(source, 600_000, key="hot", timestamp=START_S + 30)
         await driver.feed(source, 500_000, key="hot", timestamp=START_S)
+        await driver.feed(source, 3, key="hot", timestamp=START_S)
         await driver.settle()
         sizes = [[*map(len, value)] for _, value in sorted(table.table.items())]
         assert sizes == [[3], [600_000, 3], [600_000]]
@@ -157,7 +151,7 @@ async def test_sessions_that_fit_alone_are_stored_but_not_merged(tmp_path):
         async for size in stream:
             table["hot"] += "x" * size
 
-    async with TopologyDriver(app, tmp_path) as driver:
+    async with TopologyDriver(app, tmp_path, size_limits="enforce") as driver:
         small = [(100 + 20 * number, 30) for number in range(20)]
         for second, size in [
             (0, 100),
@@ -178,7 +172,7 @@ async def test_sessions_that_fit_alone_are_stored_but_not_merged(tmp_path):
 async def test_an_oversized_change_of_a_followed_topic_fails_even_if_superseded(tmp_path, options):
     app, source = create_app()
     table = app.Table("t", **options).follow(source)
-    async with TopologyDriver(app, tmp_path) as driver:
+    async with TopologyDriver(app, tmp_path, size_limits="enforce") as driver:
         aborts = count_aborts(app)
         await driver.feed_many(source, [("a", "1"), ("hot", "x" * LIMIT), ("hot", "2"), ("b", "3")])
         await driver.settle()
@@ -223,7 +217,7 @@ async def test_a_join_fails_only_the_record_that_is_too_much(
     app, left = create_app()
     right = json_topic(app, "right")
     read_keys = collect_keys(app, join(app, left, right))
-    async with TopologyDriver(app, tmp_path) as driver:
+    async with TopologyDriver(app, tmp_path, size_limits="enforce") as driver:
         aborts = count_aborts(app)
         for topic, size in zip((left, right), sizes, strict=True):
             await driver.feed_many(topic, [("a", "1"), ("hot", "x" * size), ("b", "2")])
@@ -238,7 +232,7 @@ async def test_an_oversized_result_of_a_foreign_key_join_is_dead_lettered(tmp_pa
     right = json_topic(app, "right")
     pairs = app.Table("l").follow(left).join(app.Table("r").follow(right), by="of", name="j")
     read_keys = collect_keys(app, pairs)
-    async with TopologyDriver(app, tmp_path) as driver:
+    async with TopologyDriver(app, tmp_path, size_limits="enforce") as driver:
         await driver.feed(right, "y" * 600_000, key="c")
         await driver.feed_many(left, [("hot", {"of": "c", "n": "x" * 600_000}), ("a", {"of": "c"})])
         await driver.settle()
@@ -259,7 +253,7 @@ async def test_an_oversized_key_of_an_aggregate_fails_its_record(tmp_path, windo
         async for batch in stream.batches():
             counts.update(batch)
 
-    async with TopologyDriver(app, tmp_path) as driver:
+    async with TopologyDriver(app, tmp_path, size_limits="enforce") as driver:
         users = ["a", "hot" + "x" * LIMIT, "b"]
         await driver.feed_many(source, [(user, {"user": user}) for user in users])
         await driver.settle()
@@ -304,7 +298,7 @@ async def run_callbacks(tmp_path, kind, effect, **options):
             elif size:
                 table[key] = "x" * size
 
-    async with TopologyDriver(app, tmp_path) as driver:
+    async with TopologyDriver(app, tmp_path, size_limits="enforce") as driver:
         for key, size, second in [("a", 1, 0), ("hot", 999_800, 0), ("z", 1, 0), ("a", 0, 200)]:
             await driver.feed(source, size, key=key, timestamp=START_S + second)
         await driver.settle()
@@ -342,7 +336,7 @@ def create_app_with_topic_limit(topic_bytes, **options):
 
 async def test_the_limit_of_the_topic_applies_after_compression(tmp_path):
     app = create_app_with_topic_limit(1_048_588, kafka={"message.max.bytes": "4MiB"})
-    async with TopologyDriver(app, tmp_path) as driver:
+    async with TopologyDriver(app, tmp_path, size_limits="enforce") as driver:
         await driver.feed_many("in", [("a", "x" * 3_000_000), ("hot", noise(1_500_000))])
         await driver.settle()
         assert [*driver.table("t")] == ["a"]
@@ -351,7 +345,7 @@ async def test_the_limit_of_the_topic_applies_after_compression(tmp_path):
 
 async def test_a_waiting_record_is_processed_once_the_limit_is_raised(tmp_path):
     app = create_app_with_topic_limit(20_000, on_error="wait")
-    async with TopologyDriver(app, tmp_path) as driver:
+    async with TopologyDriver(app, tmp_path, size_limits="enforce") as driver:
         aborts = count_aborts(app)
         await driver.feed("in", noise(50_000), key="hot")
         while not aborts:  # noqa: ASYNC110 - the engine has no event for an abort
@@ -372,8 +366,177 @@ async def test_no_record_is_blamed_if_a_full_entry_has_no_room_for_a_new_ttl(tmp
         async for key, value in stream.items():
             table[key] = value
 
-    async with TopologyDriver(app, tmp_path):
+    async with TopologyDriver(app, tmp_path, size_limits="enforce"):
         full = TableCacheEntry(b'"hot"', b"1" * (LIMIT - 50))
         with pytest.raises(ProcessingError, match="ttl=") as raised:
             table.parts[0].start_ttl(full, START_S * 1000)
         assert_describes(str(raised.value), "Table t")
+
+
+@pytest.mark.parametrize(
+    ("kind", "is_deleted"),
+    [(kind, False) for kind in [*TABLES, "timer"]]
+    + [(kind, True) for kind in [*TABLES, "timer"] if kind != "sliding"],
+)
+async def test_a_record_may_shrink_or_delete_its_oversized_entry(tmp_path, kind, is_deleted):
+    app, source = create_app()
+    table = app.Timers("t", on_due=ignore) if kind == "timer" else TABLES[kind](app)
+    write = (lambda key, text: table.set(key, 4e9, text)) if kind == "timer" else table.__setitem__
+    delete = table.cancel if kind == "timer" else table.__delitem__
+
+    @app.agent(source)
+    async def store(stream):
+        async for key, size in stream.items():
+            write(key, "x" * size)
+            await asyncio.sleep(0)
+            delete(key) if is_deleted else write(key, "cut")
+
+    async with TopologyDriver(app, tmp_path, size_limits="enforce") as driver:
+        aborts = count_aborts(app)
+        for second in (0, 1, 62):
+            await driver.feed(source, LIMIT, key="hot", timestamp=START_S + second)
+        await driver.settle()
+        assert not aborts
+        assert not read_letters(driver)
+        rows = b"".join(each.value or b"" for each in driver.outputs("shop-t-changelog"))
+        assert b"xx" not in rows
+        assert (b"cut" in rows) != is_deleted
+
+
+@pytest.mark.parametrize("reading", ["plain", "noack", "take", "batches", "filter"])
+async def test_a_later_record_does_not_rescue_an_oversized_entry(tmp_path, reading):
+    app, source = create_app()
+    table = app.Table("t")
+
+    def write(size):
+        table["hot" if size != 3 or reading not in {"take", "batches"} else "cold"] = "x" * size
+
+    @app.agent(source)
+    async def store(stream):
+        if reading == "noack":
+            async for event in stream.noack().events():
+                write(event.value)
+                event.ack()
+        elif reading == "plain":
+            async for size in stream:
+                write(size)
+        elif reading == "batches":
+            async for batch in stream.batches():
+                [write(int(each)) for each in batch.values]
+        else:
+            kept = stream.filter(write) if reading == "filter" else stream
+            async for sizes in kept.take(3, within=0.01):
+                [write(each) for each in sizes]
+
+    async with TopologyDriver(app, tmp_path, size_limits="enforce") as driver:
+        await driver.feed_many(source, [("k", 1), ("k", LIMIT), ("k", 3), ("k", 3)])
+        await driver.settle()
+        assert_only_failure(driver, 1, "Table t")
+        assert max(driver.table("t").values()) == "xxx"
+
+
+@pytest.mark.parametrize("is_shrunk", [False, True])
+async def test_a_concurrent_writer_is_not_blamed_for_an_oversized_entry(tmp_path, is_shrunk):
+    app, source = create_app()
+    table, written, appended = app.Table("t", default=str), asyncio.Event(), asyncio.Event()
+
+    @app.agent(source)
+    async def append(stream):
+        async for _ in stream:
+            await written.wait()
+            table["hot"] += "x"
+            appended.set()
+
+    @app.agent(source)
+    async def store(stream):
+        async for size in stream:
+            table["hot"] += "x" * size
+            written.set()
+            await appended.wait()
+            if is_shrunk:
+                table["hot"] = "cut"
+
+    async with TopologyDriver(app, tmp_path, size_limits="enforce") as driver:
+        await driver.feed(source, LIMIT, key="hot")
+        await driver.settle()
+        assert driver.table("t") == {"hot": "cut" if is_shrunk else "x"}
+        offsets = [headers["onceflow-offset"] for _, headers in read_letters(driver)]
+        assert offsets == ([] if is_shrunk else [b"0"])
+
+
+@pytest.mark.parametrize("is_shrunk", [False, True])
+async def test_a_callback_fails_alone_unless_it_shrinks_its_entry(tmp_path, is_shrunk):
+    app, source = create_app()
+    table = app.Table("all", default=str)
+
+    async def append(key, size):
+        table["hot"] += key[0] * size
+        if is_shrunk:
+            table["hot"] = table["hot"][-2:]
+
+    timers = app.Timers("t", on_due=append)
+
+    @app.agent(source)
+    async def store(stream):
+        async for key, size in stream.items():
+            if size:
+                timers.set(key, START_S + 60, size)
+
+    async with TopologyDriver(app, tmp_path, size_limits="enforce") as driver:
+        for key, size, second in [("a", 1, 0), ("hot", LIMIT, 0), ("z", 1, 0), ("a", 0, 200)]:
+            await driver.feed(source, size, key=key, timestamp=START_S + second)
+        await driver.settle()
+        assert driver.table("all") == {"hot": "hz" if is_shrunk else "az"}
+        assert reassemble(driver, "t", "Table all") == (b"" if is_shrunk else b"1000000")
+
+
+@pytest.mark.parametrize("kind", ["session", "version"])
+async def test_a_session_or_version_may_fill_its_record(tmp_path, kind):
+    app, source = create_app()
+    if kind == "version":
+        app.Table("t", history=600).follow(source)
+    else:
+        table = TABLES[kind](app)
+
+        @app.agent(source)
+        async def store(stream):
+            async for key, text in stream.items():
+                table[key] = text
+
+    async with TopologyDriver(app, tmp_path, size_limits="enforce") as driver:
+        await driver.feed(source, "x" * (LIMIT - 150), key="hot", timestamp=START_S)
+        await driver.settle()
+        assert not read_letters(driver)
+        rows = driver.outputs("shop-t-changelog")
+        assert LIMIT - 128 < max(len(each.key + each.value) + 36 for each in rows) <= LIMIT
+
+
+async def test_the_driver_has_no_size_limits_by_default(tmp_path):
+    app = create_app_with_topic_limit(20_000)
+    out, text = json_topic(app, "out"), noise(2 * LIMIT)
+
+    @app.agent(json_topic(app, "in"))
+    async def forward(stream):
+        async for value in stream:
+            await out.send(value=value)
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed("in", text, key="hot")
+        await driver.settle()
+        assert driver.table("t") == {"hot": text}
+        assert len(driver.outputs("out")) == 1
+
+
+async def test_the_test_context_of_an_agent_has_no_size_limits():
+    app, source = create_app()
+    table = app.Table("t")
+
+    @app.agent(source)
+    async def store(stream):
+        async for size in stream:
+            table["hot"] = "x" * size
+            yield size
+
+    async with store.test_context() as agent:
+        await agent.put(LIMIT)
+        assert len(table["hot"]) == LIMIT
