@@ -50,3 +50,9 @@ def test_infrastructure_errors_cost_no_record(scenarios):
     found = run_in_subprocesses("simulation.infrastructure_errors:play", scenarios)
     unexpected = [f"{name}: {result}" for name, result in found if result != EXPECTED[name]]
     assert not unexpected, "\n".join(unexpected)
+
+
+def test_a_store_that_is_damaged_during_a_cutover_is_rebuilt_without_an_exit():
+    expected = {"cutover": "switched", "balance": 101, "damaged": 1, "exits": []}
+    found = dict(run_in_subprocesses("simulation.damaged_upgrades:play", (1, 2)))
+    assert found == {1: expected, 2: expected}

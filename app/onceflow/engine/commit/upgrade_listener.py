@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
+    from onceflow.engine.failures.store_failures import StoreFailureHandler
     from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.engine.output.sender import OutputRecordSender
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
@@ -61,6 +62,7 @@ class StandbyEpochListener(EpochListener):
     intake: RecordIntake
     tasks: TaskManager
     copier: UpgradeTableCopier
+    store_failures: StoreFailureHandler
 
     def __post_init__(self) -> None:
         self._upgrade = self.context.upgrade
@@ -91,7 +93,9 @@ class StandbyEpochListener(EpochListener):
         """
         before, self._frozen = self._frozen, self._upgrade.frozen
         self.copier.sync_with_tasks()
-        if before != self._frozen:
+        if before == self._frozen:
+            return
+        with self.store_failures.abandon_if_damaged():
             self.tasks.reopen_tables(before ^ self._frozen)
             for table in self.state_registry.list_tables():
                 if table.name in before - self._frozen and table.parts:
@@ -362,7 +366,8 @@ class StandbyEpochListener(EpochListener):
         self.copier.on_commit(ended)
         for table in self._copied:
             if table.name in self._upgrade.plan.shared_reads:
-                self.tasks.reopen_tables({table.name}, table.rows)
+                with self.store_failures.abandon_if_damaged():
+                    self.tasks.reopen_tables({table.name}, table.rows)
         self._published = self._publishing or self._published
         self._copied, self._publishing = [], []
 

@@ -457,6 +457,7 @@ class EngineComponents:
             intake=self.intake,
             tasks=self.tasks,
             copier=self.copies,
+            store_failures=self.store_failures,
         )
         transactions = KafkaTransactionRunner(
             context=context,
