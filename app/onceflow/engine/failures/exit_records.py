@@ -26,6 +26,7 @@ from onceflow.engine.clients.offset_backup import OffsetBackup, encode_backup_re
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, StorageFailed
 from onceflow.ids import Incarnation, Partition
+from onceflow.limits import OUTAGE_AT_STOP_S
 from onceflow.state.data_files import read_file, replace_file
 
 if TYPE_CHECKING:
@@ -92,7 +93,8 @@ class ExitRecorder:
 
     def _write_metadata_record(self) -> None:
         backup, clients = self.offset_backup, self.clients
-        if not backup.is_enabled:
+        # During an outage, the attempt would only delay the exit.
+        if not backup.is_enabled or clients.admin.unresponsive_s > OUTAGE_AT_STOP_S:
             return
         key = Partition(f"{_PREFIX}{self.context.settings.worker_id}", 0)
         before = backup.cached_records.get(key)
