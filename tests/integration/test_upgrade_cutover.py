@@ -73,7 +73,7 @@ class Versions:
         self.place, self.sent, self.is_over = place, 0, threading.Event()
         self.database = database
         self.program = Program(directory, SOURCE, bootstrap=bootstrap, app_id=place)
-        self.workers = {}
+        self.workers, self.times_s = {}, []
         self._load = threading.Thread(target=self._send)
 
     def environment(self, version):
@@ -101,6 +101,7 @@ class Versions:
             rows = [(b"k%d" % (n % 5), b"%d" % n, None, now_ms) for n in numbers]
             self.program.send(f"{self.place}-orders", rows)
             self.sent += len(numbers)
+            self.times_s.append(now_ms / 1000)
             time.sleep(0.05)
 
     def start(self, version):
@@ -172,7 +173,11 @@ class Versions:
         assert {row[0] for row in rows} == {"old", "new"}
         for key in {row[1] for row in rows}:
             spans = sorted((row[2], round(row[3] + 0.1)) for row in rows if row[1] == key)
-            assert all(end_s == start_s for (_, end_s), (start_s, _) in pairwise(spans)), spans
+            for (_, end_s), (start_s, _) in pairwise(spans):
+                assert end_s <= start_s, f"windows overlap: {spans}"
+                # On a busy machine, the producer can pause for a whole window.
+                missed = [at_s for at_s in self.times_s if end_s <= at_s < start_s]
+                assert not missed, f"a window is missing: {spans}"
 
 
 def ended(command):
