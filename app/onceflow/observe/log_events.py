@@ -154,13 +154,16 @@ class LogEvent(StrEnum):
     """info: ``task`` has been closed on this worker, after a rebalance or during a shutdown."""
 
     DATA_FILE_DAMAGED = "data_file_damaged"
-    """warning: The file ``path`` in the data directory is empty or damaged, and is replaced."""
+    """warning: The file ``path`` in the data directory is empty or damaged, and is replaced.
+
+    Action: Check the disk."""
 
     STORE_DAMAGED = "store_damaged"
     """error: A running worker has found a damaged file in a state store, and rebuilds the store.
 
-    The worker is not ready meanwhile, and no record counts as failed. Check the disk.
-    """
+    The worker is not ready meanwhile, and no record counts as failed.
+
+    Action: Check the disk."""
 
     STORE_REBUILT = "store_rebuilt"
     """warning: A local state store cannot be trusted, so it is discarded and restored from its

@@ -202,6 +202,7 @@ class App(faust.App):
         renamed: str | None = None,
         shadow_calls: Literal["refuse", "allow"] = "refuse",
         state_history: str = "off",
+        outbox_retention: str = "24h",
         group_protocol: Literal["classic", "consumer"] = "classic",
         http: str = "127.0.0.1:9464",
         http_tls_cert: str | None = None,

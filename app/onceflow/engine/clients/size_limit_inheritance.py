@@ -94,6 +94,8 @@ class SizeLimitInheritance:
 
     async def _fetch_limits(self, names: Collection[str]) -> dict[str, int]:
         """Return the limits of the topics that exist; nothing if the brokers deny the request."""
+        if not names:
+            return {}
         admin = self._clients.admin
         try:
             configs = await admin.fetch_topic_configs(await admin.describe_topics(names))

@@ -13,6 +13,7 @@ import pytest
 
 from onceflow.errors import (
     ConfigError,
+    DataAtRisk,
     ParticipantUnavailable,
     RowsRefused,
     SerializationError,
@@ -261,7 +262,7 @@ def test_a_missing_parent_table_is_not_attributed_to_a_row(path):
     applied.sink.close()
 
 
-def test_a_locked_or_missing_file_is_retried(keyed, monkeypatch):
+def test_a_locked_file_is_retried(keyed, monkeypatch):
     monkeypatch.setattr("onceflow.sinks.sqlite.PARTICIPANT_LOCK_S_MAX", 0.05)
     keyed.sink.close()
     other = sqlite3.connect(keyed.path, isolation_level=None)
@@ -273,7 +274,13 @@ def test_a_locked_or_missing_file_is_retried(keyed, monkeypatch):
     late.close()
     other.execute("ROLLBACK")
     keyed.apply({"k": "x"})
+    other.close()
+
+
+def test_a_dropped_progress_table_is_not_taken_for_a_first_start(keyed):
+    keyed.apply({"k": "x"})
+    other = sqlite3.connect(keyed.path, isolation_level=None)
     other.execute("DROP TABLE onceflow_progress")
-    with pytest.raises(ParticipantUnavailable, match="no such table"):
+    with pytest.raises(DataAtRisk, match="onceflow_progress has disappeared"):
         keyed.sink.progress()
     other.close()
