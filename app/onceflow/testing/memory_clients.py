@@ -273,6 +273,9 @@ def create_client_factories(log: MemoryLog) -> ClientFactories:
     async def find_blocked_partitions(*_: object) -> BlockedPartitionsReport:
         return BlockedPartitionsReport()
 
+    def discard_record(*_: object) -> None:
+        """Discard the record of an exit, which only a later worker would read."""
+
     return ClientFactories(
         create_admin,
         create_plain_producer,
@@ -283,8 +286,7 @@ def create_client_factories(log: MemoryLog) -> ClientFactories:
         describe_consumer_group,
         find_blocked_partitions,
         prefetch_cluster_id,
-        # Only a later worker would read the record.
-        send_record=lambda _config, _partition, _record, _timeout_s: None,
+        discard_record,
     )
 
 
