@@ -202,6 +202,10 @@ class TakeBuffer:
         self.reader.delivered_range = None
         events: list[RecordEvent] = []
         for batch, index in due:
+            if events and (undo := self.gate.undo) is not None:
+                # The processors may read what they wrote for the previous record, as
+                # `deduplicate` does. That record can then no longer be rolled back alone.
+                undo.make_final()
             event = await self._build_event(batch, index)
             if event is not None:
                 events.append(event)

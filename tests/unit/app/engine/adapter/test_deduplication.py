@@ -311,6 +311,25 @@ async def test_lists_have_no_duplicates_and_lose_nothing_when_records_fail(tmp_p
         assert booked(driver) == [0, 1, 4, 6]
 
 
+@pytest.mark.parametrize("mode", IN_PLACE)
+async def test_the_copy_of_a_failed_record_in_the_same_list_is_passed_on(tmp_path, mode):
+    (app, payments, out), (key, scope) = make_shop(), MODES[mode]
+
+    @app.agent(payments, on_error="skip")
+    async def book(stream):
+        async for some in stream.deduplicate(key, within=60, scope=scope).take(2, within=0.5):
+            for payment in some:
+                if payment["n"] % 2 == 0:
+                    raise ValueError(payment)
+                await out.send(value=payment["n"])
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        # After the first failure, the agent takes savepoints instead of aborting.
+        for n, id_ in ((0, "a"), (2, "b"), (4, "c")):
+            await process(driver, (n, id_, n), (n + 1, id_, n))
+        assert booked(driver) == [1, 3, 5]
+
+
 @pytest.mark.parametrize("scope", ["key", "topic"])
 async def test_a_filter_runs_before_the_check_and_group_by_after_it(tmp_path, scope):
     app, payments, _ = make_shop()
