@@ -7,7 +7,9 @@ import json
 import shutil
 import signal
 from contextlib import contextmanager, nullcontext, suppress
-from unittest.mock import Mock, patch
+from functools import partial
+
+import pytest
 
 import onceflow
 from onceflow.environment import env
@@ -27,6 +29,20 @@ def _wrap():
 
 
 HANDLERS = {"raised": nullcontext, "caught": lambda: suppress(Exception), "wrapped": _wrap}
+
+
+def _raise(error, *_, **__):
+    raise error
+
+
+class _FamilyWithoutMemory:
+    """A column family whose lookups raise `MemoryError`."""
+
+    def __init__(self, family):
+        self._family, self.get = family, partial(_raise, MemoryError)
+
+    def __getattr__(self, name):
+        return getattr(self._family, name)
 
 
 class Shop:
@@ -181,7 +197,7 @@ def store_without_memory(shop):
     shop.start(_counts)
     shop.pay("a")
     families = shop.worker.runtime.tasks.get_store(TaskId(1, 0))._families
-    families["counts"] = Mock(wraps=families["counts"], get=Mock(side_effect=MemoryError))
+    families["counts"] = _FamilyWithoutMemory(families["counts"])
     shop.pay("b", wait_s=15)
 
 
@@ -191,8 +207,9 @@ def _send_copies(shop, errors, **options):
 
         async def copy(key):
             client = shop.worker.runtime.sender.transaction._client
-            failing = errors and patch.object(client, "produce", side_effect=errors.pop())
-            with failing or nullcontext():
+            with pytest.MonkeyPatch.context() as patch:
+                if errors:
+                    patch.setattr(client, "produce", partial(_raise, errors.pop()))
                 await copies.send(value=key, **options)
             return key
 

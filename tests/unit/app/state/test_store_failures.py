@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from itertools import islice
 from types import SimpleNamespace
-from unittest.mock import Mock, patch
 
 import pytest
 
@@ -65,10 +64,15 @@ def test_a_flipped_bit_is_reported_and_the_same_process_can_rebuild(tmp_path, op
 def test_any_exception_of_a_read_is_reported(tmp_path, operation):
     store, reported = open_store(tmp_path), []
     store.on_failure = lambda _, error: reported.append(error)
-    fail = Mock(side_effect=MemoryError)
+
+    def fail(*_, **__):
+        raise MemoryError
+
     family = SimpleNamespace(get=fail, items=fail, keys=fail, iter=fail)
-    with patch.dict(store._families, counts=family), pytest.raises(StorageFailed, match="Memory"):
-        OPERATIONS[operation](store)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(store._families, "counts", family)
+        with pytest.raises(StorageFailed, match="Memory"):
+            OPERATIONS[operation](store)
     assert [type(each) for each in reported] == [StorageFailed]
     store.close()
 
