@@ -273,9 +273,6 @@ def create_client_factories(log: MemoryLog) -> ClientFactories:
     async def find_blocked_partitions(*_: object) -> BlockedPartitionsReport:
         return BlockedPartitionsReport()
 
-    def discard_record(*_: object) -> None:
-        """Discard the record of an exit, which only a later worker would read."""
-
     return ClientFactories(
         create_admin,
         create_plain_producer,
@@ -286,8 +283,12 @@ def create_client_factories(log: MemoryLog) -> ClientFactories:
         describe_consumer_group,
         find_blocked_partitions,
         prefetch_cluster_id,
-        discard_record,
+        _discard_record,
     )
+
+
+def _discard_record(*_: object) -> None:
+    """Discard the record of an exit, which only a later worker would read."""
 
 
 def _to_bytes(data: Any) -> bytes | None:
