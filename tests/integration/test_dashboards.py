@@ -43,8 +43,8 @@ from datetime import timedelta
 from pathlib import Path
 
 import onceflow
+from onceflow.engine.tasks.task_manager import ChangelogRestoreJob
 from onceflow.errors import HistoryGone
-from onceflow.kafka.changelog_reader import ChangelogReader
 from onceflow.sinks import PostgreSQL, SQLite
 
 APP = os.environ["APP"]
@@ -69,20 +69,23 @@ COLUMNS = {{"word": "text", "total": "bigint"}}
 prepared = PostgreSQL(os.environ["DSN"], table="log", create_table=COLUMNS, name="log")
 followed = SQLite(os.environ["FILE"], table="seen", create_table=COLUMNS, name="seen")
 
-# Brokers that deliver nothing of a changelog, as long as a file is there. The same class reads the
-# offset backup, which a worker needs before it begins to restore.
+# Brokers that deliver nothing to a restore that runs while a file is there.
 withheld = Path(os.environ["WITHHELD"])
-deliver = ChangelogReader.poll
+read = ChangelogRestoreJob._read_for_interval
 
 
-def poll(self, max_records, timeout_s):
-    if withheld.exists() and any(each.topic.endswith("-changelog") for each in self._position):
-        time.sleep(timeout_s)
-        return []
-    return deliver(self, max_records, timeout_s)
+def poll_in_vain(max_records, timeout_s):
+    time.sleep(timeout_s)
+    return []
 
 
-ChangelogReader.poll = poll
+def read_unless_withheld(self, reader):
+    if withheld.exists():
+        reader.poll = poll_in_vain
+    read(self, reader)
+
+
+ChangelogRestoreJob._read_for_interval = read_unless_withheld
 
 
 @app.agent(words, sink=[prepared, followed])
