@@ -302,7 +302,8 @@ class SortedKeyView:
 
         If this entry is no longer in the cache, the cache has been cleared since then.
         """
-        self._is_mixed = False
+        self.is_mixed = False
+        """Whether a key that has several encodings, such as ``1.0``, has been seen."""
         self._survey_position: bytes | None = b""
         """The store key at which the scan continues, or None if the scan is complete.
 
@@ -322,16 +323,16 @@ class SortedKeyView:
           those out, each call scans a few more of the stored keys.
         """
         if variety is not KeyEncodingCount.INTEGERS:
-            self._is_mixed |= variety is KeyEncodingCount.MANY
+            self.is_mixed |= variety is KeyEncodingCount.MANY
             return variety is KeyEncodingCount.MANY
-        if self._survey_position is not None and not self._is_mixed:
+        if self._survey_position is not None and not self.is_mixed:
             keys = [
                 *islice(self._store.scan_keys(self._table, self._survey_position), _KEYS_SURVEYED)
             ]
             texts = b" ".join([key[self._head_bytes :] for key in keys])
-            self._is_mixed = _MAY_BE_INTEGER.search(texts) is not None
+            self.is_mixed = _MAY_BE_INTEGER.search(texts) is not None
             self._survey_position = keys[-1] if len(keys) == _KEYS_SURVEYED else None
-        return self._is_mixed or self._survey_position is not None
+        return self.is_mixed or self._survey_position is not None
 
     def record_cached_key(self, store_key: bytes) -> None:
         """Check whether a newly cached key may be a float or decimal that equals an integer.
@@ -340,8 +341,8 @@ class SortedKeyView:
         encodings. The view scans the store for such keys. But that scan misses an entry that was
         deleted from the store and is still cached, so cached keys are checked here.
         """
-        if self._survey_position is not None and not self._is_mixed:
-            self._is_mixed = _MAY_BE_INTEGER.search(store_key[self._head_bytes :]) is not None
+        if self._survey_position is not None and not self.is_mixed:
+            self.is_mixed = _MAY_BE_INTEGER.search(store_key[self._head_bytes :]) is not None
 
     def seek(self, start: bytes, stop: bytes) -> bytes | None:
         """Return the first stored or cached key in ``[start, stop)``, or None."""

@@ -209,8 +209,6 @@ class TablePartition(ExpiringPartition):
         changed_bytes: the approximate size of the uncommitted keys and encoded values.
         cells: the cache entries, by the key that the agent used. It has only keys with the
             entry's own encoding and type hint, and at most one of several equal missing keys.
-        aliases: the cache entries of keys that are stored under another encoding, indexed like
-            ``cells``. An alias is valid until its entry is deleted.
         panes: the cache entries of recent windows, by time slice and key. `WindowSet` uses
             them.
         by_store_key: maps store keys to cache entries. Each store key has one entry, so that
@@ -276,7 +274,6 @@ class TablePartition(ExpiringPartition):
     """
 
     __slots__ = (
-        "aliases",
         "by_store_key",
         "cells",
         "changed_bytes",
@@ -312,7 +309,6 @@ class TablePartition(ExpiringPartition):
         self.number = number
         self.store = store
         self.cells: dict[Any, TableCacheEntry] = {}
-        self.aliases: dict[Any, TableCacheEntry] = {}
         self.key_warnings = AmbiguousKeyWarnings(table=codec.name, partition=number)
         self.panes: dict[int, dict[str, list[TableCacheEntry]]] = {}
         self.by_store_key: dict[bytes, TableCacheEntry] = {}
@@ -343,7 +339,7 @@ class TablePartition(ExpiringPartition):
         cls = key.__class__
         index = key if cls is str else (int, key) if cls is int else self._build_cache_key(key)
         cell = self.cells.get(index)
-        if cell is None:
+        if cell is None or (cell.value is ABSENT and self._may_have_alias(key, index)):
             cell, mark = self._find_cache_entry(key, index)
             if mark is not None:
                 self._adopt_key_type(cell, key, mark)
@@ -357,7 +353,14 @@ class TablePartition(ExpiringPartition):
         """
         cls = key.__class__
         index = key if cls is str else (int, key) if cls is int else self._build_cache_key(key)
-        return self.cells.get(index) or self._find_cache_entry(key, index)[0]
+        cell = self.cells.get(index)
+        if cell is None or (cell.value is ABSENT and self._may_have_alias(key, index)):
+            return self._find_cache_entry(key, index)[0]
+        return cell
+
+    def _may_have_alias(self, key: Any, index: Any) -> bool:
+        """Return whether a missing key may have got an entry under another encoding by now."""
+        return index is not key and (key.__class__ is not int or self.store_keys.is_mixed)
 
     def _build_cache_key(self, key: Any) -> Any:
         """Return the dict key under which ``self.cells`` caches the entry of a table key.
@@ -381,7 +384,7 @@ class TablePartition(ExpiringPartition):
         entry may have been written under a key of another type. In that case, ``hint`` is the
         encoded type of ``key`` (see `TableCodec.key_type_hint`). Otherwise ``hint`` is None.
 
-        ``index`` stands for the key in ``cells`` and ``aliases``.
+        ``index`` stands for the key in ``cells``.
         """
         codec = self.codec
         store_key, inner = codec.store_key(key), key[0] if codec.windowed else key
@@ -396,7 +399,7 @@ class TablePartition(ExpiringPartition):
             return cell, None
         is_missing = row is None if cell is None else cell.value is ABSENT
         if is_missing and cls is not str:
-            alias = self._find_alias(key, index, store_key, mark)
+            alias = self._find_alias(key, store_key, mark)
             if alias is not None:
                 return alias, None
         cell = cell or self._get_or_create_cache_entry(store_key, row, mark)
@@ -439,20 +442,14 @@ class TablePartition(ExpiringPartition):
     def clear_key_indexes(self) -> None:
         """Forget which cache entry belongs to which of the agent's keys. The entries remain."""
         self.cells.clear()
-        self.aliases.clear()
         self.panes = {}  # not cleared: `WindowSet.current` compares by identity
 
-    def _find_alias(
-        self, key: Any, index: Any, store_key: bytes, mark: bytes
-    ) -> TableCacheEntry | None:
+    def _find_alias(self, key: Any, store_key: bytes, mark: bytes) -> TableCacheEntry | None:
         """Return the entry of a key that has none under its usual ``store_key``, or None.
 
         The entry may exist under another encoding. An earlier onceflow version may have written
         it, or it may be stored under an equal key, such as 1.0 for 1.
         """
-        cell = self.aliases.get(index)
-        if cell is not None and cell.value is not ABSENT:
-            return cell
 
         def get_type_hint(candidate: bytes) -> bytes | None:
             cached = self.by_store_key.get(candidate)
@@ -468,9 +465,7 @@ class TablePartition(ExpiringPartition):
             found = self.find_equal_key(key, store_key, self.store_keys.seek, get_type_hint)
         if found == store_key:
             return None
-        cell = self._get_or_create_cache_entry(found, self._read_stored_row(found), mark)
-        self.aliases[index] = cell
-        return cell
+        return self._get_or_create_cache_entry(found, self._read_stored_row(found), mark)
 
     def find_equal_key(
         self, key: Any, store_key: bytes, seek: Seek, mark_at: Callable[[bytes], bytes | None]

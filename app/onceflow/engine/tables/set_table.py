@@ -180,6 +180,14 @@ class SetTableCodec:
         return True
 
 
+def _has_members(prefix: bytes, seek: Seek, mark_at: Callable[[bytes], bytes | None]) -> bool:
+    """Return whether a set has a member. ``seek`` also finds deleted and missing ones."""
+    found = seek(prefix, stop := build_set_key_range_end(prefix))
+    while found is not None and mark_at(found) is None:
+        found = seek(found + b"\0", stop)
+    return found is not None
+
+
 class SetTablePartition(TablePartition):
     """A table partition whose changelog is a log of set operations."""
 
@@ -207,6 +215,8 @@ class SetTablePartition(TablePartition):
         (of_set, member), codec = key, cast("SetTableCodec", self.codec)
         own = codec.encode_prefix(of_set)
         prefixes, text = self.find_equal_prefixes(of_set, seek) or [own], store_key[len(own) :]
+        if prefixes != [own]:
+            prefixes = [each for each in prefixes if _has_members(each, seek, mark_at)] or [own]
         is_varied = self.store_keys.may_have_other_key_encoding(count_equal_key_encodings(member))
         for prefix in prefixes:
             for found in iter_equal_keys(member, prefix, seek) if is_varied else ():
