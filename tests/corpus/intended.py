@@ -166,6 +166,16 @@ INTENDED = [
         {"ignored_arguments": "results:value"},
     ),
     Difference(
+        "`onceflow topology -o json` gave the name of an internal class as the kind of a table.",
+        ("0.2.0",),
+        {"topology_as_json": "results:value"},
+    ),
+    Difference(
+        "A callback's request to an agent that only reads was rejected, so its result was missing.",
+        ("0.2.0",),
+        {"callback_asks_own_agent": "replies-outside:count requests:count results:count"},
+    ),
+    Difference(
         "A valid value was dead-lettered if the application read it back as an unequal object.",
         ("0.2.0",),
         each(

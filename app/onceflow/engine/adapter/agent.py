@@ -31,6 +31,7 @@ from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.api_types import Delivery
 from onceflow.engine.execution.agent_savepoint_wrapper import with_savepoints
+from onceflow.engine.execution.callback_requests import is_in_flight, prepare_request
 from onceflow.engine.execution.record_event import (
     DELIVERY_HEADER,
     AgentContextMarker,
@@ -609,7 +610,6 @@ class Agent(faust.Agent):
             OutcomeUnknown: It is unknown whether the request was committed.
         """
         self._check_may_await_reply("ask", delivery)
-        _check_ask_not_in_callback(self.app)
         runtime = get_runtime(self.app)
         if runtime.gate.loop.is_other_thread:
             return await runtime.gate.loop.run(
@@ -623,9 +623,11 @@ class Agent(faust.Agent):
                 correlation_id=correlation_id,
                 delivery=delivery,
             )
-        replies = get_reply_reader(self.app).consumer
+        replies, record = get_reply_reader(self.app).consumer, current_record()
         if delivery != "exactly_once":
             self._check_request_would_not_deadlock(runtime.sender)
+            if record is not None:
+                prepare_request(runtime.gate, record, self._get_strtopic(self.channel))
             # A separate topic: replies behind one of an open transaction could not be read.
             reply_to = reply_to or f"{self.app.conf.reply_to}-outside"
         reply_to = self._get_strtopic(reply_to or self.app.conf.reply_to)
@@ -637,7 +639,7 @@ class Agent(faust.Agent):
             await self._send_request(promise, key, value, partition, timestamp, headers)
         try:
             await self.app.maybe_start_client()
-            if current_record() is None:
+            if record is None or not is_in_flight(runtime.gate, record):
                 return await promise
             with runtime.gate.awaiting_reply(self._get_strtopic(self.channel)):
                 return await promise
@@ -809,20 +811,6 @@ class Agent(faust.Agent):
                 "topic, or use ask(..., delivery='at_least_once'), which sends outside the "
                 "transaction."
             )
-
-
-def _check_ask_not_in_callback(app: object) -> None:
-    """Raise `OutsideRecord` if ``ask`` is called from a window or timer callback of ``app``.
-
-    Its agents process no records while such a callback runs, so the reply could never arrive.
-    """
-    record = current_record()
-    if record is not None and not record.channel.is_read and record.app is app:
-        raise OutsideRecord(
-            "ask() was called from on_window_close or on_due. No agent processes records while a "
-            "callback runs, so the reply could not arrive. Nothing was sent. Use send() or cast(), "
-            "and continue in the agent that receives the record."
-        )
 
 
 def _keep_subscriptions_for_new_actor(stream: Stream) -> None:

@@ -292,7 +292,7 @@ class Stream(faust.Stream[V_co]):
                         continue
                     index = cursor.index
                     if punctuator is not None and punctuator.must_pause(cursor, batch, index):
-                        await punctuator.fire_callbacks_or_wait()
+                        await punctuator.fire_callbacks_or_wait(batch.partition)
                         continue
                     attempt_id = batch.attempt_id
                     cursor.in_progress += 1
@@ -482,7 +482,7 @@ class Stream(faust.Stream[V_co]):
             stop = cursor.gate.find_batch_read_limit(batch)
         punctuator = get_punctuator(self.app)
         if punctuator is not None and punctuator.must_pause(cursor, batch, start):
-            await punctuator.fire_callbacks_or_wait()
+            await punctuator.fire_callbacks_or_wait(batch.partition)
             return None
         cursor.in_progress += 1
         return batch, start, stop
@@ -849,7 +849,7 @@ class Stream(faust.Stream[V_co]):
         cursor, punctuator = channel.cursor, get_punctuator(self.app)
         start = cursor.index
         if punctuator is not None and punctuator.must_pause(cursor, batch, start):
-            await punctuator.fire_callbacks_or_wait()
+            await punctuator.fire_callbacks_or_wait(batch.partition)
             return True
         stop, keys, values, times_ms = repartitioner.rekey_records(batch, start)
         if stop == start:

@@ -78,7 +78,7 @@ class TakeBuffer:
                     return  # the subscription ended
                 continue
             if punctuator and punctuator.must_pause(self.cursor, *self.held[partition].records[0]):
-                await punctuator.fire_callbacks_or_wait()
+                await punctuator.fire_callbacks_or_wait(partition)
                 continue
             events = await self._take_due_events(partition)
             if events:

@@ -16,9 +16,11 @@ from onceflow.engine.event_time.window_closing import (
     get_wall_clock_timers,
     is_wall_clock_timer_due,
 )
+from onceflow.engine.execution.side_effect_guard import CallbackRequestFailed
 from onceflow.engine.output.sender import OutputRecordSender
 from onceflow.engine.stores.changelog_flush import EpochStoreChanges, produce_epoch_changelogs
 from onceflow.engine.stores.table_partition import trim_partition_caches
+from onceflow.errors import ProcessingError
 from onceflow.ids import AttemptId, Offset, Partition
 from onceflow.observe import metric_definitions
 from onceflow.observe.health import WorkerState
@@ -212,7 +214,10 @@ class OpenEpoch:
         # No limits: those of the aborted epoch would let replayed records through before the next
         # transaction has begun.
         self.gate.close(())
-        self.gate.attempt_id, self.gate.rejected, self.gate.is_punctuating = attempt_id, None, False
+        if isinstance(rejected := self.gate.rejected, CallbackRequestFailed):
+            self.membership.failures.on_epoch_results_failed(ProcessingError(str(rejected)))
+        self.gate.attempt_id, self.gate.rejected = attempt_id, None
+        self.gate.is_punctuating = self.gate.is_read_only = False
         self.gate.oversized.clear()
         self.sealed = None
         for source in self.state_registry.list_state_sources():

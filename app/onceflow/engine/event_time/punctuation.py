@@ -248,6 +248,11 @@ class DueCallbackPunctuator:
         True, the stream must await `fire_callbacks_or_wait` instead of delivering the record.
         """
         gate = self.gate
+        if cursor.gate is not gate:
+            return False  # It reads replies, for which a record or a callback may be waiting.
+        if gate.is_read_only:
+            is_catching_up = gate.closed and not gate.is_punctuating
+            return not (is_catching_up or batch.partition.topic in gate.awaited_topics)
         if gate.is_punctuating or (self._awaits_end and not gate.closed):
             return True
         is_due = (
@@ -285,14 +290,19 @@ class DueCallbackPunctuator:
             return True
         return False
 
-    async def fire_callbacks_or_wait(self) -> None:
+    async def fire_callbacks_or_wait(self, partition: Partition) -> None:
         """Run the due timer and window callbacks if possible, or else wait briefly.
 
         A stream calls this method when `must_pause` returns True, with no ``await`` between the
         two calls. Callbacks cannot start while an agent is processing a record, or while other
         callbacks are running. The stream must check `must_pause` again afterwards.
+
+        If callbacks send requests to the stream's ``partition``, it leaves them to another stream
+        or to the commit, because it could not answer while it runs them.
         """
-        gate, schedule = self.gate, self._due
+        gate = self.gate
+        is_answering = gate.is_read_only or partition.topic in gate.answering_topics
+        schedule = None if is_answering else self._due
         is_idle = not (gate.is_punctuating or any(each.in_progress for each in gate.cursors))
         if gate.closed and self._delaying_since_s is None:
             self._delaying_since_s = env.monotonic()

@@ -22,6 +22,7 @@ from types import coroutine
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.execution.callback_requests import finish_requests
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.record_event import (
     CurrentRecordWeakRef,
@@ -395,6 +396,8 @@ class WindowAndTimerCallbackRunner:
         except BaseException as error:  # noqa: BLE001 - loop root: the app's own code
             reraise_interruption(error)
             failure = error
+        if self.gate.is_read_only and self.gate.attempt_id is self.attempt_id:
+            await finish_requests(self.gate, self.context.settings.record_bound_s)
         if self.gate.attempt_id is not self.attempt_id or self.gate.rejected is not None:
             raise _build_aborted_error(table)
         return failure

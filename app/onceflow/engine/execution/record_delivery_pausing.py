@@ -17,7 +17,7 @@ reader then puts the unfinished batch back in the queue, and reads the batch fro
 (`SubscriptionCursor.requeue_if_at_commit_limit`). Otherwise the commit would wait forever.
 
 A commit always waits for the records in progress, even if an agent spends a long time in an
-``await``. So no record is being processed while callbacks run or a transaction commits
+``await``. So no record is being processed when a callback begins or a transaction commits
 (INV-EPOCH-9), and no record spans two transactions.
 
 The offsets to commit come from the cursors, not from Faust's acknowledgement of each message.
@@ -485,6 +485,8 @@ class RecordDeliveryGate:
         is_committing: true from the time a commit is requested until the next epoch opens.
         is_epoch_full: whether the epoch has reached its record limit; see `epoch_size_limit`.
         is_punctuating: whether callbacks are running between two records; see `punctuation`.
+        is_read_only: whether only a callback may send and write; see `callback_requests`.
+        answering_topics: the topics to which callbacks have sent requests.
         partitions: the partitions that were assigned to this worker when the gate closed.
         limits: while the gate is closed, maps each partition to the offset that every reader
             must reach before the commit. A partition that was not read in this epoch may have
@@ -527,6 +529,8 @@ class RecordDeliveryGate:
         self.is_committing = False
         self.is_epoch_full = False
         self.is_punctuating = False
+        self.is_read_only = False
+        self.answering_topics: set[str] = set()
         self.limits: dict[Partition, int] = {}
         self.loop = WorkerEventLoop()
         self.partitions: Collection[Partition] = ()

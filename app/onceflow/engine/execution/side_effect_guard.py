@@ -35,6 +35,10 @@ CHANNEL_PUT: Final = "A value for an in-memory channel of"
 """The first words of the error message for a rejected ``put()`` on an in-memory channel."""
 
 
+class CallbackRequestFailed(StaleAttempt):
+    """An agent could not answer a callback. The abort counts as a failure of that callback."""
+
+
 def admit_send_or_write(
     gate: RecordDeliveryGate,
     record: RecordEvent | None,
@@ -71,6 +75,8 @@ def admit_send_or_write(
         record is not None and not (record.live and record.batch.attempt_id is gate.attempt_id)
     ):
         raise _build_rejection_error(gate, record, f"{kind} {name}")
+    if gate.is_read_only and (record is None or record.channel.is_read):
+        raise _reject_while_read_only(gate, f"{kind} {name}")
     # Rows for two-phase sinks need no undo. They stay in memory until the commit, and are dropped
     # if their record is in `gate.excluded_records`.
     if record is not None and kind is not SINK_ROWS:
@@ -103,6 +109,16 @@ def _build_rejection_error(
             "will be reprocessed. No action is needed."
         )
     return reject_write_outside_transaction(gate, effect)
+
+
+def _reject_while_read_only(gate: RecordDeliveryGate, effect: str) -> StaleAttempt:
+    error = CallbackRequestFailed(
+        f"{effect} happened while a callback was waiting for ask(). It could not be committed with "
+        "its input offset, so the transaction was aborted. An agent that answers callbacks may "
+        "only read tables and yield its reply. Use send() or cast() in the callback instead."
+    )
+    mark_attempt_uncommittable(gate, error)
+    return error
 
 
 def reject_write_outside_transaction(gate: RecordDeliveryGate, effect: str) -> StaleAttempt:

@@ -461,14 +461,14 @@ class FailureHandler(EpochListener):
         If the record belongs to the current transaction, ignoring the error would leave the record
         unfinished forever. This method then does one of two things:
 
-        - If the error has already made the transaction uncommittable, abort the transaction.
+        - If the transaction is already uncommittable, abort it.
         - Otherwise, stop the worker.
         """
         last = reader.last()
         if last is None or last.batch.attempt_id is not self.gate.attempt_id:
             return
-        if self.gate.rejected is error:
-            self.inbox.on_send_rejected(error)
+        if self.gate.rejected is not None:
+            self.inbox.on_send_rejected(self.gate.rejected)
             return
         # The worker must stop, because no agent would finish the record. The transaction would time
         # out and be reprocessed forever, and no error policy would apply.

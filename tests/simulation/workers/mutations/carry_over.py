@@ -155,8 +155,8 @@ CARRY_OVER = (
     ),
     Edit(
         FAILURES,
-        "if self.gate.rejected is error:",
-        "if self.gate.is_torn:\n            return\n        if self.gate.rejected is error:",
+        " if self.gate.rejected is not None:",
+        " if self.gate.is_torn:\n            return\n        if self.gate.rejected is not None:",
     ),
     Edit(
         DRIVER,

@@ -346,28 +346,6 @@ async def test_a_row_that_a_shared_sink_rejects_is_blamed_on_its_own_agent(tmp_p
     assert prepared_branches(sink.path) == []
 
 
-async def test_ask_in_a_callback_is_rejected(tmp_path):
-    app, orders, out = new_app()
-
-    @app.agent(out)
-    async def double(stream):
-        async for order in stream:
-            yield 2 * order
-
-    timers = app.Timers("timers", on_due=lambda *_: double.ask(1, delivery="at_least_once"))
-
-    @app.agent(orders)
-    async def price(stream):
-        async for _ in stream:
-            timers.set("ann", at=1)
-
-    async with TopologyDriver(app, tmp_path) as driver:
-        with pytest.raises(
-            WorkerFailed, match=r"ask\(\) was called from on_window_close or on_due"
-        ):
-            await process(driver, 7)
-
-
 async def test_a_callback_may_ask_an_agent_of_another_application(tmp_path):
     (app, orders, _), rates = new_app(), onceflow.App("rates", topic_partitions=1)
     replies = []
