@@ -197,14 +197,10 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
         self._cursor = None
 
     def on_stop_iteration(self) -> None:
-        """Handle the end of a stream over this topic.
+        """Do nothing when a loop over this topic ends: an agent's next loop continues from there.
 
-        With Faust's ``isolated_partitions``, also unregister the subscription, so that commits no
-        longer wait for it.
+        With ``isolated_partitions``, Faust would unregister the subscription.
         """
-        if self.active_partitions is not None and self._cursor is not None:
-            get_delivery_gate(self.app).discard(self._cursor)
-        super().on_stop_iteration()
 
 
 def explain_decode_error(

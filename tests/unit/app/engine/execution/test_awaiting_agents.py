@@ -430,3 +430,34 @@ async def test_a_record_that_hangs_from_just_after_the_gate_closed_is_blamed(tmp
         assert failures.policy.get_exhausted_records(ORDERS) == {0: {forward.name}}
         await process(driver, 2)
         assert values(driver, "out") == [2]
+
+
+@pytest.mark.parametrize("ending", ["break", "processor"])
+async def test_commits_still_wait_for_an_isolated_agent_after_its_loop_has_ended(ending, tmp_path):
+    app, orders, out = new_app()
+    errors = [OSError()] * (ending == "processor")
+
+    def fail_once(order):
+        if errors:
+            raise errors.pop()
+        return order
+
+    @app.agent(orders)
+    async def hurry(stream):
+        async for _ in stream:
+            pass
+
+    @app.agent(orders, isolated_partitions=True)
+    async def forward(stream):
+        stream.add_processor(fail_once)
+        while True:
+            async for order in stream:
+                await asyncio.sleep(SLOW_S)
+                await out.send(value=order)
+                if ending == "break":
+                    break
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        for order in range(3):
+            await process(driver, order)
+            assert values(driver, "out") == [*range(order + 1)]
