@@ -484,7 +484,8 @@ def _check_app_topic_layout(facts: AppKafkaState, topic: TopicNode) -> Iterator[
         return
     if topic_facts.is_denied:
         return
-    is_counted = topic.is_own and topic.roles[0] is not TopicRole.DEAD_LETTER
+    # A rescale stores its state in a second partition of the offset backup topic.
+    is_counted = topic.is_own and topic.roles[0] not in {TopicRole.DEAD_LETTER, TopicRole.POSITIONS}
     report = CheckFindingFactory("topics", topic.name)
     if is_counted and topic_facts.partition_count != topic.partitions:
         yield report.failure(
