@@ -146,6 +146,7 @@ class _DeliveryReportingProducer:
         self._transaction = transaction
         self._tracker = tracker
         self.poll, self.savepoint = transaction.poll, transaction.savepoint
+        self.flush = transaction.flush
 
     @property
     def queued(self) -> int:

@@ -73,6 +73,7 @@ from onceflow.errors import (
     SerializationError,
     StaleAttempt,
     TransactionAborted,
+    Unreachable,
 )
 from onceflow.kafka.errors import ProducerFull
 from onceflow.kafka.records import total_size_bytes
@@ -492,6 +493,12 @@ class OutputRecordSender(EpochListener):
 
     def _wait_for_queue_space(self, transaction: TransactionalProducer) -> None:
         """Block for up to 5 s until the producer's queue has space, so that no send is dropped."""
+        if transaction.queued <= _QUEUED_RECORDS_MAX:
+            # The queue has reached its byte limit or a configured one, so its length says nothing.
+            self.queue_full_s = env.monotonic()
+            with suppress(Unreachable):
+                transaction.flush(_QUEUE_POLLS_MAX * _QUEUE_POLL_S)
+            return
         for _ in range(_QUEUE_POLLS_MAX):
             transaction.poll()
             self.queue_full_s = env.monotonic()
