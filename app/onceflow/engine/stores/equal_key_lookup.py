@@ -49,8 +49,11 @@ END: Final = b"\xff"
 _ZONES: Final = [timezone(timedelta(minutes=each)) for each in range(-12 * 60, 14 * 60 + 1, 15)]
 """All UTC offsets that time zones use, in steps of 15 minutes."""
 
-_MAY_BE_INTEGER: Final = re.compile(rb'\.0\b|\de\+?\d|true|false|"-?\d[\d.E+-]*"')
-"""Matches the JSON of a float, boolean or decimal that may be equal to an integer."""
+_MAY_BE_INTEGER: Final = re.compile(rb'\.0|\de\+?\d|true|false|"-?\d[\d.E+-]*"')
+"""Matches the JSON of a float, boolean or decimal that may be equal to an integer.
+
+Digits may follow ``.0``, because a set table appends the member to the key.
+"""
 
 _SPELLINGS_CACHED: Final = 256
 """The size of the cache of alternative JSON encodings for datetime and decimal keys.
