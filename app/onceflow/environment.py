@@ -146,7 +146,7 @@ class Environment:
     def limit(self, name: str, default: int) -> int:
         """Return ``default``, unless a simulation test overrides the limit called ``name``.
 
-        With lower limits, small test inputs exercise the code for large workloads.
+        This is for waits and polling intervals that would cost a simulation real time.
         """
         del name
         return default

@@ -165,7 +165,7 @@ class ColumnarWindowAggregator:
         *,
         output_keys: OutputColumn = key_at_start,
         output_values: OutputColumn = json_object,
-        cached_rows_max: int = CACHED_WINDOW_ROWS_MAX,
+        cached_rows_max: int | None = None,
     ) -> None:
         preload_arrow()
         self.spec = spec
@@ -175,7 +175,9 @@ class ColumnarWindowAggregator:
         self._panes = WindowTimeSlicer(spec.size_ms, spec.step_ms)
         self._few_records_max = FEW_RECORDS_MAX * spec.step_ms // spec.size_ms
         self._codec = WindowRowCodec(spec.numbers)
-        self._cache = WindowCache(cached_rows_max)
+        self._cache = WindowCache(
+            CACHED_WINDOW_ROWS_MAX if cached_rows_max is None else cached_rows_max
+        )
         self._pending: dict[int, _UncommittedPartitionRecords] = {}
         self._sealed: dict[int, list[_RowsAwaitingCommit]] = {}
         # The (partition, start) of windows that had no row in the store at the seal.

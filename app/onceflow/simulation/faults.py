@@ -67,6 +67,8 @@ class FaultKind(StrEnum):
 
     The client cannot determine whether the transaction was committed.
     """
+    ABORTABLE_ERROR = "abortable_error"
+    """The open transaction must be aborted, while the worker keeps its partitions and caches."""
     BROKER_OUTAGE = "broker_outage"
     LONG_BROKER_OUTAGE = "long_broker_outage"
     """The broker is down for long enough that a worker's timeouts expire."""
@@ -87,9 +89,11 @@ class FaultKind(StrEnum):
 
 
 SURVIVABLE_FAULTS: Final = tuple(
-    each for each in FaultKind if each is not FaultKind.SINK_LOSES_COMMITS
+    each
+    for each in FaultKind
+    if each not in {FaultKind.SINK_LOSES_COMMITS, FaultKind.ABORTABLE_ERROR}
 )
-"""The kinds of fault after which every application must continue without an operator."""
+"""The kinds of fault that are drawn by default. No application needs an operator after them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,6 +289,8 @@ class _FaultInjector:
                     return nothing, nothing
                 disturb = partial(network.disturb_all, process, "EndTxn")
                 return partial(disturb, _FATES[kind]), partial(disturb, None)
+            case FaultKind.ABORTABLE_ERROR:
+                return partial(self._simulation.kafka.fail_transactions, process), nothing
             case FaultKind.BROKER_OUTAGE | FaultKind.LONG_BROKER_OUTAGE:
                 return network.stop_broker, network.start_broker
             case FaultKind.NETWORK_PARTITION:

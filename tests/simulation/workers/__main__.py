@@ -18,12 +18,16 @@ from pathlib import Path
 
 import msgspec
 
-from simulation.workers import coverage
+from simulation.workers import coverage, mutations
+from simulation.workers.features import FEATURES, feature_seeds
+from simulation.workers.line_coverage import LineCoverage
+from simulation.workers.mutations import generated
 from simulation.workers.plan import describe, draw_plan
 from simulation.workers.shrink import SHRINK_S, Shrinker
 from simulation.workers.sweep import Outcome, run_requests, run_seeds, upgrade_seeds
 
 RESULTS = Path(".cache/sim-workers.jsonl")
+RESULT_FIELDS = ("seed", "digest", "cpu_s", "problems", "hits")
 PROGRESS_S = 30.0
 
 
@@ -33,6 +37,10 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     add("--first", type=int, default=0, help="the first seed")
     add("--seeds", type=int, default=coverage.SEEDS_FOR_PAIRS, help="the number of seeds")
     add("--upgrades", action="store_true", help="run only seeds that upgrade their program")
+    add("--feature", choices=FEATURES, metavar="NAME", help="run only the seeds of: %(choices)s")
+    add("--coverage", action="store_true", help="measure the executed lines and branches")
+    add("--mutants", type=int, help="try so many random faults on the last measured sweep's seeds")
+    add("--mutant-s", type=float, default=60, help="the CPU time for each of them")
     add("--jobs", "--processes", type=int, default=os.cpu_count() or 1)
     add("--keep-going", action="store_true", help="list all failing seeds, and shrink none")
     add("--shrink-s", type=float, default=SHRINK_S, help="time limit for shrinking")
@@ -80,16 +88,18 @@ def shrink(failure: Outcome, options: argparse.Namespace, engine: dict) -> None:
 def sweep(options: argparse.Namespace, engine: dict) -> bool:
     """Run the seeds, and print what they reached."""
     candidates = upgrade_seeds(options.first) if options.upgrades else count(options.first)
+    if options.feature:
+        candidates = feature_seeds(options.feature, options.first)
     seeds = list(islice(candidates, options.seeds))
     reached, failures, totals = coverage.Coverage(has_only_upgrades=options.upgrades), [], Counter()
     shown_s = time.monotonic()
     options.results.parent.mkdir(parents=True, exist_ok=True)
     outcomes = run_seeds(seeds, jobs=options.jobs, **engine)
-    with closing(outcomes), options.results.open("a", buffering=1) as results:
+    with closing(outcomes), options.results.open("w" if options.coverage else "a", 1) as results:
         for outcome in outcomes:
             reached.add(outcome)
             totals.update(seeds=1, cpu_s=outcome.cpu_s, virtual_s=outcome.virtual_s)
-            line = {name: vars(outcome)[name] for name in ("seed", "digest", "cpu_s", "problems")}
+            line = {name: vars(outcome)[name] for name in RESULT_FIELDS}
             results.write(json.dumps(line) + "\n")
             if outcome.problems:
                 failures.append(outcome)
@@ -114,13 +124,29 @@ def sweep(options: argparse.Namespace, engine: dict) -> bool:
     return not failures and not gaps
 
 
+def measure(options: argparse.Namespace) -> bool:
+    """Sweep, and report the lines and branches that the seeds executed."""
+    has_passed = sweep(options, {"target": f"{__package__}.probed:run_request"})
+    lines, path = LineCoverage.read(options.results), options.results.with_name("sim-missed.txt")
+    path.write_text(lines.list_missed_lines())
+    print(f"{lines.table()}\nThe lines that no seed executed are in {path}.")
+    return has_passed
+
+
 def main(arguments: list[str]) -> int:
     options, engine = parse(arguments), {}
-    if options.mutations is not None or options.mutation:
-        from simulation.workers import mutations  # noqa: PLC0415
-
-        if options.mutations is not None:
-            return int(not mutations.hunt(options.mutations, options.first, options.jobs))
+    if options.coverage:
+        return int(not measure(options))
+    if options.mutants:
+        lines = LineCoverage.read(options.results) if options.results.exists() else None
+        if not (lines and lines.cpu_s):
+            sys.exit(f"{options.results} has no measured sweep. Run one with --coverage first.")
+        mutants = generated.draw_mutants(options.mutants, options.first)
+        generated.hunt(lines, mutants, options.mutant_s, options.jobs)
+        return 0
+    if options.mutations is not None:
+        return int(not mutations.hunt(options.mutations, options.first, options.jobs))
+    if options.mutation:
         engine = mutations.subprocess_options(options.mutation)
     run = repeat if options.log or options.plan or options.scenario else sweep
     return int(not run(options, engine))

@@ -1,10 +1,12 @@
-"""What operators and clients do while a program runs: strong queries, pauses and state edits."""
+"""What operators and clients do while a program runs: strong queries, pauses and restarts."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
+from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -13,8 +15,15 @@ from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import DataAtRisk, OutcomeUnknown, Unanswered, Unreachable
 from onceflow.operate.agent_pause import PauseAction, pause_or_resume_agent
-from onceflow.operate.reset.execute import RESET_WRITER_NAME, collect_app_state
-from onceflow.operate.reset.planning import ResetRequest
+from onceflow.operate.rescale.execute import collect_rescale_facts, execute_rescale
+from onceflow.operate.rescale.planning import (
+    InputProducerRunState,
+    RescaleRequest,
+    check_rescale_allowed,
+    plan_rescale,
+)
+from onceflow.operate.reset.execute import RESET_WRITER_NAME, collect_app_state, execute_reset
+from onceflow.operate.reset.planning import ResetRequest, plan_reset
 from onceflow.operate.state.table_reader import find_table_changelog
 from onceflow.operate.state_edit import apply_state_edit, plan_state_edit
 from onceflow.simulation.kafka import CommittedTransaction
@@ -22,7 +31,7 @@ from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.simulation.worker import SimulatedWorker, WorkerUnavailable
 from simulation.workers.ledger import Ledger
-from simulation.workers.model import APP_ID, AgentPause, Query, StateEdit
+from simulation.workers.model import APP_ID, AgentPause, Query, Restart, StateEdit
 from simulation.workers.program import Program
 
 QUERY_WAIT_S = 0.3
@@ -81,12 +90,14 @@ class QueryClient:
 
 
 class Operator:
-    """Runs the code of the commands ``agent pause``, ``agent resume`` and ``state set``."""
+    """Runs the code of the commands ``agent``, ``state set``, ``reset`` and ``rescale``."""
 
     def __init__(self, simulation: Simulation, ledger: Ledger, program: Program) -> None:
         self._simulation = simulation
         self._ledger = ledger
         self._program = program
+        self.is_rewriting = False
+        """Whether a command is deleting or moving state. Its transactions are no results."""
 
     def pause_agent(self, pause: AgentPause) -> None:
         """Pause an agent and resume it. Without faults, it must not make progress in between."""
@@ -146,36 +157,63 @@ class Operator:
             before = ledger.changelogs[edit.table].get(edit.key, 0)
             ledger.edits[edit.table, edit.key] = edit.value - before
 
-    def edit_state(self, edit: StateEdit, databases: list[SimulatedDatabase]) -> None:
-        """Stop all workers, set a value, and start the workers again."""
-        simulation, workers = self._simulation, self._simulation.workers
-        simulation.wait_until(lambda: self._ledger.offsets, STOP_S)
-        for _ in range(EDIT_ATTEMPTS):
-            if self._stop_workers() and not any(each.prepared for each in databases):
-                try:
-                    simulation.run_command(partial(self._set_state, edit))
-                    break
-                except DataAtRisk:  # sessions and transactions of killed workers have to expire
-                    simulation.scheduler.count_path("program.state_set_refused")
-            else:  # only a worker can resolve the transactions that are in doubt
-                for worker in workers:
-                    worker.start()
-            simulation.sleep(EDIT_RETRY_S)
-        if not self._ledger.edits:
-            simulation.report_problem("state set: never applied", str(edit))
-        for worker in workers:
-            worker.start()
-
-    def add_ttl(self) -> None:
-        """Stop all workers, and start them on the same stores with the code that has a TTL."""
-        simulation, ledger = self._simulation, self._ledger
+    def restart(self, databases: list[SimulatedDatabase]) -> None:
+        """Stop all workers, make the plan's change, and start the workers again."""
+        simulation, ledger, plan = self._simulation, self._ledger, self._ledger.plan
         simulation.wait_until(lambda: ledger.offsets, STOP_S)
-        if not self._stop_workers():
-            simulation.report_problem("workers did not stop", "before the TTL was added")
-        ledger.active = ledger.plan.versions[0]
+        if plan.state_edit:
+            self._run_offline(partial(self._set_state, plan.state_edit), databases)
+        elif plan.restart is Restart.RESET:
+            self._run_offline(self._reset, databases)
+        elif plan.restart is Restart.RESCALE:
+            self._run_offline(self._rescale, databases)
+        elif not self._stop_workers():
+            simulation.report_problem("workers did not stop", f"before {plan.restart}")
+        ledger.active = plan.versions[0]
         self._program.deploy(ledger.active)
         for worker in simulation.workers:
             worker.start()
+
+    def _run_offline(self, command: Callable, databases: list[SimulatedDatabase]) -> None:
+        simulation, refusal = self._simulation, None
+        for attempt in range(1, EDIT_ATTEMPTS):
+            is_stopped = self._stop_workers() and not any(each.prepared for each in databases)
+            if is_stopped:
+                try:
+                    return simulation.run_command(command)
+                except DataAtRisk as error:  # sessions and transactions have to expire
+                    simulation.scheduler.count_path("program.command_refused")
+                    refusal = error
+            # Only workers can resolve transactions that are in doubt, or drain an outbox.
+            if not is_stopped or attempt % 6 == 0:
+                for worker in simulation.workers:
+                    worker.start()
+            simulation.sleep(EDIT_RETRY_S)
+        return simulation.report_problem("command: never applied", str(refusal))
+
+    async def _reset(self) -> None:
+        app, request = self._program.make_app(), ResetRequest()
+        plan = plan_reset(APP_ID, request, await collect_app_state(app, request, []))
+        if plan.refusals:
+            raise DataAtRisk(str(plan.refusals))
+        self.is_rewriting = True
+        await asyncio.to_thread(execute_reset, app, plan, str)
+        self._ledger.start_over()
+        self.is_rewriting = False
+
+    async def _rescale(self) -> None:
+        app, ledger = self._program.make_app(), self._ledger
+        count = 2 * ledger.plan.partitions
+        keys = {each.name: "same" for each in get_runtime(app).state_registry.list_state_sources()}
+        request = RescaleRequest(
+            ledger.plan.topics[0], count, 0, InputProducerRunState.STOPPED, keys
+        )
+        facts = await collect_rescale_facts(app, request, [], str, str)
+        check_rescale_allowed(plan := plan_rescale(APP_ID, request, facts))
+        self.is_rewriting = True
+        await asyncio.to_thread(execute_rescale, app, plan, facts, str, str)
+        self._program.plan = ledger.plan = replace(ledger.plan, partitions=count)
+        self.is_rewriting = False
 
     def _stop_workers(self) -> bool:
         workers = self._simulation.workers

@@ -8,14 +8,16 @@ occurred close together. A path is a name that was given to `Scheduler.count_pat
 from __future__ import annotations
 
 from collections import Counter
-from itertools import combinations
+from itertools import combinations, product
 
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.settings import OnError
 from onceflow.simulation.faults import FaultKind
+from simulation.workers.features import AIMED_PATHS, FEATURES, feature_of
 from simulation.workers.model import (
     AIMED_STAGES,
+    MODELLED_STEPS,
     WRITES,
     Action,
     IdScope,
@@ -29,6 +31,9 @@ from simulation.workers.model import (
 SEEDS_FOR_PATHS = 1000
 SEEDS_FOR_PAIRS = 3000
 """The sizes from which a sweep must reach all paths, and all pairs."""
+
+SEEDS_PER_FEATURE = 6
+"""How many seeds of one feature must together have met all faults that are aimed at it."""
 
 PAIR_WINDOW_S = 1.0
 """Two paths form a pair if they are reached within this much virtual time."""
@@ -59,7 +64,12 @@ REQUIRED = (
     *(f"program.sink.{sink}" for sink in Sink),
     *(f"program.on_error.{mode}" for mode in OnError),
     *(f"program.deduplicate.{scope}" for scope in IdScope),
+    *(f"program.{feature}" for feature in FEATURES),
     "kafka.compaction",
+    "kafka.producer_queue_full",
+    "log.outbox_refused",
+    "log.record_passed_on",
+    "program.send_confirmed",
     "kafka.duplicate_batch",
     "kafka.late_duplicate",
     "kafka.producer_fenced",
@@ -112,7 +122,7 @@ UPGRADE_PATHS = (
     *(f"upgrade.command_killed.{request}" for request in WRITES),
     *(f"upgrade.command_killed.{stage}" for stage in (UpgradeStage.DRAINING, UpgradeStage.READY)),
     *(f"upgrade.fault.{side}.{stage}" for side in Side for stage in AIMED_STAGES),
-    *(f"program.step.{step}" for step in Step),
+    *(f"program.step.{step}" for step in Step if step not in MODELLED_STEPS),
     *(f"program.source.{source}" for source in Source),
     *(f"program.sink.{sink}" for sink in Sink),
     "log.cutover_cancelled",
@@ -142,11 +152,16 @@ class Coverage:
         self.seeds = 0
         self.paths = Counter()
         self.pairs = Counter()
+        self._features = Counter()
+        self._met = set()
 
     def add(self, outcome) -> None:
         self.seeds += 1
         self.paths.update(outcome.paths.keys())
         self.pairs.update(map(tuple, outcome.pairs))
+        if feature := feature_of(outcome.seed):
+            self._features[feature] += 1
+            self._met |= {(feature, path) for path in AIMED_PATHS if path in outcome.paths}
 
     def gaps(self) -> list[str]:
         """Return the paths and pairs that a sweep of this size should have reached, but did not."""
@@ -154,9 +169,12 @@ class Coverage:
         pairs = combinations(sorted(PAIRED), 2) if self.seeds >= SEEDS_FOR_PAIRS else []
         if self._has_only_upgrades:
             paths, pairs = UPGRADE_PATHS if paths else [], []
-        return [path for path in paths if not self.paths[path]] + [
-            " with ".join(pair) for pair in pairs if not self.pairs[pair]
-        ]
+        if self.seeds == self._features.total():
+            paths, pairs = [], []
+        swept = [feature for feature, seeds in self._features.items() if seeds >= SEEDS_PER_FEATURE]
+        missed = [pair for pair in product(swept, AIMED_PATHS) if pair not in self._met]
+        missed += [pair for pair in pairs if not self.pairs[pair]]
+        return [*(path for path in paths if not self.paths[path]), *map(" with ".join, missed)]
 
     def table(self) -> str:
         lines = [f"{seeds:>7}  {path}" for path, seeds in sorted(self.paths.items())]

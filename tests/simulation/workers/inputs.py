@@ -11,6 +11,9 @@ from onceflow.simulation.kafka import Cluster
 from simulation.workers.library import SENTINEL, weight
 from simulation.workers.model import Plan, Record
 
+ID = "id"
+"""The header that identifies a tombstone."""
+
 SENTINEL_AHEAD_MS = 2_500_000
 """How much later than all other records a sentinel is: longer than any chain of grace periods."""
 
@@ -18,12 +21,16 @@ SENTINEL_AHEAD_MS = 2_500_000
 def append(cluster: Cluster, record: Record) -> None:
     """Append a record to the partition of its key."""
     readers = json.dumps([record.topic, record.reader]).encode()
+    old_count = max(1, cluster.topics()[record.topic] // 2)
     cluster.append(
         record.topic,
         record.key.encode(),
-        _value_of(record),
+        value_of(record),
+        partition=partition_for(record.key.encode(), old_count) if record.is_misrouted else None,
         timestamp_ms=record.time_ms,
-        headers=[(READERS, readers)] if record.reader else None,
+        headers=[(READERS, readers)]
+        if record.reader
+        else [(ID, record.id.encode())] * record.is_tombstone,
         gap=record.gap,
     )
 
@@ -42,7 +49,7 @@ def partition_of(plan: Plan, key: str) -> int:
     return partition_for(key.encode(), plan.partitions) or 0
 
 
-def _value_of(record: Record) -> bytes | None:
+def value_of(record: Record) -> bytes | None:
     if record.is_tombstone:
         return None
     fields = {"id": record.id, "key": record.key, "group": record.group}

@@ -14,6 +14,8 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import StructuredLogMessage
 from onceflow.simulation.kafka import CommittedTransaction, StoredRecord
 from onceflow.simulation.simulation import Simulation
+from onceflow.sinks.sql_outbox import decode_outbox_message
+from simulation.workers.inputs import ID, partition_of
 from simulation.workers.library import SENTINEL
 from simulation.workers.model import DIRECT_SOURCES, PLAIN_TABLES, Agent, Plan, Source, Version
 from simulation.workers.versions import app_id, common_name, owner_of
@@ -51,6 +53,7 @@ class Output(NamedTuple):
     wall_s: float
     stream_times_ms: dict[Partition, int]
     version: Version
+    timestamp_ms: int
 
 
 class DeadLetter(NamedTuple):
@@ -67,7 +70,8 @@ def ids_in(value: bytes | None) -> str:
 def delivery_of(record: StoredRecord) -> Delivery:
     position = Position(record.topic, record.partition, record.offset)
     key = (record.key or b"").decode()
-    return Delivery(ids_in(record.value), key, record.timestamp_ms, position)
+    name = ids_in(record.value) or dict(record.headers or ()).get(ID, b"").decode()
+    return Delivery(name, key, record.timestamp_ms, position)
 
 
 class Ledger:
@@ -87,6 +91,13 @@ class Ledger:
 
     def __init__(self, plan: Plan, simulation: Simulation) -> None:
         self.plan = plan
+        self._simulation = simulation
+        self.start_over()
+
+    def start_over(self) -> None:
+        """Forget everything, and count from the offsets that are committed now."""
+        plan = self.plan
+        self.rejected_rows: list[str] = []
         self.records = {each.id: each for each in plan.records}
         self.commits = 0
         self.last_commit_s = 0.0
@@ -98,7 +109,6 @@ class Ledger:
         self.skipped: defaultdict[tuple[str, Position], list[str]] = defaultdict(list)
         self.edits: dict[tuple[str, str], int] = {}
         self.offsets: dict[Partition, int] = {}
-        self._simulation = simulation
         self.stream_times_ms: dict[Partition, int] = {}
         self._topics: defaultdict[str, list[StoredRecord]] = defaultdict(list)
         tables = [table for step in PLAIN_TABLES for table in plan.tables_of(step)]
@@ -107,6 +117,7 @@ class Ledger:
         self._changelogs: dict[int, dict[str, dict[str, Any]]] = {
             version.number: {name: {} for name in tables} for version in plan.versions
         }
+        self.activate(self.active)
 
     @property
     def changelogs(self) -> dict[str, dict[str, Any]]:
@@ -198,7 +209,11 @@ class Ledger:
     def _consume(self, partition: Partition, delivery: Delivery) -> None:
         if delivery.time_ms > self.stream_times_ms.get(partition, 0):
             self.stream_times_ms = self.stream_times_ms | {partition: delivery.time_ms}
-        if SENTINEL not in delivery.id:
+        record = self.records.get(delivery.id)
+        # A misrouted record counts when its forwarded copy is read.
+        is_forwarded = record and record.is_misrouted
+        is_forwarded = is_forwarded and partition_of(self.plan, delivery.key) != partition.number
+        if SENTINEL not in delivery.id and not is_forwarded:
             self.consumed[common_name(partition.topic)].append(delivery)
 
     def _add_record(self, record: StoredRecord) -> None:
@@ -212,10 +227,15 @@ class Ledger:
                 self.wall_s,
                 self.stream_times_ms,
                 self.active,
+                record.timestamp_ms,
             )
             self.outputs[kind].append(output)
         elif name == "dead-letter" and "onceflow-table" in dict(record.headers):
             self.dead_lettered_timers.append(json.loads(record.key))
+        elif name == "dead-letter" and dead_letters.SINK in dict(record.headers):
+            self.rejected_rows += [
+                row[0] for e in decode_outbox_message(record.value) for row in e.rows
+            ]
         elif name == "dead-letter":
             headers = {name: value.decode() for name, value in record.headers}
             position = Position(

@@ -118,6 +118,10 @@ def passes_filter(item_id: str) -> bool:
     return weight(item_id) % 4 != 0
 
 
+def is_rejected_by_outbox(plan: Plan, tag: str) -> bool:
+    return plan.rejects_outbox_rows and weight(f"outbox {tag}") % 5 == 0
+
+
 def call_hangs(tag: str) -> bool:
     return weight(tag) % 5 == 0
 

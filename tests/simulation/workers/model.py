@@ -18,6 +18,7 @@ KEYS = ("k0", "k1", "k2", "k3", "k4")
 WINDOW_S = 10
 HOP_S = 5
 SESSION_GAP_S = 4
+TIMER_DELAY_S = 3
 WALL_TTL_SHARE = 0.1
 """The length of a wall-clock TTL, as a share of `Version.ttl_s`."""
 ALWAYS = 10**9
@@ -109,6 +110,25 @@ class Step(StrEnum):
     """The same with ``on_expire``, which sends, writes a table, and yields to the agent's sinks."""
     WALL_TTL = auto()
     WALL_TTL_CALLBACK = auto()
+    MAPPING = auto()
+    """This step and the following ones perform random operations; see `table_models`."""
+    MEMBERS = auto()
+    WINDOW_READS = auto()
+    GRACE_READS = auto()
+    SESSION_READS = auto()
+    SLIDING_READS = auto()
+
+
+class Restart(StrEnum):
+    """What the operator changes while all workers are stopped."""
+
+    RESCALE = auto()
+    RESET = auto()
+    ADD_TTL = auto()
+    ADD_JOIN = auto()
+    """The table-table join is added to tables that already have entries."""
+    ADD_TABLES = auto()
+    """The join is added with its tables, whose topics other agents may already have read."""
 
 
 class Sink(StrEnum):
@@ -181,6 +201,10 @@ DEADLINES = (Step.DEADLINE, Step.WALL_DEADLINE)
 TTL_STEPS = (Step.TTL, Step.TTL_CALLBACK, Step.WALL_TTL, Step.WALL_TTL_CALLBACK)
 WALL_TTL_STEPS = (Step.WALL_TTL, Step.WALL_TTL_CALLBACK)
 TTL_CALLBACK_STEPS = (Step.TTL_CALLBACK, Step.WALL_TTL_CALLBACK)
+MODELLED_STEPS = (
+    *(Step.MAPPING, Step.MEMBERS, Step.WINDOW_READS),
+    *(Step.GRACE_READS, Step.SESSION_READS, Step.SLIDING_READS),
+)
 PLAIN_TABLES = (Step.COUNT, Step.GLOBAL, Step.BALANCE, Step.LIST, Step.NESTED, Step.MODEL)
 SHARED_TABLES = (
     *(Step.COUNT, Step.LIST, Step.NESTED, Step.MODEL, Step.SET, Step.GLOBAL),
@@ -200,6 +224,7 @@ class Record:
         at_s: when it is appended, since the start of the run.
         gap: the number of offsets that are skipped before it.
         reader: the only agent that it is addressed to, as after ``dlq replay``.
+        is_misrouted: whether its producer still uses the partition count from before a rescale.
     """
 
     id: str
@@ -212,6 +237,7 @@ class Record:
     is_malformed: bool = False
     is_tombstone: bool = False
     reader: str | None = None
+    is_misrouted: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -397,10 +423,13 @@ class Plan:
         reports_expiry_times: whether ``on_expire`` sends its timestamp. It needs the current event
             for that, so the engine must assume that it uses every table.
         is_bounded: whether the only worker closes all windows at the end, as ``--until-end`` does.
-        ttl_added_s: when the workers restart on their stores with a TTL, which the tables lack
-            until then. It counts like the time of a `StateEdit`.
+        restart_at_s: the time of ``restart``. It counts like that of a `StateEdit`.
+        external_sends_s: when a worker sends a record outside its agents.
         cleanups_s: when the brokers apply retention and compaction.
-        limits: lowered limits on the work of one epoch; see `Environment.limit`.
+        limits: changed polling intervals; see `Environment.limit`.
+        capacities: the values of `capacities.CAPACITIES` that differ from those of the engine.
+        producer_queue: how many records librdkafka can queue, if not as many as by default.
+        feature: the feature at which the faults are aimed; see `features`.
         versions: version 1, and the versions that replace it in turn.
     """
 
@@ -426,7 +455,13 @@ class Plan:
     queries: tuple[Query, ...] = ()
     pause: AgentPause | None = None
     state_edit: StateEdit | None = None
-    ttl_added_s: float | None = None
+    restart: Restart | None = None
+    restart_at_s: float = 0.0
+    external_sends_s: tuple[float, ...] = ()
+    rejects_outbox_rows: bool = False
+    capacities: tuple[tuple[str, int], ...] = ()
+    producer_queue: int | None = None
+    feature: str = ""
     cleanups_s: tuple[float, ...] = ()
     faults: tuple[Fault, ...] = ()
     limits: tuple[tuple[str, int], ...] = ()
@@ -439,12 +474,17 @@ class Plan:
     @property
     def restart_s(self) -> float | None:
         """When the operator stops all workers for a change, if ever."""
-        return self.state_edit.at_s if self.state_edit else self.ttl_added_s
+        return self.state_edit.at_s if self.state_edit else self.restart and self.restart_at_s
 
     @property
     def first_version(self) -> Version:
         """Version 1 as the workers first run it."""
-        return replace(self.versions[0], ttl_s=None) if self.ttl_added_s else self.versions[0]
+        changes = {
+            Restart.ADD_TTL: {"ttl_s": None},
+            Restart.ADD_JOIN: {"omitted": ("tables",)},
+            Restart.ADD_TABLES: {"omitted": ("tables", "left_table")},
+        }
+        return replace(self.versions[0], **changes.get(self.restart, {}))
 
     @property
     def all_agents(self) -> tuple[Agent, ...]:

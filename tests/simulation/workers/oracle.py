@@ -26,6 +26,7 @@ from simulation.workers.model import (
     DEADLINES,
     DIRECT_SOURCES,
     LOOKUPS,
+    MODELLED_STEPS,
     OWN_GROUP_BYS,
     PLAIN_TABLES,
     TTL_STEPS,
@@ -39,7 +40,7 @@ from simulation.workers.model import (
 )
 from simulation.workers.versions import common_name
 
-SENDING_STEPS = (Step.SEND, Step.SEND_HEADERS, Step.TASK, Step.SLIDING, *LOOKUPS)
+SENDING_STEPS = (Step.SEND, Step.SEND_HEADERS, Step.TASK, Step.SLIDING, *LOOKUPS, *MODELLED_STEPS)
 """Steps that send one record per item, whose kind is the step and whose first field is the tag."""
 
 Processed = dict[Agent, list[Delivery]]
@@ -242,7 +243,7 @@ PROGRAM_ERRORS = {
 """What the error of a dead letter contains if the program has failed some of its attempts."""
 
 HARMLESS_TO_OWNERS = (
-    *(FaultKind.DAMAGED_STORE, FaultKind.SINK_OUTAGE),
+    *(FaultKind.DAMAGED_STORE, FaultKind.SINK_OUTAGE, FaultKind.ABORTABLE_ERROR),
     *(FaultKind.GARBAGE_COLLECTION, FaultKind.CLOCK_AHEAD, FaultKind.CLOCK_BEHIND),
     *(FaultKind.LOSSY_SINK, FaultKind.COMMIT_REQUEST_LOST, FaultKind.COMMIT_RESPONSE_LOST),
 )

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import pairwise, takewhile
 from typing import Any
 
+from onceflow.simulation.kafka import CommittedTransaction
 from onceflow.simulation.simulation import GuaranteeViolation
 from simulation.workers.inputs import partition_of
-from simulation.workers.ledger import Delivery, Ledger
+from simulation.workers.ledger import Delivery, Ledger, ids_in
 from simulation.workers.library import SENTINEL
 from simulation.workers.model import JOIN_SOURCES, LOOKUPS, Agent, Plan, Record, Source, Step
 from simulation.workers.oracle import Processed, compare, tag_of
 from simulation.workers.oracle_time import check_lateness
 from simulation.workers.program import join_name
+from simulation.workers.versions import app_id
 
 
 def joined_records(ledger: Ledger, agent: Agent) -> list[Delivery]:
@@ -111,8 +115,30 @@ def _awaited_changes(changes: list[Record], record: Record) -> int:
     return len(list(earlier))
 
 
-def _check_table_join(ledger: Ledger) -> Iterator[GuaranteeViolation]:
-    plan, join = ledger.plan, ledger.plan.table_join
+def check_table_join_commit(
+    ledger: Ledger, transaction: CommittedTransaction
+) -> Iterator[GuaranteeViolation]:
+    """Check the results of a table-table join against the input below the committed offsets."""
+    if (join := ledger.plan.table_join) is None:
+        return
+    read = [ledger.records[e.id] for topic in (join.left, "right") for e in ledger.consumed[topic]]
+    so_far = replace(ledger.plan, records=tuple(read))
+    expected, lefts = _join_tables(so_far), latest_records(so_far, join.left)
+    for record in transaction.records:
+        if record.topic != f"{app_id(ledger.active.number)}-tables-pairs":
+            continue
+        key, ids = json.loads(record.key), [*filter(None, ids_in(record.value).split("+"))]
+        is_right = ids == [*filter(None, expected.get(key, ()))]
+        if join.has_foreign_key and (left := lefts.get(key)):
+            # The response may be older than the right table, but never than the left one.
+            matches = [[left.id, e.id] for e in read if (e.topic, e.key) == ("right", left.group)]
+            is_right = ids in (*matches, [left.id] * (join.how == "left"))
+        if not (is_right or key.startswith(SENTINEL)):
+            yield GuaranteeViolation("table join: wrong update", f"{key}: {ids}, not {expected}")
+
+
+def _join_tables(plan: Plan) -> dict[str, list[str | None]]:
+    join = plan.table_join
     lefts, rights = latest_records(plan, join.left), latest_records(plan, "right")
     expected = {}
     for key in lefts | rights:
@@ -121,6 +147,11 @@ def _check_table_join(ledger: Ledger) -> Iterator[GuaranteeViolation]:
         is_kept = {"inner": left and right, "left": left, "right": right, "outer": True}[join.how]
         if is_kept:
             expected[key] = [_id_of(left), _id_of(right)]
+    return expected
+
+
+def _check_table_join(ledger: Ledger) -> Iterator[GuaranteeViolation]:
+    join, expected = ledger.plan.table_join, _join_tables(ledger.plan)
     updates: defaultdict[str, list[Any]] = defaultdict(lambda: [None])
     for each in ledger.outputs["pair"]:
         if not each.key.startswith(SENTINEL):

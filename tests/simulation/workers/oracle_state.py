@@ -10,20 +10,13 @@ from pathlib import Path
 from typing import Any
 
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.tables.row_decoders import create_row_decoder
-from onceflow.operate.state.table_reader import (
-    StateRow,
-    TableChangelogSource,
-    materialize_entries_from_changelog,
-)
-from onceflow.simulation.kafka import Cluster
 from onceflow.simulation.simulation import GuaranteeViolation
 from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.state.ttl_codec import INDEX_END
 from onceflow.state.ttl_index import ttl_index_name, unpack_index_entry
 from simulation.workers.ledger import Ledger
-from simulation.workers.library import SENTINEL
-from simulation.workers.model import KEYS, PLAIN_TABLES, Plan, Sink, Step
+from simulation.workers.library import SENTINEL, is_rejected_by_outbox
+from simulation.workers.model import KEYS, MODELLED_STEPS, PLAIN_TABLES, Plan, Sink, Step
 from simulation.workers.oracle import Processed, check_table, compare, table_writes, tags_for
 from simulation.workers.oracle_joins import latest_records, version_at
 from simulation.workers.oracle_ttl import expiry_tags_for
@@ -32,15 +25,14 @@ from simulation.workers.versions import common_name
 Stores = dict[str, dict[Any, Any]]
 """The entries of each table."""
 
-ROWS_MAX = 10_000
-
 
 async def read_stores(app: Any) -> Stores:
     """Return the entries that a worker's own stores have."""
     stores = {
         common_name(name): dict(e for e in table.items() if f"{SENTINEL}-" not in str(e))
         for name, table in app.tables.items()
-        if not name.startswith("tables")  # the internal state of the table-table join
+        # "tables" is the internal state of the table-table join.
+        if not name.startswith(("tables", *MODELLED_STEPS))
     }
     for source in get_runtime(app).state_registry.list_tables():
         if source.kind.ttl_ms is not None:
@@ -95,7 +87,7 @@ def check_stores(
             found = {key: value["id"] for key, value in unchecked.pop(table).items()}
             yield from compare("store of a followed table", found.items(), expected.items())
     for table, entries in unchecked.items():
-        if entries and table not in plan.tables_of(Step.EXPIRING):
+        if entries and not table.startswith(Step.EXPIRING):
             yield GuaranteeViolation("store: expired state is left", f"{table}: {entries}")
 
 
@@ -108,35 +100,6 @@ def _followed_tables(plan: Plan) -> dict[str, dict[str, str]]:
     changes = [each for each in plan.records if each.topic == "right"]
     versions = {key: version_at(changes, key, float("inf")) for key in KEYS}
     return tables | {"versions": {key: found for key, found in versions.items() if found}}
-
-
-def check_changelogs(
-    ledger: Ledger, kafka: Cluster, app: Any, stores: Stores
-) -> Iterator[GuaranteeViolation]:
-    """Check that a restore would give the stores of the tables that `Ledger` does not follow."""
-    plan = ledger.plan
-    for source in get_runtime(app).state_registry.list_state_sources():
-        name = common_name(source.name)
-        if name in plan.tables_of(Step.SET):
-            found = [(row.key, row.value) for row in _changelog_rows(plan, kafka, source)]
-            expected = [
-                (key, member) for key, members in stores[name].items() for member in members
-            ]
-            yield from compare("changelog of set", found, expected)
-        elif name in stores and name not in ledger.changelogs and name != "versions":
-            found = [str(row.value) for row in _changelog_rows(plan, kafka, source)]
-            yield from compare("changelog", found, map(str, stores[name].values()))
-
-
-def _changelog_rows(plan: Plan, kafka: Cluster, table: Any) -> list[StateRow]:
-    topic, numbers = str(table.changelog_topic_name), tuple(range(plan.partitions))
-    source = TableChangelogSource(table.name, topic, create_row_decoder(table), numbers)
-    rows = []
-    for number in numbers:
-        records = [each for each in kafka.records(topic) if each.partition == number]
-        changes = [each.key for each in records], [each.value for each in records]
-        rows += materialize_entries_from_changelog(source, number, [changes], ROWS_MAX)
-    return [row for row in rows if f"{SENTINEL}-" not in str(row)]
 
 
 def check_sinks(
@@ -156,6 +119,10 @@ def check_sinks(
         else:
             found = [json.loads(each.value)["tag"] for each in ledger.topic("yielded")]
         expected = [*tags_for(sink, processed), *expiry_tags_for(sink, ledger)]
+        if sink is Sink.OUTBOX:
+            rejected = [tag for tag in expected if is_rejected_by_outbox(ledger.plan, tag)]
+            yield from compare("dead letters of the outbox", ledger.rejected_rows, rejected)
+            found += rejected
         yield from compare(f"{sink} sink", found, expected)
 
 

@@ -6,7 +6,7 @@ import json
 import re
 from collections import Counter
 from collections.abc import Iterator
-from itertools import pairwise
+from itertools import combinations, pairwise
 from typing import Any
 
 from onceflow.ids import Partition
@@ -57,6 +57,8 @@ def check_event_time(
             yield from _check_windows(ledger, step, table, writes, on_time)
     for table, writes in table_writes(processed, Step.EXPIRING).items():
         yield from _check_expiring(ledger, table, writes, stores[table])
+        if (index := stores.get(f"{table}-key_index")) is not None:
+            yield from compare("key index", [*index], {key for key, _ in stores[table]})
     for table in ledger.plan.tables_of(Step.DOWNSTREAM):
         yield from _check_downstream(ledger, table, stores[f"{table}_total"])
     for agent, deliveries in processed.items():
@@ -64,6 +66,25 @@ def check_event_time(
         if agent.source not in JOIN_SOURCES:
             for step in sorted(set(agent.steps).intersection(WITH_LATE_TOPIC)):
                 yield from check_lateness(ledger, agent.table(step))
+                if not (ledger.plan.idle_after_s or step is Step.SLIDING):
+                    yield from _check_missed_windows(ledger, agent.table(step))
+
+
+def _check_missed_windows(ledger: Ledger, table: str) -> Iterator[GuaranteeViolation]:
+    """Check that a record misses a window, or a session, only after its grace period."""
+    grace_ms = ledger.plan.grace_s * 1000
+    is_session = table.startswith((*SESSIONS, Step.SESSION_AGGREGATE))
+    for record in ledger.topic(f"late-{table}"):
+        if late := ledger.records.get(ids_in(record.value)):
+            for start_s, _ in json.loads(dict(record.headers)["onceflow-late-windows"]):
+                end_ms = late.time_ms + GAP_MS if is_session else start_s * 1000 + WINDOW_MS
+                if ledger.stream_time_before_ms(late.id) < end_ms + grace_ms:
+                    yield GuaranteeViolation("late for an open window", f"{late.id} in {table}")
+    for first, second in combinations(_closed(ledger, table) if is_session else (), 2):
+        if first[0] == second[0] and first[1] <= second[2] and second[1] <= first[2]:
+            ids = [tag.partition(":")[2] for tag in second[3]]
+            if max(map(ledger.stream_time_before_ms, ids)) < first[2] + grace_ms:
+                yield GuaranteeViolation("open sessions were not merged", f"{first} and {second}")
 
 
 def check_lateness(ledger: Ledger, table: str) -> Iterator[GuaranteeViolation]:
@@ -191,19 +212,37 @@ def _aggregate_results(ledger: Ledger, topic: str) -> list[tuple[str, Any]]:
     return [(key, value) for key, value in results if not key.startswith(SENTINEL)]
 
 
-def _check_aggregate(
+def check_aggregate_changes(ledger: Ledger, processed: Processed) -> Iterator[GuaranteeViolation]:
+    """Check after a commit that the last change of each window has all processed records."""
+    for step in AGGREGATES:
+        for table, writes in table_writes(processed, step).items():
+            last = dict(_aggregate_results(ledger, f"changes-{table}"))
+            found = [(window, each["n"], each["sum"]) for window, each in last.items() if each]
+            if step is Step.SESSION_AGGREGATE:
+                late = {each.id for each in ledger.deliveries(f"late-{table}")}
+                expected = [sum(weight(e.id) for e in writes.values() if e.id not in late)]
+                found = [sum(total for *_, total in found)]
+            else:
+                expected = _sum_windows(ledger, step, table, writes)
+            yield from compare(f"{step}: changes", found, expected)
+
+
+def _sum_windows(
     ledger: Ledger, step: Step, table: str, writes: Writes
-) -> Iterator[GuaranteeViolation]:
+) -> list[tuple[str, int, int]]:
     counts, sums = Counter[str](), Counter[str]()
     for key, start_ms, tag in _window_members(ledger, step, table, writes):
         counts[f"{key}@{start_ms}"] += 1
         sums[f"{key}@{start_ms}"] += weight(writes[tag].id)
-    expected = [(window, counts[window], sums[window]) for window in counts]
+    return [(window, counts[window], sums[window]) for window in counts]
+
+
+def _check_aggregate(
+    ledger: Ledger, step: Step, table: str, writes: Writes
+) -> Iterator[GuaranteeViolation]:
     final = _aggregate_results(ledger, f"final-{table}")
-    last_changes = dict(_aggregate_results(ledger, f"changes-{table}")).items()
-    for name, results in (("final results", final), ("last changes", last_changes)):
-        found = [(window, value["n"], value["sum"]) for window, value in results]
-        yield from compare(f"{step}: {name}", found, expected)
+    found = [(window, value["n"], value["sum"]) for window, value in final]
+    yield from compare(f"{step}: final results", found, _sum_windows(ledger, step, table, writes))
 
 
 def _check_session_aggregate(

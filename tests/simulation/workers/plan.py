@@ -11,6 +11,9 @@ from random import Random
 
 from onceflow.simulation.faults import Fault, FaultKind, draw_faults
 from onceflow.simulation.scheduler import START_WALL_S
+from simulation.workers.capacities import with_small_capacities
+from simulation.workers.extensions import with_extensions
+from simulation.workers.features import feature_of, planned_features, with_aimed_faults
 from simulation.workers.model import (
     AGGREGATES,
     AHEAD_STYLES,
@@ -54,18 +57,16 @@ THEME_EVERY = 4
 HISTORICAL_AGE_S = 5_000
 """The age of historical input. It leaves room for a sentinel record that is not in the future."""
 
-HOT_KEY_RECORDS = 150
-"""Enough records of one key to split its row in a sliding window or a versioned table."""
-
 SOURCES = (*[Source.A] * 7, Source.B, Source.JOIN, *list(Source)[2:-1])
 STYLES = (Style.PLAIN, Style.PLAIN, Style.TAKE, Style.FILTER_TAKE, Style.BATCHES, *Style)
+ISOLATED_STYLES = (Style.PLAIN, Style.RETURN, Style.FILTER, Style.TAKE)
 POLICIES = ("retry", "retry", "retry", "wait", "dead_letter", "dead_letter", "skip", "stop")
 SINKS = (*[Sink.TWO_PHASE] * 4, *Sink)
 ERRORS = (Error.VALUE_ERROR, Error.OS_ERROR, Error.TIMEOUT, *Error)
 JOIN_INTERVALS_S = ((-2, 6), (-2, 6), (0, 0), (0, 5), (-5, 0), (2, 6), (-6, -2), (0, 30))
 
-LIMITS = ("scanned_rows", "due_rows", "joined_rows", "foreign_key_bytes", "backfilled_rows")
-"""The names that the engine passes to `Environment.limit`."""
+FEATURE_DURATION_S = 3
+"""How long the input of a feature's seed lasts, apart from its waits for the workers."""
 
 SAVEPOINT_STEPS = (Step.COUNT, Step.LIST, Step.NESTED, Step.MODEL, Step.GLOBAL)
 """Steps that a savepoint can roll back, so that a failure needs no abort."""
@@ -86,18 +87,30 @@ SEQUENTIAL_STEPS = (
 
 def draw_plan(seed: int) -> Plan:
     """Return the plan of a seed."""
-    rng, ttl_rng = Random(f"plan {seed}"), Random(f"ttl {seed}")
+    rng = Random(f"plan {seed}")
     if seed % THEME_EVERY == THEME_EVERY - 1:
-        return THEMES[seed // THEME_EVERY % len(THEMES)](rng, _draw_plain_plan(rng, seed))
-    if seed == next(upgrade_seeds(seed)):
+        plan = THEMES[seed // THEME_EVERY % len(THEMES)](rng, _draw_plain_plan(rng, seed))
+        if rng.random() < 0.7:  # Most themes depend on the timing of the real capacities.
+            return plan
+    elif feature := feature_of(seed):
+        plans = iter(lambda: _draw_extended_plan(rng, seed, feature), None)
+        plan = next(e for e in plans if feature in planned_features(e) and e.workers < 3)
+        plan = with_aimed_faults(rng, plan)
+    elif seed == next(upgrade_seeds(seed)):
         plans = iter(lambda: _draw_free_plan(rng, seed), None)
-        plan = with_upgrades(rng, with_ttl_features(ttl_rng, next(filter(is_small, plans))))
+        plan = with_upgrades(rng, with_ttl_features(rng, next(filter(is_small, plans))))
+        plan = with_ttls(rng, plan)
     else:
-        plan = with_ttl_features(ttl_rng, _draw_free_plan(rng, seed))
-    return with_sink_loss(Random(f"sink loss {seed}"), with_ttls(ttl_rng, plan))
+        plan = with_sink_loss(rng, _draw_extended_plan(rng, seed))
+    return with_small_capacities(rng, plan)
 
 
-def _draw_free_plan(rng: Random, seed: int) -> Plan:
+def _draw_extended_plan(rng: Random, seed: int, feature: str = "") -> Plan:
+    plan = with_ttl_features(rng, _draw_free_plan(rng, seed, feature))
+    return with_extensions(rng, with_ttls(rng, plan))
+
+
+def _draw_free_plan(rng: Random, seed: int, feature: str = "") -> Plan:
     features = {each for each in (*Step, *Error) if each not in TTL_STEPS and rng.random() < 0.6}
     workers = rng.choice((1, 1, 2, 2, 2, 3))
     agents = [_draw_agent(rng, f"g{n}", features) for n in range(rng.choice((1, 1, 2, 2, 3)))]
@@ -118,8 +131,9 @@ def _draw_free_plan(rng: Random, seed: int) -> Plan:
         callback_failure_share=rng.choice((0, 0, 0.1)),
         idle_after_s=1 if is_live else None,
         history_s=rng.choice((5, 86_400, 86_400)),
+        feature=feature,
     )
-    duration_s = rng.choice((1, 2, 4))
+    duration_s = FEATURE_DURATION_S if feature else rng.choice((1, 2, 4))
     if rng.random() < 0.04:
         # Workers notice a pause within 10 s, so the input has to last longer than that.
         duration_s = 15
@@ -136,7 +150,9 @@ def _draw_free_plan(rng: Random, seed: int) -> Plan:
         plan = replace(plan, faults=(*plan.faults, *damage))
     if (release_rng := Random(f"release {seed}")).random() < 0.3:
         plan = replace(plan, compatibility=release_rng.choice(("0.1.3", "0.2.0")))
-    plan = replace(plan, limits=_draw_limits(Random(f"limits {seed}")))
+    if rng.random() < 0.3:
+        aborts = draw_faults(rng, workers, duration_s, [FaultKind.ABORTABLE_ERROR])
+        plan = replace(plan, faults=(*plan.faults, *(replace(e, duration_s=0) for e in aborts)))
     if {Sink.TWO_PHASE, Sink.OUTBOX} & {*plan.sinks} and Random(f"slow {seed}").random() < 0.3:
         # Only a sink that is slow from the start gets batches that are large enough to time out.
         plan = replace(plan, faults=(Fault(FaultKind.SLOW_SINK, 0, duration_s=20), *plan.faults))
@@ -162,10 +178,6 @@ def _draw_plain_plan(rng: Random, seed: int) -> Plan:
     return replace(
         plan, records=tuple(replace(e, is_malformed=False, reader=None) for e in records)
     )
-
-
-def _draw_limits(rng: Random) -> tuple[tuple[str, int], ...]:
-    return tuple((name, rng.choice((1, 2, 3))) for name in LIMITS if rng.random() < 0.3)
 
 
 def _draw_settings(rng: Random) -> dict[str, int | str]:
@@ -222,7 +234,7 @@ def _draw_agent(rng: Random, name: str, features: set[str]) -> Agent:
     elif source in OWN_GROUP_BYS:
         style = rng.choice((Style.PLAIN, Style.EVENTS, Style.TAKE))
         agent = replace(agent, style=style, concurrency=1)
-    elif source in DIRECT_SOURCES and style is Style.PLAIN and agent.concurrency == 1:
+    elif source in DIRECT_SOURCES and style in ISOLATED_STYLES and agent.concurrency == 1:
         agent = replace(agent, has_isolated_partitions=rng.random() < 0.2)
     if agent.style is not Style.TWO_TASKS:  # the tasks of an agent cannot yield rows
         sinks = {rng.choice(SINKS) for _ in range(rng.choice((0, 0, 0, 1, 1, 2)))}
@@ -263,12 +275,6 @@ def _has_only_own_readers(plan: Plan) -> bool:
     return is_direct and "right" not in plan.topics
 
 
-def _may_have_hot_key(plan: Plan) -> bool:
-    """Return whether a table splits the values of a key, and no join would multiply them."""
-    has_join = any(agent.source in JOIN_SOURCES for agent in plan.agents)
-    return not has_join and not plan.steps.isdisjoint((Step.SLIDING, Step.VERSIONED_LOOKUP))
-
-
 def _draw_records(rng: Random, plan: Plan, duration_s: float) -> tuple[Record, ...]:
     topics = [*plan.topics, *["a"] * ("a" in plan.topics)]
     may_be_malformed = (
@@ -281,16 +287,20 @@ def _draw_records(rng: Random, plan: Plan, duration_s: float) -> tuple[Record, .
     # In a short history, an out-of-order change can bring a deleted key back.
     may_be_deleted = Step.VERSIONED_LOOKUP not in plan.steps or plan.history_s > 1_000
     gaps, count = rng.choice(((0,), (0,), (0, 1, 3))), rng.choice((8, 16, 16, 30))
-    keys, advances_s = KEYS, (0, 0, 1, 1, 3, 12)
-    if _may_have_hot_key(plan) and rng.random() < 0.2:
-        count, keys, advances_s = HOT_KEY_RECORDS, KEYS[:1], (*[0] * 30, 1)
+    keys = rng.choice((KEYS, KEYS, KEYS[:2]))
+    advances_s = rng.choice(((0, 0, 1, 1, 3, 12), (0, 0, 2, 2, 4, 10), (0, 0, 5)))
     backlog = rng.choice((0, count // 3, count // 3, count))
     bursts_s = sorted(rng.uniform(0, duration_s) for _ in range(rng.choice((3, count))))
+    if plan.feature:  # Every fault must meet records.
+        count, backlog = max(count, 30), 3
+        bursts_s = [duration_s * (each + 1) / 12 for each in range(12)]
+    # On whole seconds, records often meet the edge of a window, a gap or a grace period.
+    fractions_ms = rng.choice(((0,), (0, 0, 1, -1), (0, 500, *rng.sample(range(1000), 4))))
     times_s = sorted(0 if n < backlog else rng.choice(bursts_s) for n in range(count))
     records, stream_time_s = [], 0
     for number, at_s in enumerate(times_s):
         stream_time_s += rng.choice(advances_s)
-        time_s = stream_time_s - rng.choice((0, 0, 0, 1, 5, 25))
+        time_s = stream_time_s - rng.choice((0, 0, 0, 0, 0, 1, 2, 5, 10, 25))
         topic = rng.choice(topics)
         is_stream = topic in ("a", "b")
         is_addressed = may_be_addressed and rng.random() < 0.3
@@ -299,7 +309,7 @@ def _draw_records(rng: Random, plan: Plan, duration_s: float) -> tuple[Record, .
             topic=topic,
             key=rng.choice(keys),
             group=rng.choice(keys),
-            time_ms=time_s * 1000 + rng.choice((0, 500, *rng.sample(range(1000), 4))),
+            time_ms=time_s * 1000 + rng.choice(fractions_ms),
             at_s=round(at_s, 3),
             gap=rng.choice(gaps),
             is_malformed=is_stream and may_be_malformed and rng.random() < 0.1,

@@ -44,6 +44,7 @@ from simulation.workers.templates import (
     GROUP_BY_CODE,
     HANDLER_CODE,
     HEADER,
+    JOINED_TABLES_CODE,
     LOOP_CODE,
     OVERSIZED_SEND_CODE,
     OVERSIZED_WRITE_CODE,
@@ -51,6 +52,7 @@ from simulation.workers.templates import (
     STEP_CODE,
     TABLE_CODE,
     TABLE_JOIN_CODE,
+    WINDOW_OPTIONS,
 )
 from simulation.workers.versions import app_id
 
@@ -70,7 +72,7 @@ class Program:
     def __init__(
         self, plan: Plan, directory: Path, databases: dict[Sink, SimulatedDatabase]
     ) -> None:
-        self._plan = plan
+        self.plan = plan
         self._code: dict[int, CodeType] = {}
         for version in (plan.first_version, *plan.versions[1:]):
             self.deploy(version)
@@ -81,7 +83,7 @@ class Program:
 
     def deploy(self, version: Version) -> None:
         """Set the code that a version's new processes run."""
-        self._code[version.number] = _compile(self._plan, version)
+        self._code[version.number] = _compile(self.plan, version)
 
     def make_app(self, worker_id: str | None = None, version: int = 1) -> Any:
         """Run the source in a new namespace, as a new process would import it."""
@@ -108,8 +110,10 @@ def describe(plan: Plan) -> str:
     lines.append(
         f"# sleep_share={plan.sleep_share} callback_s={plan.callback_s} "
         f"callback_failure_share={plan.callback_failure_share} cleanups_s={plan.cleanups_s} "
-        f"is_bounded={plan.is_bounded} limits={dict(plan.limits)} ttl_added_s={plan.ttl_added_s}"
+        f"is_bounded={plan.is_bounded} limits={dict(plan.limits)}"
     )
+    lines.append(f"# restart={plan.restart} at {plan.restart_s} sends={plan.external_sends_s}")
+    lines += [f"# {name} = {value}" for name, value in plan.capacities]
     lines += [
         f"# {agent.name} fails on {each.record} before {failure_place(agent, each)}: "
         f"{each.error}, {each.times} time(s)"
@@ -132,6 +136,8 @@ def source_of(plan: Plan, version: Version) -> str:
         **({} if plan.idle_after_s else {"idle_after_ms": 3_600_000}),
         **plan.settings,
     }
+    if plan.producer_queue:
+        settings["kafka"] = {"queue.buffering.max.messages": plan.producer_queue, "linger.ms": 2}
     flags = _arguments(_upgrade_settings(plan, version))
     parts = [HEADER.format(app_id=APP_ID, settings=_arguments(settings), flags=flags)]
     parts += _inputs(plan)
@@ -142,7 +148,8 @@ def source_of(plan: Plan, version: Version) -> str:
         parts.append(_agent(plan, version, agent))
     if join := plan.table_join:
         by = "group" if join.has_foreign_key else None
-        parts.append(TABLE_JOIN_CODE.format(left=join.left, how=join.how, by=by))
+        parts += [JOINED_TABLES_CODE.format(left=join.left)] * ("left_table" not in version.omitted)
+        parts += [TABLE_JOIN_CODE.format(how=join.how, by=by)] * ("tables" not in version.omitted)
     # Agents that share a table or a channel declare it once.
     return "\n".join(dict.fromkeys(parts)) + "\n"
 
@@ -204,6 +211,9 @@ def _tables(plan: Plan, version: Version, agent: Agent) -> Iterator[str]:
             grace=plan.grace_s,
             size=WINDOW_S,
             hop=HOP_S,
+            window_options=WINDOW_OPTIONS[plan.seed % len(WINDOW_OPTIONS)],
+            value_type=", value_type=list[int]" * (plan.seed % 5 < 2),
+            key_index=", key_index=True" * (plan.seed % 3 == 0 and not plan.operations),
             gap=SESSION_GAP_S,
             history=plan.history_s,
             fee=fee if Step.BALANCE in agent.steps else "",
@@ -235,7 +245,8 @@ def _agent(plan: Plan, version: Version, agent: Agent) -> str:
             steps.append(f'await service.attempt(item, "{step}")')
             steps += _oversized_effect(version, agent, step)
         if step in STEP_CODE and agent.table(step) not in version.omitted:
-            steps.append(_with_handler(plan, STEP_CODE[step].format(table=agent.table(step))))
+            code = STEP_CODE[step].format(table=agent.table(step), step=step, seed=plan.seed)
+            steps.append(_with_handler(plan, code))
     each_item = f'for item in items("{agent.name}", "{agent.key_field}", values):\n'
     updates = [f"{agent.table(step)}.update(batch)\n" for step in agent.steps if step in AGGREGATES]
     received = f"service.receive({version.number})\n"

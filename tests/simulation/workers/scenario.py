@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from functools import partial
 
 from onceflow.decisions.compatibility import Compatibility
@@ -17,19 +18,25 @@ from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.simulation.worker import SimulatedWorker, WorkerExit, WorkerUnavailable
 from simulation.workers import inputs, oracle, oracle_state, oracle_ttl
 from simulation.workers.actions import Operator, QueryClient
+from simulation.workers.capacities import override_capacities
+from simulation.workers.external_sends import ExternalSender
 from simulation.workers.features import features_of
 from simulation.workers.ledger import Ledger
-from simulation.workers.model import Plan, Record, Sink, Source, Step
+from simulation.workers.library import is_rejected_by_outbox
+from simulation.workers.model import Plan, Record, Restart, Sink, Source, Step
 from simulation.workers.oracle_deduplication import check_deduplication
 from simulation.workers.oracle_joins import check_joins, joined_records
+from simulation.workers.oracle_outputs import OutputChecker
 from simulation.workers.oracle_time import check_event_time
 from simulation.workers.program import Program
 from simulation.workers.protocol import ProtocolChecker, check_open_tasks
 from simulation.workers.sink_loss import SinkLossOracle
-from simulation.workers.upgrader import Upgrader
+from simulation.workers.store_invariants import StoreChecker
+from simulation.workers.upgrader import SESSION_S, Upgrader
 from simulation.workers.versions import app_id, internal_topics
 
 FIRST_ASSIGNMENT_S = 20
+RECOVERY_S = 4
 PROGRESS_S = 150
 """How long after the last fault all work must be done. Expired sessions and transactions, and
 repeated processing timeouts, take most of it."""
@@ -42,20 +49,21 @@ QUIET_S = 0.25
 
 def run_plan(plan: Plan, simulation: Simulation) -> None:
     """Run a plan as the scenario of a simulation, to which it reports its problems."""
-    _Run(plan, simulation).run()
+    with override_capacities(plan.capacities):
+        _Run(plan, simulation).run()
 
 
 class _Run:
     def __init__(self, plan: Plan, simulation: Simulation) -> None:
         self._plan = plan
         self._simulation = simulation
+        rejects = {
+            Sink.TWO_PHASE: lambda row: row["is_rejected"],
+            Sink.OUTBOX: lambda row: is_rejected_by_outbox(plan, row["tag"]),
+        }
         self._databases = {
-            sink: SimulatedDatabase(
-                simulation.scheduler, sink.value, lambda row: row["is_rejected"]
-            )
-            if sink is Sink.TWO_PHASE
-            else SimulatedDatabase(simulation.scheduler, sink.value)
-            for sink in (Sink.TWO_PHASE, Sink.OUTBOX)
+            sink: SimulatedDatabase(simulation.scheduler, sink.value, rejects[sink])
+            for sink in rejects
             if sink in plan.sinks
         }
         self._program = Program(plan, simulation.directory, self._databases)
@@ -65,6 +73,9 @@ class _Run:
         self._upgrader = Upgrader(simulation, self._ledger, self._program, self._databases)
         self._processed = oracle.processed_records(self._ledger)
         self._losses = SinkLossOracle(simulation, self._ledger, self._databases.get(Sink.TWO_PHASE))
+        self._outputs = OutputChecker(self._ledger)
+        self._stores = StoreChecker(simulation)
+        self._sender = ExternalSender(simulation)
         self._start_s = 0.0
 
     def run(self) -> None:
@@ -74,6 +85,7 @@ class _Run:
         jobs = {
             "input": partial(self._feed, [e for e in plan.records if 0 < e.at_s < restart_s]),
             "queries": partial(self._queries.run, self._start_s),
+            "sends": partial(self._sender.run, plan.external_sends_s),
         }
         if plan.operations:
             jobs = {"input": self._upgrader.feed, "upgrades": self._upgrader.run}
@@ -82,7 +94,8 @@ class _Run:
         threads = [simulation.spawn(job, name) for name, job in jobs.items()]
         for at_s in plan.cleanups_s:
             simulation.scheduler.call_later(at_s, simulation.kafka.clean_logs)
-        inject_faults(simulation, plan.faults, list(self._databases.values()))
+        if not plan.feature:
+            inject_faults(simulation, plan.faults, list(self._databases.values()))
         for thread in threads:
             thread.join()
         if plan.restart_s:
@@ -114,6 +127,10 @@ class _Run:
             ).start()
         simulation.on_log += [self._ledger.add_log, self._check_log]
         simulation.environment.limits.update(plan.limits)
+        if plan.feature:
+            simulation.kafka.network.session_s_max = SESSION_S
+        if all(each.kind is not FaultKind.DAMAGED_STORE for each in plan.all_faults):
+            simulation.environment.on_reach.append(self._stores.check_after_commit)
         simulation.is_expected_exit = self._is_expected_exit
         self._upgrader.start_workers(plan.versions[0])
         simulation.wait_until(
@@ -123,25 +140,41 @@ class _Run:
 
     def _restart(self, later: list[Record]) -> None:
         """Stop all workers for the plan's change, and then append the rest of the input."""
-        if edit := self._plan.state_edit:
-            self._operator.edit_state(edit, list(self._databases.values()))
-        else:
-            self._operator.add_ttl()
+        simulation, restart = self._simulation, self._plan.restart
+        if restart is Restart.RESCALE:
+            simulation.wait_until(lambda: not self._lag(), PROGRESS_S)
+        self._operator.restart(list(self._databases.values()))
+        if restart is Restart.RESET:
+            self._outputs = OutputChecker(self._ledger)
         for record in later:
-            inputs.append(self._simulation.kafka, record)
+            inputs.append(simulation.kafka, record)
+        if self._plan.feature:
+            inject_faults(simulation, [replace(e, at_s=e.at_s / 8) for e in self._plan.faults[:3]])
+        if restart is Restart.RESCALE:  # The sentinels must not overtake forwarded records.
+            simulation.wait_until(lambda: not self._lag(), PROGRESS_S)
 
     def _feed(self, records: list[Record]) -> None:
         simulation = self._simulation
+        start_s, faults = self._start_s, [*self._plan.faults] if self._plan.feature else []
+        injected = []
         for record in records:
-            if (delay_s := self._start_s + record.at_s - simulation.scheduler.now) > 0:
+            if (delay_s := start_s + record.at_s - simulation.scheduler.now) > 0:
                 simulation.sleep(delay_s)
+            if faults and faults[0].at_s <= record.at_s and (delay_s > 0 or not injected):
+                # The input waits for the workers to recover, so that the next fault meets records.
+                simulation.wait_until(lambda: not self._lag(), RECOVERY_S)
+                start_s = simulation.scheduler.now - record.at_s
+                inject = partial(inject_faults, simulation, [replace(faults.pop(0), at_s=0)])
+                injected.append(simulation.spawn(inject, "faults"))
             inputs.append(simulation.kafka, record)
+        for thread in injected:
+            thread.join()
         if self._plan.restart_s is None and not self._plan.is_bounded:
             self._end_input()
 
     def _end_input(self) -> None:
         if self._plan.idle_after_s is None:
-            inputs.append_sentinels(self._simulation.kafka, self._plan)
+            inputs.append_sentinels(self._simulation.kafka, self._ledger.plan)
 
     def _is_expected_exit(self, ended: WorkerExit) -> bool:
         if self._losses.accept_exit(ended):
@@ -178,6 +211,8 @@ class _Run:
             )
 
     def _check_commit(self, transaction: CommittedTransaction) -> None:
+        if self._operator.is_rewriting:
+            return
         self._operator.add_commit(transaction)
         has_changed = self._ledger.add(transaction) | self._upgrader.add_commit(transaction)
         if not has_changed or self._simulation.problems:
@@ -187,6 +222,7 @@ class _Run:
         self._processed = oracle.processed_records(self._ledger)
         self._report(oracle.check_commit(self._ledger, self._processed))
         self._report(oracle_ttl.check_ttl_commit(self._ledger, self._processed))
+        self._report(self._outputs.check_commit(transaction, self._processed))
         self._report(check_deduplication(self._ledger))
         if (database := self._databases.get(Sink.TWO_PHASE)) and not database.has_lost_commits:
             rows = [*database.rows, *(row for rows in database.prepared.values() for row in rows)]
@@ -256,6 +292,8 @@ class _Run:
         workers = self._upgrader.workers[ledger.active.number]
         try:
             found = [worker.call(oracle_state.read_stores, 5) for worker in workers]
+            for worker in workers:
+                yield from worker.call(self._stores.check_idle_worker, 5)
         except WorkerUnavailable as error:
             yield GuaranteeViolation("stalled", str(error))
             return
@@ -271,7 +309,7 @@ class _Run:
         yield from check_event_time(ledger, processed, stores)
         yield from oracle_ttl.check_ttl_results(ledger, processed, stores)
         yield from oracle_state.check_stores(ledger, processed, stores)
-        yield from oracle_state.check_changelogs(ledger, simulation.kafka, workers[-1].app, stores)
+        yield from self._sender.check()
         yield from oracle_state.check_sinks(
             ledger, processed, self._databases, simulation.directory
         )

@@ -28,7 +28,10 @@ SIMPLEST_VALUES = {
     "table_join": None,
     "deduplication": None,
     "reports_expiry_times": False,
-    "ttl_added_s": None,
+    "restart": None,
+    "external_sends_s": (),
+    "rejects_outbox_rows": False,
+    "producer_queue": None,
     "pause": None,
     "state_edit": None,
     "is_bounded": False,
@@ -61,6 +64,7 @@ def _variants(plan: Plan) -> Iterator[Plan]:
             agents = tuple(simpler if each is agent else each for each in plan.agents)
             yield replace(plan, agents=agents)
     yield from (replace(plan, records=each) for each in _subsets(plan.records) if each)
+    yield from (replace(plan, capacities=each) for each in _subsets(plan.capacities))
     yield from (replace(plan, queries=each) for each in _subsets(plan.queries))
     for plain in ({"gap": 0}, {"is_malformed": False}, {"reader": None}, {"at_s": 0.0}):
         yield replace(plan, records=tuple(replace(each, **plain) for each in plan.records))
@@ -126,7 +130,11 @@ def _subsets(elements: tuple[T, ...]) -> Iterator[tuple[T, ...]]:
 
 def _without_dangling_references(plan: Plan) -> Plan:
     topics, tables = plan.topics, plan.tables_of(Step.COUNT)
-    records = tuple(each for each in plan.records if each.topic in topics)
+    records = tuple(
+        replace(each, is_misrouted=each.is_misrouted and bool(plan.restart and each.at_s))
+        for each in plan.records
+        if each.topic in topics
+    )
     ids = {each.id for each in records}
     agents = []
     for agent in plan.agents:

@@ -26,6 +26,8 @@ class Outcome:
     pairs: list = field(default_factory=list)
     virtual_s: float = 0.0
     cpu_s: float = 0.0
+    hits: dict = field(default_factory=dict)
+    """In a measured sweep, the executed `probes` of each module."""
 
     @property
     def kinds(self) -> set[str]:

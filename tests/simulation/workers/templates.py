@@ -6,6 +6,8 @@ Every record that a program sends to the topic "out" is a list whose first eleme
 from __future__ import annotations
 
 from simulation.workers.model import (
+    MODELLED_STEPS,
+    TIMER_DELAY_S,
     TTL_CALLBACK_STEPS,
     TTL_STEPS,
     IdScope,
@@ -20,6 +22,7 @@ import asyncio, operator, time
 import faust, onceflow, onceflow.sinks
 from onceflow.errors import HistoryGone
 from simulation.workers.library import Entry
+from simulation.workers.table_models import operate
 from simulation.workers.library import id_of, items, pairs_in, passes_filter, values_in, weight
 
 # The simulation defines worker_id, has_flags, compatibility, service, databases and directory.
@@ -93,7 +96,16 @@ async def expire_{table}(key, tags):
 EXPIRY_ROW_CODE = """
     yield {{"tag": f"{table} {{tags[-1]}}", "is_rejected": 0}}"""
 
+_LISTS = '{table} = app.Table("{name}", default=list{value_type}).'
+
 TABLE_CODE = {
+    Step.MAPPING: '{table} = app.Table("{name}")',
+    Step.MEMBERS: '{table} = app.SetTable("{name}")',
+    Step.WINDOW_READS: _LISTS + "tumbling({size}{window_options})",
+    # No record is late for these, and their windows are still there at the end of a run.
+    Step.GRACE_READS: _LISTS + "tumbling({size}, grace=86_400)",
+    Step.SESSION_READS: _LISTS + "session({gap}, grace=86_400, merge=operator.add)",
+    Step.SLIDING_READS: _LISTS + "sliding({size}, grace=86_400, merge=operator.add)",
     **{step: _TTL_CALLBACK if step in TTL_CALLBACK_STEPS else _TTL for step in TTL_STEPS},
     Step.COUNT: '{table} = app.Table("{name}", default=int)',
     Step.BALANCE: '{table} = app.Table("{name}", default=int)',
@@ -121,7 +133,7 @@ async def fire_{table}(tag, key):{fee}
     Step.EXPIRING: _ON_CLOSE
     + """\
 {table} = app.Table("{name}", default=list, on_window_close=close_{table})
-{table} = {table}.tumbling({size}, expires=15)""",
+{table} = {table}.tumbling({size}, expires=15{key_index})""",
     Step.SLIDING: """\
 {table} = app.Table("{name}", default=str, late="late-{table}")
 {table} = {table}.sliding({size}, merge=operator.add, grace={grace})""",
@@ -189,7 +201,14 @@ await out.send(
     key=item.key, value=["ttl", "{table}", item.ttl_action, item.tag, tags, time.time()]
 )"""
 
+WINDOW_OPTIONS = ("", ", key_index=True", ").relative_to(lambda event: event.timestamp")
+
+_OPERATE = """\
+seen = operate("{step}", {table}, item, {seed})
+await out.send(key=item.key, value=["{step}", item.tag, seen])"""
+
 STEP_CODE = {
+    **dict.fromkeys(MODELLED_STEPS, _OPERATE),
     **dict.fromkeys(TTL_STEPS, _USE_TTL_TABLE),
     Step.SEND: 'await out.send(key=item.key, value=["send", item.tag])',
     Step.SEND_HEADERS: """\
@@ -233,7 +252,7 @@ entry["nested"]["tags"].append("changed after the write")
 balance = {table}[item.key]
 await service.sleep(item.tag)
 {table}[item.key] = balance + item.weight""",
-    Step.TIMER: "{table}.set(item.tag, at=item.time_ms / 1000 + 3, value=item.key)",
+    Step.TIMER: f"{{table}}.set(item.tag, at=item.time_ms / 1000 + {TIMER_DELAY_S}, value=item.key)",
     Step.DEADLINE: _SET_DEADLINE.replace("AT", "item.time_ms / 1000 + item.delay_s"),
     Step.WALL_DEADLINE: _SET_DEADLINE.replace("AT", "time.time() + item.delay_s / 10"),
     Step.TUMBLING: "{table}[item.key] += [item.tag]",
@@ -365,10 +384,10 @@ AHEAD_OPTIONS = {
     Style.AHEAD_BATCH: "ahead=call_{name}, batch=3, call_bound_s=2",
 }
 
-TABLE_JOIN_CODE = """\
+JOINED_TABLES_CODE = """\
 left_table = app.Table("left_table").follow({left})
-right_table = app.Table("right_table").follow(right)
-
+right_table = app.Table("right_table").follow(right)"""
+TABLE_JOIN_CODE = """
 @app.agent(left_table.join(right_table, how="{how}", by={by!r}, name="tables"), name="pairs")
 async def pairs(stream):
     async for key, pair in stream.items():

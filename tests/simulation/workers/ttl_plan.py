@@ -6,6 +6,7 @@ from dataclasses import replace
 from random import Random
 
 from simulation.workers.model import (
+    AHEAD_STYLES,
     ALWAYS,
     KEYS,
     LIST_STYLES,
@@ -17,6 +18,7 @@ from simulation.workers.model import (
     IdScope,
     Plan,
     Record,
+    Restart,
     Source,
     Step,
     Style,
@@ -46,7 +48,8 @@ def with_ttls(rng: Random, plan: Plan) -> Plan:
     may_differ = plan.operations and plan.may_delete_input(plan.versions[1]) and rng.random() < 0.7
     choices = (*TTLS_S, None, None) if may_differ else (rng.choice(TTLS_S),)
     if not (plan.operations or plan.state_edit or plan.pause) and rng.random() < 0.15:
-        plan = replace(plan, ttl_added_s=plan.records[len(plan.records) // 2].at_s or 0.001)
+        at_s = plan.records[len(plan.records) // 2].at_s or 0.001
+        plan = replace(plan, restart=Restart.ADD_TTL, restart_at_s=at_s)
     reports_times = not plan.operations and rng.random() < 0.4
     versions = tuple(replace(each, ttl_s=rng.choice(choices)) for each in plan.versions)
     return replace(plan, versions=versions, reports_expiry_times=reports_times)
@@ -75,9 +78,13 @@ def _with_deduplication(rng: Random, plan: Plan) -> Plan:
     agent = Agent(
         "unique", Source.DEDUPLICATED, style, (Step.SLEEP, Step.SEND), on_error, failures=failures
     )
+    scope = rng.choice(tuple(IdScope))
+    if scope is not IdScope.TOPIC:  # A repartition supports neither async I/O nor concurrency.
+        style = rng.choice((style, style, *AHEAD_STYLES))
+        agent = replace(agent, style=style, concurrency=rng.choice((1, 1, 3)))
     call = Deduplication(
         agent,
-        scope=rng.choice((*IdScope, IdScope.TOPIC)),
+        scope=scope,
         within_s=rng.choice((1, 4, 15)),
         grace_s=rng.choice((None, 0, 3, 30)),
         has_late_topic=rng.random() < 0.6,

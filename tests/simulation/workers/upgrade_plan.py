@@ -78,7 +78,7 @@ def with_upgrades(rng: Random, plan: Plan) -> Plan:
         queries=(),
         state_edit=None,
         is_bounded=False,
-        limits=(*plan.limits, *_draw_limits(rng).items()),
+        limits=tuple(_draw_limits(rng).items()),
     )
     plan = replace(plan, settings=plan.settings | _thrifty_settings(rng, plan))
     versions = [Version(number) for number in range(1, 4 if rng.random() < 0.15 else 3)]
@@ -95,10 +95,9 @@ def with_upgrades(rng: Random, plan: Plan) -> Plan:
 
 
 def _draw_limits(rng: Random) -> dict[str, int]:
-    limits = {"copied_records": rng.choice((1, 3))} if rng.random() < 0.4 else {}
     if rng.random() < 0.85:  # The real intervals cost twice the CPU time.
-        limits |= {"role_look_ms": 300, "cutover_poll_ms": rng.choice((100, 200))}
-    return limits
+        return {"role_look_ms": 300, "cutover_poll_ms": rng.choice((100, 200))}
+    return {}
 
 
 def _thrifty_settings(rng: Random, plan: Plan) -> dict[str, int]:

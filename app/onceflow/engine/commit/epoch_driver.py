@@ -258,7 +258,7 @@ class EpochDriver:
                 rejected=gate.rejected,
             )
             invariant(
-                not any(cursor.in_progress for cursor in gate.cursors),
+                not (gate.is_read_only or any(cursor.in_progress for cursor in gate.cursors)),
                 "INV-EPOCH-9: no record is in flight while a transaction commits",
             )
 
@@ -491,6 +491,8 @@ class EpochDriver:
     def _report_in_flight_records_done(self) -> None:
         offsets: dict[Partition, Offset] = dict(self.machine.committed_offsets)
         for partition, position in self.gate.get_commit_offsets().items():
+            if position > offsets[partition]:
+                self.intake.check_read_up_to(partition, position)
             offsets[partition] = max(offsets[partition], position)  # pyright: ignore[reportArgumentType]
         offset_backup = self.transactions.offset_backup
         self.upgrade_listener.on_drained(offsets)

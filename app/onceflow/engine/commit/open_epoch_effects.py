@@ -20,8 +20,8 @@ from onceflow.engine.execution.side_effect_guard import CallbackRequestFailed
 from onceflow.engine.output.sender import OutputRecordSender
 from onceflow.engine.stores.changelog_flush import EpochStoreChanges, produce_epoch_changelogs
 from onceflow.engine.stores.table_partition import trim_partition_caches
-from onceflow.errors import ProcessingError
-from onceflow.ids import AttemptId, Offset, Partition
+from onceflow.errors import ProcessingError, invariant
+from onceflow.ids import AttemptId, Offset, Partition, TaskId
 from onceflow.observe import metric_definitions
 from onceflow.observe.health import WorkerState
 
@@ -170,6 +170,11 @@ class OpenEpoch:
         )
         by_name = {source.name: source for source in self.state_registry.list_state_sources()}
         for (name, number), change in self.sealed.changes.items():
+            invariant(
+                TaskId(by_name[name].partition_count, number) in self.tasks.open,
+                "INV-STATE-3: only the owner of a task writes its changelogs",
+                table=name,
+            )
             written = (store_key for store_key, row in change.rows if row is not None)
             self.tasks.record_if_keys_misplaced(by_name[name], number, written)
         return self.sealed.records

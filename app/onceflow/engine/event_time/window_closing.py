@@ -51,7 +51,6 @@ from onceflow.engine.event_time.window_and_timer_callbacks import (
 )
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
-from onceflow.environment import env
 from onceflow.limits import EXPIRED_ROWS_PER_EPOCH
 from onceflow.observe import metric_definitions
 
@@ -274,7 +273,7 @@ class _DueWindowAndTimerCloser:
         ignored until at least one callback has run. To detect that first callback, the method
         needs ``called_before``: the value of ``callbacks.call_count`` when closing began.
         """
-        for _ in range(env.limit("due_rows", EXPIRED_ROWS_PER_EPOCH)):
+        for _ in range(EXPIRED_ROWS_PER_EPOCH):
             # The first callback ignores the time limit. All stream tasks share `called_before`, so
             # this guarantees one callback in total.
             if callbacks.call_count > called_before and callbacks.is_out_of_time:
@@ -377,7 +376,7 @@ async def _close_entries_in_time_order(
     queue = [(each.next_position, n) for n, each in enumerate(tasks) if each.next_position]
     heapify(queue)
     until_ms = min([closing.until_ms, *(each.queue.complete_until_ms() for each in tasks)])
-    for _ in range(len(tasks) * env.limit("due_rows", EXPIRED_ROWS_PER_EPOCH)):
+    for _ in range(len(tasks) * EXPIRED_ROWS_PER_EPOCH):
         if not queue or queue[0][0].due_ms > until_ms:
             return until_ms
         (due_ms, _), number = queue[0]

@@ -199,6 +199,20 @@ class RecordIntake(EpochListener):
 
     # -- into the queues --
 
+    def check_read_up_to(self, partition: Partition, offset: int) -> None:
+        """Stop the worker if a commit of ``offset`` would skip a record that is still waiting."""
+        at = self.inputs.get(partition)
+        invariant(
+            at is None or not at.queue or at.queue[0].run.offsets[0] >= offset,
+            "INV-EPOCH-2: no undelivered record is below a committed offset",
+            partition=partition,
+        )
+        invariant(
+            not any(each.is_behind(partition, offset) for each in self.get_cursors(partition)),
+            "INV-EPOCH-2: every subscription has reached a committed offset",
+            partition=partition,
+        )
+
     def on_runs(self, runs: list[RecordRun]) -> None:
         """Queue the records of a poll, and deliver the records that do not have to wait."""
         poll = self.poll

@@ -67,7 +67,6 @@ from onceflow.engine.stores.cache_entry import TableCacheEntry
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.topic_materialization import build_misplaced_key_error
-from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError, SerializationError
 from onceflow.ids import TaskId
 from onceflow.kafka.partitioner import partition_for
@@ -293,7 +292,7 @@ class _SubscriptionResponseBatch:
         """
         for place, (start, stop) in enumerate(key_ranges, 1):
             for row_key, version in subscribers.store.scan(subscribers.codec.name, start, stop):
-                if self.size_bytes >= env.limit("foreign_key_bytes", RESPONSE_BYTES_MAX):
+                if self.size_bytes >= RESPONSE_BYTES_MAX:
                     return ((row_key, stop), *key_ranges[place:])
                 cell = subscribers.by_store_key.get(row_key)
                 if cell is None or not cell.dirty:

@@ -33,7 +33,6 @@ from onceflow.decisions.joins.stream_join import (
 from onceflow.engine.event_time.due_entry_scan import ClosedWindowCollector
 from onceflow.engine.event_time.grace_window_table import GraceWindowPartition
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
-from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.state.join_buffer_codec import (
     BufferedRecord,
@@ -552,7 +551,7 @@ class ExpiredJoinBufferBlocks(ClosedWindowCollector):
 
     @property
     def _rows_max(self) -> int:
-        return env.limit("joined_rows", JOINED_ROWS_PER_EPOCH)
+        return JOINED_ROWS_PER_EPOCH
 
 
 def _check_join_sides_unchanged(

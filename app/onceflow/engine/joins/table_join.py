@@ -44,7 +44,6 @@ from onceflow.engine.stores.oversized_results import OversizedResultHandler
 from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
 from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
-from onceflow.environment import env
 from onceflow.errors import ConfigError, StaleAttempt
 from onceflow.ids import Incarnation, Partition, TaskId
 from onceflow.observe import metric_definitions
@@ -578,7 +577,7 @@ class BackfillingPartition(RawRowPartition):
         The backfill position moves past the returned rows. If there are fewer rows than the
         limit, the backfill is marked as complete.
         """
-        rows_max = env.limit("backfilled_rows", BACKFILL_ROWS_MAX)
+        rows_max = BACKFILL_ROWS_MAX
         batch = list(islice(rows, rows_max))
         self.advance_backfill(batch[-1][0] if len(batch) == rows_max else None)
         return batch
@@ -635,7 +634,7 @@ class JoinStatePartition(BackfillingPartition):
         start = self.backfill_position
         if start is None:
             return changed, {}
-        name, rows_max = self.codec.name, env.limit("backfilled_rows", BACKFILL_ROWS_MAX)
+        name, rows_max = self.codec.name, BACKFILL_ROWS_MAX
         stored = [
             list(islice(part.store.scan_keys(part.codec.name, start or None), rows_max))
             for part in tables

@@ -161,6 +161,11 @@ async def _produce_changelog(
 ) -> None:
     last = len(rows) - 1
     keys, values = rows.changelog_keys, rows.get_changelog_values()
+    invariant(
+        len(keys) == len(values) >= len(rows.store_keys),
+        "INV-STATE-2: every change of a store has a changelog record",
+        topic=topic,
+    )
     sealed.appended[where] = len(rows), keys[last], values[last]
     await produce_records_with_retry(transaction, topic, where[1], keys[:last], values[:last])
 

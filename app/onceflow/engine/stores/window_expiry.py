@@ -22,7 +22,6 @@ import orjson
 
 from onceflow.decisions.event_time.watermarks import max_ignoring_none
 from onceflow.decisions.event_time.window_closing_rules import lateness_watermark_ms
-from onceflow.environment import env
 from onceflow.limits import EXPIRED_ROWS_PER_EPOCH
 from onceflow.state.ttl_index import unpack_index_entry
 
@@ -193,7 +192,7 @@ class ExpiryScanner:
         if horizon <= self.floor:
             self.backlog = False
             return []
-        rows_max = env.limit("scanned_rows", EXPIRED_ROWS_PER_EPOCH)
+        rows_max = EXPIRED_ROWS_PER_EPOCH
         rows = list(islice(self.store.scan(self.table, self.floor or None, horizon), rows_max))
         self.backlog = len(rows) == rows_max
         self._found_up_to = rows[-1][0] + b"\x00" if self.backlog else horizon
@@ -214,7 +213,7 @@ class ExpiryScanner:
         keys: list[bytes] = []
         self.backlog = False
         if horizon > self.floor:
-            keys_max = env.limit("scanned_rows", EXPIRED_ROWS_PER_EPOCH + extra)
+            keys_max = EXPIRED_ROWS_PER_EPOCH + extra
             for key, value in self.store.scan(self.table, self.floor or None, horizon):
                 stored.append(key)
                 keys += unpack_index_entry(key, value)

@@ -522,7 +522,7 @@ class UpgradeTableCopier(EpochListener):
             if keys := self._find_keys_to_clear(copy):
                 rows, budget = (
                     _build_tombstones(copy, keys),
-                    budget - len(keys) / _get_copy_limit_per_epoch(),
+                    budget - len(keys) / EPOCH_RECORDS_MAX,
                 )
                 self._sealed.append(
                     _UncommittedCopyProgress(copy, 0, copy.position, False, keys[-1] + b"\0")
@@ -558,9 +558,7 @@ class UpgradeTableCopier(EpochListener):
         if copy.clearing_from is None or store is None:
             return []
         keys = list(
-            islice(
-                store.scan_keys(copy.table, copy.clearing_from or None), _get_copy_limit_per_epoch()
-            )
+            islice(store.scan_keys(copy.table, copy.clearing_from or None), EPOCH_RECORDS_MAX)
         )
         if keys and copy.layout.has_sets:
             raise DataAtRisk(
@@ -598,13 +596,9 @@ class UpgradeTableCopier(EpochListener):
         self._sealed = []
 
 
-def _get_copy_limit_per_epoch() -> int:
-    return env.limit("copied_records", EPOCH_RECORDS_MAX)
-
-
 def _compute_fraction_of_copy_limit(run: RecordRun) -> float:
     """Return the size of a record batch, as a fraction of what one transaction may copy."""
-    return max(len(run) / _get_copy_limit_per_epoch(), run.size_bytes / EPOCH_BYTES_MAX)
+    return max(len(run) / EPOCH_RECORDS_MAX, run.size_bytes / EPOCH_BYTES_MAX)
 
 
 def _build_tombstones(

@@ -43,6 +43,7 @@ class Cluster:
         self._scheduler = scheduler
         self._broker = Broker(self.network)
         self._random = scheduler.get_random("kafka.cluster")
+        self._producers: list[tuple[object, Producer]] = []
         self.clients_created = 0
         self.on_commit: list[Callable[[CommittedTransaction], None]] = (
             self._broker.transactions.on_commit
@@ -56,7 +57,8 @@ class Cluster:
         self.clients_created += 1
         client = SimulatedClientCore(self._broker, settings, self.clients_created)
         if issubclass(kind, confluent_kafka.Producer):
-            return AutoClosingProducerProxy(Producer(client), client)
+            self._producers.append((client.process, producer := Producer(client)))
+            return AutoClosingProducerProxy(producer, client)
         if issubclass(kind, confluent_kafka.Consumer):
             return Consumer(client)
         if issubclass(kind, confluent_kafka.admin.AdminClient):
@@ -136,6 +138,12 @@ class Cluster:
             if topic in known
             for log in known[topic].logs
         )
+
+    def fail_transactions(self, process: object) -> None:
+        """Force a process to abort its open transactions."""
+        for owner, producer in self._producers:
+            if owner is process:
+                producer.fail_transaction()
 
     def has_open_transactions(self) -> bool:
         """Return whether any transaction is open, or its markers are still being written."""

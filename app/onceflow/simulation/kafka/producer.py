@@ -377,6 +377,12 @@ class Producer:
         if has_records and self._manager is not None:
             self._manager.fail_with_abortable_error(KafkaError._PURGE_QUEUE)
 
+    def fail_transaction(self) -> None:
+        """Make the open transaction abortable, as if a broker had lost the producer's state."""
+        if self._manager is not None and self._manager.state is _TransactionState.IN_TRANSACTION:
+            self._client.scheduler.count_path("kafka.abortable_error")
+            self._manager.fail_with_abortable_error(KafkaError.UNKNOWN_PRODUCER_ID)
+
     def init_transactions(self, timeout: float | None = None) -> None:
         """Fence earlier producers with this transactional id, and abort their transaction."""
         manager = self._transaction_manager

@@ -1,11 +1,10 @@
-"""Mutations as replacements in source code, and the import hook that applies them."""
+"""Mutations as replacements in source code."""
 
 from __future__ import annotations
 
-import sys
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from types import CodeType
 from typing import NamedTuple
+
+from simulation.workers.import_hook import rewrite_on_import
 
 
 class Edit(NamedTuple):
@@ -53,28 +52,4 @@ class Mutation:
 
     def install(self) -> None:
         """Apply the edits to the modules that this process imports from now on."""
-        if imported := [module for module in self.modules if module in sys.modules]:
-            raise ImportError(f"Mutation {self.name} cannot change {imported}: already imported.")
-        sys.meta_path.insert(0, _Finder(self))
-
-
-class _Finder:
-    def __init__(self, mutation: Mutation) -> None:
-        self._mutation = mutation
-
-    def find_spec(self, name: str, path: list[str] | None, _: object = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path) if name in self._mutation.modules else None
-        if spec is not None:
-            spec.loader = _Loader(name, spec.origin, self._mutation)
-        return spec
-
-
-class _Loader(SourceFileLoader):
-    def __init__(self, name: str, path: str, mutation: Mutation) -> None:
-        super().__init__(name, path)
-        self._mutation = mutation
-
-    def get_code(self, fullname: str) -> CodeType:
-        """Compile the mutated source, without reading or writing cached bytecode."""
-        source = self._mutation.apply(fullname, self.get_source(fullname))
-        return self.source_to_code(source, self.path)
+        rewrite_on_import(self.modules, lambda module, source, _: self.apply(module, source))

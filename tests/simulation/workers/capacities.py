@@ -1,0 +1,82 @@
+"""Shrinks the engine's queues, caches, chunks and batches, so that a few records fill them.
+
+A capacity is a constant, named by the module that reads it. Results must not depend on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from importlib import import_module
+from random import Random
+
+from simulation.workers.model import Plan
+
+_COUNTS = {
+    "columns.aggregate_input_extraction": "FEW_RECORDS_MAX",
+    "columns.session_aggregation": "FEW_RECORDS_MAX UNFOLDED_RECORDS_MAX CACHED_KEYS_MAX",
+    "columns.windowed_aggregation": "FEW_RECORDS_MAX UNFOLDED_RECORDS_MAX CACHED_WINDOW_ROWS_MAX",
+    "decisions.error_policy": "CAREFUL_RECORDS_MAX",
+    "decisions.event_time.sliding_windows": "VALUES_MAX",
+    "engine.adapter.joins": "_PAIRS_PER_TURN",
+    "engine.adapter.repartition": "_RECORDS_PER_TURN",
+    "engine.adapter.stream": "_RECORDS_PER_TIME_CHECK",
+    "engine.clients.cross_version_dead_letters": "_FAILURES_PER_RECORD",
+    "engine.commit.replay_checkpointer": "_MOVES_MAX",
+    "engine.delivery.outbox_applier": "OUTBOX_UNTOLD_MAX OUTBOX_POLL_RECORDS",
+    "engine.event_time.punctuation": "_CONCURRENT_EVERY",
+    "engine.event_time.timer_queues": "_SCAN_KEYS",
+    "engine.event_time.window_closing": "EXPIRED_ROWS_PER_EPOCH",
+    "engine.event_time.windowed_table": "_CACHED_PANES_MAX",
+    "engine.execution.reader_lockstep": "PIECE_RECORDS_MAX",
+    "engine.joins.foreign_key_join": "_PENDING_KEYS_MAX RESPONSE_BYTES_MAX _CACHED_LOCATIONS_MAX",
+    "engine.joins.join_buffer": "_ROWS_MAX _ROWS_BYTES_MAX _CACHED_PLANS_MAX _CACHE_BYTES_MAX "
+    "_CACHED_SEGMENTS_MAX JOINED_ROWS_PER_EPOCH",
+    "engine.joins.table_join": "BACKFILL_ROWS_MAX",
+    "engine.output.pending_sends": "_SENDS_PER_TURN",
+    "engine.output.sender": "_SINGLE_SENDS_MAX",
+    "engine.stores.global_table_replica": "REPLICA_ROWS_CACHED_MAX REPLICA_POLL_RECORDS",
+    "engine.stores.table_partition": "_PREFETCH_MIN _PREFETCH_MAX CACHED_CELLS_MAX",
+    "engine.stores.window_expiry": "_RANGE_ROWS_MIN EXPIRED_ROWS_PER_EPOCH",
+    "engine.tables.stream_join_table": "_RECORDS_PER_STEP _PAIRS_PER_STEP",
+    "engine.tables.versioned_table": "_CACHE_BYTES_MAX",
+    "engine.tasks.table_backfill": "RESTORE_POLL_RECORDS",
+    "engine.tasks.task_manager": "RESTORE_POLL_RECORDS",
+    "engine.tasks.upgrade_table_copier": "EPOCH_RECORDS_MAX RESTORE_POLL_RECORDS",
+    "kafka.changelog_reader": "_CHUNK",
+    "kafka.producer": "_BUFFERED_MAX",
+    "state.restore": "RESTORE_CHUNK_RECORDS RESTORE_CHUNK_BYTES",
+    "state.task_store": "RESTORE_CHUNK_RECORDS",
+    "state.ttl_index": "_BLOCK_KEYS_MAX",
+}
+
+CAPACITIES = {
+    **{f"{module}.{name}": (1, 2, 3) for module in _COUNTS for name in _COUNTS[module].split()},
+    "decisions.commit.sink_commit_history.CHECKPOINTS_MAX": (4, 6),
+    "decisions.event_time.session_windows.ENTRIES_MAX": (2, 3),
+    "decisions.event_time.versioned_values.ENTRIES_MAX": (2, 3),
+    "engine.stores.equal_key_lookup._KEYS_SURVEYED": (2, 3),
+    # The memory budget is a setting with a minimum, so entries count as huge instead.
+    "engine.stores.table_partition._CELL_BYTES": (30_000_000, 200_000_000),
+}
+"""The values that a seed may give to each capacity."""
+
+
+def with_small_capacities(rng: Random, plan: Plan) -> Plan:
+    """Return a plan in which none, some or most of the capacities are small."""
+    share = rng.choice((0, 0.3, 0.3, 0.8))
+    drawn = [(name, rng.choice(each)) for name, each in CAPACITIES.items() if rng.random() < share]
+    queue = rng.choice((3, 8, 20)) if rng.random() < share / 2 else None
+    return replace(plan, capacities=tuple(drawn), producer_queue=queue)
+
+
+@contextmanager
+def override_capacities(capacities: Iterable[tuple[str, int]]) -> Generator[None]:
+    with ExitStack() as stack:
+        for path, value in capacities:
+            name, _, constant = path.rpartition(".")
+            module = import_module(f"onceflow.{name}")
+            stack.callback(setattr, module, constant, getattr(module, constant))
+            setattr(module, constant, value)
+        yield

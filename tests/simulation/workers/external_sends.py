@@ -1,0 +1,47 @@
+"""Sends records from outside the agents, as a web view does, and checks their fate."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from onceflow.errors import OnceflowError
+from onceflow.simulation.simulation import GuaranteeViolation, Simulation
+from onceflow.simulation.worker import WorkerUnavailable
+from simulation.workers.oracle import compare
+
+TOPIC = "requests"
+WAIT_S = 1.5
+
+
+class ExternalSender:
+    """A confirmed send must be committed by then, and no send may be committed twice."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        self._simulation = simulation
+
+    def run(self, times_s: tuple[float, ...]) -> None:
+        simulation, start_s = self._simulation, self._simulation.scheduler.now
+        simulation.kafka.create_topic(TOPIC, 1)
+        for number, at_s in enumerate(times_s):
+            simulation.sleep(max(0, start_s + at_s - simulation.scheduler.now))
+            worker, value = simulation.workers[number % len(simulation.workers)], b"%d" % number
+            if not (worker.runtime and worker.runtime.inbox.is_running):
+                continue
+            with suppress(WorkerUnavailable, OnceflowError):
+                worker.call(partial(_send, value), WAIT_S)
+                simulation.scheduler.count_path("program.send_confirmed")
+                if value not in self._list_committed():
+                    simulation.report_problem("external send: lost", str(value))
+
+    def check(self) -> Iterator[GuaranteeViolation]:
+        return compare("external send", self._list_committed(), {*self._list_committed()})
+
+    def _list_committed(self) -> list[bytes]:
+        return [each.value for each in self._simulation.kafka.records(TOPIC)]
+
+
+async def _send(value: bytes, app: Any) -> None:
+    await (await app.send(TOPIC, value=value, value_serializer="raw"))
