@@ -9,7 +9,6 @@ from __future__ import annotations
 import ast
 import functools
 import gc
-import re
 import tomllib
 from dataclasses import dataclass
 from pathlib import Path
@@ -109,12 +108,6 @@ def suite() -> tuple[Module, ...]:
 def suite_text() -> str:
     """All test code in one string, to look names up in."""
     return "\n".join(module.text for module in suite())
-
-
-@functools.cache
-def words(text: str) -> frozenset[str]:
-    """Every name that stands in a text."""
-    return frozenset(re.findall(r"\w+", text))
 
 
 @functools.cache

@@ -1,7 +1,6 @@
 """Every catalogued metric is updated somewhere in the code, with as many labels as it has.
 
-A metric that nobody sets reads as "all is well" on a dashboard. That each is named in a test is
-rule 5's business (``test_named_in_tests``).
+A metric that nobody sets reads as "all is well" on a dashboard.
 """
 
 from __future__ import annotations
