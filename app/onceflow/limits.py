@@ -1,6 +1,6 @@
 """Constants for limits, timeouts and intervals, each with the reason for its value.
 
-A constant belongs here if several modules share it or if it determines resource use. Other
+A constant belongs here if several modules share it or if it is a capacity. Other
 constants are defined in the module that uses them. Limits that users may change are settings.
 """
 
@@ -17,12 +17,6 @@ METRIC_SERIES_MAX = 5_000
 
 This covers five topics of 1,000 partitions, and keeps a scrape under a second. Further label
 combinations share one series, labelled ``other``.
-"""
-
-GATE_WINDOW_S = 10.0
-"""The time window of the metric "fraction of time paused for commits".
-
-It covers 100 commits at the default commit interval.
 """
 
 HTTP_CONNECTIONS_MAX = 32
@@ -49,9 +43,6 @@ STATE_ROWS_SCANNED_MAX = 20_000
 The scan takes about 50 ms. The response contains the position at which the next page begins.
 """
 
-STATE_TIME_SLICE_S = 0.001
-"""How long an interactive query reads entries before it yields to the event loop."""
-
 STATE_WAIT_S_MAX = 30.0
 """Maximum value of an interactive query's ``wait=`` parameter.
 
@@ -61,17 +52,8 @@ HTTP proxies time out after about this long.
 STATE_RESPONSE_MARGIN_S = 5.0
 """The timeout of an interactive query is its ``wait=`` plus this margin."""
 
-STATE_BATCH_LINGER_S = 0.005
-"""How long a worker collects interactive queries before it serves them as one batch."""
-
 GIL_SWITCH_INTERVAL_S = 0.0005
 """The shorter GIL switch interval that is used while a query client awaits a response."""
-
-STATE_MARKERS_EVERY_S = 0.01
-"""How often a worker reads committed offsets to answer strongly consistent queries.
-
-Each read costs as much as several queries.
-"""
 
 STATE_OWNER_CHECK_S = 0.05
 """How often a waiting interactive query rechecks which worker owns its partition.
@@ -100,23 +82,9 @@ HTTP_PORTS_TRIED_MAX = 64
 If a host runs more workers than these ports allow, the additional workers need explicit ports.
 """
 
-HTTP_START_S_MAX = 10.0
-"""Timeout for starting and stopping the status server; both take milliseconds."""
-
 JAVA_VERSION_MIN = 17
 """Minimum Java version for a local Kafka. Kafka 4 brokers need Java 17; see
 https://kafka.apache.org/43/getting-started/compatibility/
-"""
-
-MAVEN_S = 900
-"""Timeout for downloading Kafka (44 MB) with Maven. A slow network needs minutes."""
-
-KAFKA_READY_S = 180.0
-"""Startup timeout of a local Kafka. It usually takes 3 s, but took 90 s under heavy load."""
-
-KAFKA_STOP_S = 15.0
-"""Time that local Kafka brokers get to shut down gracefully before they are killed. A kill loses
-nothing, because they recover their logs at the next start.
 """
 
 WINDOW_CODES_MAX = 65_536
@@ -191,12 +159,6 @@ PENDING_RETRY_S = 2.0
 A worker makes this read when it takes over a partition.
 """
 
-HANGING_TXN_CHECK_S = 5.0
-"""How long a read may be blocked before the worker looks for a hanging Kafka transaction."""
-
-HANGING_TXN_RECHECK_S = 30.0
-"""Interval between checks for a hanging Kafka transaction, after the first check."""
-
 CUTOVER_S_MAX = 30.0
 """Timeout for the cutover of a blue/green upgrade, during which no version is active.
 
@@ -230,19 +192,6 @@ Converting them to columns holds the GIL for about 2 ms. The cost per record is 
 of 2,000 to 16,000 records.
 """
 
-POLL_LINGER_S = 0.002
-"""How long a consumer poll waits for more records after the first record has arrived.
-
-The wait adds 2 ms of latency, but wakes the event loop less often at moderate rates. A poll that
-has reached its record limit returns immediately.
-"""
-
-POLL_IDLE_S = 0.05
-"""The consumer's poll timeout when no records arrive.
-
-A command sent to the poll thread may be delayed by up to this long.
-"""
-
 FLIGHT_RECORDS_MAX = 100_000
 """Maximum records that have been passed to the event loop but are not processed yet.
 
@@ -263,48 +212,6 @@ Pausing is expensive, because librdkafka discards the records that it has prefet
 (`FLIGHT_RECORDS_MAX`).
 """
 
-HOLD_OTHERS_S = 0.5
-"""A shorter ``HOLD_S``, which applies if only some of the partitions are congested.
-
-Under backpressure, the poll thread stops fetching and waits for the agents to catch up.
-That wait also starves the partitions that are not congested. So after this time, the
-thread pauses the congested partitions. It then polls the other partitions until the
-backlog of unprocessed records exceeds its limit by 50 %.
-
-With this value, an agent that processes 200,000 records a second loses no throughput.
-"""
-
-HOLD_POLL_INTERVAL_S = 0.1
-"""Interval between consumer polls while the poll thread waits under backpressure.
-
-Rebalance callbacks run only during a poll, so the wait delays them by at most this
-interval. Each poll adds one record to the backlog. A full wait of ``HOLD_S`` therefore
-adds fifty records.
-"""
-
-REVOKE_S_MAX = 10.0
-"""The default for how long the poll thread waits for a revocation to be handled.
-
-When this time is up, the thread drops the partitions without a clean handover, and the
-broker rejects any later commit. The engine's own timeout (``revoke_bound_s``, 5 s by
-default) must expire first, so a worker replaces this value with twice that timeout.
-"""
-
-LOST_S_MAX = 1.0
-"""Timeout for handling lost partitions. It is short because nothing can be committed anymore."""
-
-FETCH_WAKE_S = 0.5
-"""Timeout for waking librdkafka's fetcher threads after partitions are resumed.
-
-Waking them takes a millisecond. Threads that are not woken continue by themselves after a second.
-"""
-
-SEEK_S_MAX = 10.0
-"""Timeout for a consumer seek.
-
-A seek on a newly assigned partition must wait until librdkafka starts fetching the partition.
-"""
-
 SEEK_RETRIES_MAX = 3
 """Maximum retries when a partition cannot be read from the expected offset."""
 
@@ -316,13 +223,6 @@ SLOW_END_TXN_S = 1.0
 
 During a slow call, librdkafka may have sent the EndTxn request twice. The duplicate could arrive
 late and end the producer's next transaction halfway (librdkafka #5423).
-"""
-
-ABORT_FLUSH_S = 2.0
-"""Timeout for flushing the producer's queued records before a transaction is aborted.
-
-The flush normally takes milliseconds. If the broker is slower, it is better to wait in the abort
-call itself.
 """
 
 BATCH_BYTES = 1_000_000
@@ -338,9 +238,6 @@ Sends are normally not tracked, so the worker cannot determine which input recor
 rejection. It aborts the transaction and reprocesses the input. Within a few commits,
 Kafka rejects the same send again, and this time the worker can find the input record.
 """
-
-ABORT_STEP_S = 1.0
-"""Before an abort, the producer stops flushing if it makes no progress for this long."""
 
 FLUSH_STEP_S = 0.2
 """How often a flush checks whether the transaction has failed. After an error the producer stops
@@ -364,13 +261,6 @@ ADMIN_ATTEMPT_S = 6.0
 
 librdkafka 2.16 can wait forever for a restarted broker (librdkafka #5301, #5511). The time is long
 enough for a leader election.
-"""
-
-ADMIN_LATE_S = 1.0
-"""Extra time to wait for an admin request after the request's timeout has passed.
-
-If a request does not end in time, the admin client is replaced. The extra time lets
-librdkafka end the request first, so that the client is not replaced in mid-request.
 """
 
 ADMIN_RETRY_S = 0.1
@@ -403,9 +293,6 @@ RESTART_BACKOFF_S = 0.5
 
 It doubles with each restart within ``RESTART_WINDOW_S``.
 """
-
-RESTART_STEADY_S = 10.0
-"""A worker is restarted without delay if its last two exits are at least this far apart."""
 
 RESTART_BACKOFF_S_MAX = 16.0
 """Maximum restart delay, so that a worker returns soon after the cause is fixed."""
@@ -476,9 +363,6 @@ On a new cluster, the call also creates Kafka's transaction log topic, which tak
 TAKEOVER_RETRY_S = 0.5
 """Delay between retries while brokers do not respond during a takeover."""
 
-PRODUCER_STOP_S = 10.0
-"""Timeout for flushing non-transactional sends when the process exits."""
-
 RETRY_BACKOFF_S_MAX = 5.0
 """The maximum delay before a failing record is retried.
 
@@ -521,62 +405,10 @@ Deleting that many takes about 4 ms. At the default commit interval, the limit a
 deletions a second. An application cannot create windows that fast for long.
 """
 
-POLL_ALIVE_S = 5.0
-"""The Kafka poll thread counts as stalled if its loop has not run for this long.
-
-The loop normally runs at least 10 times a second.
-"""
-
 OFFSETS_S_MAX = 5.0
 """Timeout for reading committed offsets.
 
 A read that takes longer is assumed to be blocked by an open transaction.
-"""
-
-OFFSETS_ATTEMPT_S = 0.2
-"""Timeout of the first attempt to read committed offsets. It doubles with each retry.
-
-A request can hang in librdkafka even after the group coordinator has been found (as in
-librdkafka #5456). With a short timeout, such a request is soon retried.
-"""
-
-OFFSETS_RETRY_S = 0.02
-"""Delay between attempts to read committed offsets."""
-
-READ_PROOF_POLL_S = 0.001
-"""How often a reader of committed offsets checks whether its test commit has completed.
-
-Before it trusts the offsets, the reader commits a test offset to prove that the broker is still the
-group coordinator. That commit takes about a millisecond.
-"""
-
-READ_PROOF_RETRY_S = 0.5
-"""How long a reader of committed offsets waits for its test commit before it retries.
-
-The test commit proves that the broker is still the group coordinator. A retry uses a new client and
-a new test commit.
-"""
-
-READ_PROOF_EXPECTED_S = 1.0
-"""How long the consumer keeps its poll timeout short after a strongly consistent query.
-
-For such a query, the consumer commits a test offset to detect a stale group coordinator. A long
-poll would delay that commit, and more queries are likely to follow.
-"""
-
-READ_PROOF_IDLE_POLL_S = 0.002
-"""The consumer's short poll timeout while strongly consistent queries are expected.
-
-For such a query, the consumer commits a test offset to detect a stale group coordinator. A long
-poll would delay that commit.
-"""
-
-PENDING_DIAGNOSIS_S = 2.0
-"""The time that is reserved for finding out why committed offsets cannot be read.
-
-This time is taken out of the read's timeout. A read can be blocked by an open
-transaction or by an unavailable group coordinator. The diagnosis uses a new client,
-which needs a few tenths of a second to find the coordinator.
 """
 
 REPLICA_POLL_RECORDS = 10_000
@@ -627,9 +459,6 @@ TOPICS_CHECK_INTERVAL_S = 10.0
 Each check costs several Kafka requests.
 """
 
-TOPICS_FINAL_CHECK_S = 5.0
-"""Timeout of the final topic check at shutdown. If it expires, the worker stops normally."""
-
 OUTAGE_AT_STOP_S = 4.0
 """A stopping worker skips its clean shutdown if Kafka has not responded for this long.
 
@@ -642,35 +471,11 @@ STOP_IN_OUTAGE_S = 1.0
 TRIM_INTERVAL_S = 30.0
 """How often consumed records are deleted from repartition and outbox topics."""
 
-RECORD_BOUND_S_MAX = 450.0
-"""The highest allowed value of the processing timeout (``record_timeout_s``).
-
-The Kafka transaction timeout is set to twice the processing timeout, and Kafka allows at most 900 s
-by default.
-"""
-
-OAUTH_TOKEN_S = 300.0
-"""Assumed lifetime of an OAuth token that does not say when it expires."""
-
 RESTORE_POLL_RECORDS = 10_000
 """Records fetched per poll while restoring. It equals RESTORE_CHUNK_RECORDS."""
 
 RESTORE_POLL_S = 0.1
 """Poll timeout while restoring a state store. Cancelling a restore takes up to this long."""
-
-RESTORE_PROGRESS_S = 1.0
-"""How often the progress of a restore is reported."""
-
-WATCH_S = 2.0
-"""The delay before a waiting commit checks again which records the agents are processing.
-
-Before a commit, the worker pauses its input and waits for the agents to finish their
-records. It checks which records are in progress when the wait begins, and again after this
-delay. If the wait times out, a record that is still in progress is blamed only if one of
-these checks saw it.
-
-The delay is capped at a quarter of ``record_timeout_s``.
-"""
 
 PIECE_RECORDS_FIRST = 128
 """Initial chunk size in records, for a partition that several agents read.
@@ -683,19 +488,6 @@ PIECE_RECORDS_MAX = 2_048
 
 The agents get the records in chunks, so that they stay in step. Chunks of this size are
 large enough not to slow fast agents.
-"""
-
-PIECE_S_LONG = 1.0
-"""A chunk of records is too large if the agents take longer than this to process it.
-
-Agents that share a partition get its records in chunks. A slow chunk delays commits.
-"""
-
-PIECE_S_SHORT = 0.1
-"""The processing time below which a chunk of records counts as fast.
-
-Agents that share a partition get its records in chunks. After a fast chunk, the chunk size
-may grow.
 """
 
 GID_BYTES_MAX = 63
@@ -764,21 +556,6 @@ The output must be overdue, and must stay unchanged during the wait. The takeove
 the other worker is still running: only its work on that file is wasted.
 """
 
-RELEASE_S_MAX = 2.5
-"""Extra time for a worker to clean up after a revocation or shutdown has timed out.
-
-The worker aborts its transaction and releases its partitions. That takes milliseconds, or a second
-if the coordinator has changed.
-
-If the release fails, the next owner must fence this worker. A worker with two-phase sinks then also
-needs a new instance id.
-"""
-
-SCAN_INTERVAL_S = 60.0
-"""How often a worker scans for prepared sink transactions that no worker will finish. Such
-transactions hold locks in the sink, but do not block the stream.
-"""
-
 AWAIT_BRANCHES_S_MAX = 5.0
 """How long a commit waits for an earlier prepared sink transaction to finish.
 
@@ -793,22 +570,9 @@ Another worker's transaction normally releases its locks much sooner. A stuck lo
 the whole prepare timeout.
 """
 
-FENCE_ROW_LOCK_S = 0.25
-"""How long a worker waits for a database row lock when it fences a previous sink writer.
-
-After that, the worker terminates the database session that holds the lock.
-"""
-
 PARTICIPANT_CALL_RETRY_S = 0.02
 """Initial delay between attempts within one call to a two-phase sink. It doubles with each attempt
 until the call times out.
-"""
-
-PARTICIPANT_CALL_RETRY_S_MAX = 0.5
-"""Maximum delay before a failed request to a two-phase sink is retried.
-
-It applies to the retries within a single sink call. The delay is short, so that the sink
-reconnects soon after its server has restarted.
 """
 
 CONNECT_S_MAX = 5
@@ -839,18 +603,6 @@ least important changes are dropped.
 
 COORDINATOR_REPORT_CHANGES_MAX = 64
 """Maximum transaction status changes in one report from a worker to the coordinator cluster."""
-
-COORDINATOR_TRY_S = 5.0
-"""Timeout of one attempt to report to the coordinator. A leader change takes half a second."""
-
-COORDINATOR_PAUSE_S = 0.1
-"""Initial delay before retrying a report to the coordinator. It doubles each time."""
-
-COORDINATOR_PAUSE_S_MAX = 5.0
-"""Maximum delay before retrying a report, so that a recovered coordinator gets it soon."""
-
-COORDINATOR_OFFSETS_S = 1.0
-"""How often offsets are reported to the coordinator. They are for display only."""
 
 COORDINATOR_LEASE_MS = 15_000
 """How long the coordinator cluster considers a worker alive after it renews its lease.
@@ -909,15 +661,6 @@ OUTBOX_POLL_S = 0.2
 The consumer may take up to this long to notice a new partition.
 """
 
-OUTBOX_MEASURE_S = 5.0
-"""How often an outbox topic and its progress rows are checked, and its lag is measured."""
-
-OUTBOX_STOP_S = 3.0
-"""How long a stopping worker keeps applying committed outbox messages to the database.
-
-The partition's next owner applies the remaining messages.
-"""
-
 OUTBOX_UNTOLD_MAX = 100
 """How many rejected outbox messages may be on their way to the dead-letter queue at once.
 
@@ -950,12 +693,6 @@ PAGE_STALE_S = 5.0
 
 The data is collected only when the page is requested.
 """
-
-PAGE_IN_DOUBT_S = 5.0
-"""Age at which the status page highlights an in-doubt transaction. Most take milliseconds."""
-
-CLUSTER_POLL_INTERVAL_S = 5.0
-"""How often a worker fetches the state of the coordinator nodes for its status page."""
 
 CLUSTER_POLL_TIMEOUT_S = 2.0
 """Timeout for fetching the state of one coordinator node."""
@@ -1020,12 +757,6 @@ These keys must still be deleted from their old partition. About three million f
 read from Kafka again.
 """
 
-LEFT_TASKS_S = 1.0
-"""How long shutdown waits for leftover asyncio tasks, both before and after cancelling them.
-
-Faust uses the same value.
-"""
-
 YOUNG_OBJECTS_MAX = 100_000
 """The number of allocations after which Python's garbage collector scans new objects.
 
@@ -1064,11 +795,6 @@ JSON_SCHEMA_STEPS_PER_BYTE_MAX = 100
 
 Each reference costs about 10 us. A field of ten bytes normally needs a few references. It can need
 a thousand if the schema allows hundreds of types for the field.
-"""
-
-JSON_SCHEMA_PATTERNS_S_MAX = 0.5
-"""CPU time limit for matching the patterns of a JSON Schema against one value. Typical patterns
-take a microsecond per string, but some take exponential time.
 """
 
 VALUES_PER_BYTE_MAX = 8

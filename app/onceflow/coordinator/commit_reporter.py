@@ -56,6 +56,16 @@ from onceflow_consensus.client import ClientOptions
 
 log = EventLogger(__name__)
 
+COORDINATOR_PAUSE_S = 0.1
+"""Initial delay before retrying a report to the coordinator. It doubles each time."""
+
+COORDINATOR_PAUSE_S_MAX = 5.0
+"""Maximum delay before retrying a report, so that a recovered coordinator gets it soon."""
+
+COORDINATOR_OFFSETS_S = 1.0
+"""How often offsets are reported to the coordinator. They are for display only."""
+
+
 _RECORDED = frozenset(
     {TxnLogChangeResult.APPLIED, TxnLogChangeResult.ALREADY, TxnLogChangeResult.FORGOTTEN}
 )
@@ -294,15 +304,15 @@ class CoordinatorReporter:
 
         Return when the worker is stopping and no report is left.
         """
-        pause_s = limits.COORDINATOR_PAUSE_S
+        pause_s = COORDINATOR_PAUSE_S
         while True:
             try:
                 async with CoordinatorClient(self._options) as client:
                     await self._send_reports_until_stopped(client)
             except OnceflowError as error:
-                pause_s = limits.COORDINATOR_PAUSE_S if self.is_connected else 2 * pause_s
+                pause_s = COORDINATOR_PAUSE_S if self.is_connected else 2 * pause_s
                 self._on_connection_error(error)
-                await asyncio.sleep(min(pause_s, limits.COORDINATOR_PAUSE_S_MAX))
+                await asyncio.sleep(min(pause_s, COORDINATOR_PAUSE_S_MAX))
             else:
                 return
 
@@ -317,7 +327,7 @@ class CoordinatorReporter:
             while changes := self._backlog.peek_batch():
                 await self._send_changes(client, changes)
             if self._backlog.has_offsets and (now_s >= self._offsets_due_s or self._is_leaving):
-                self._offsets_due_s = now_s + limits.COORDINATOR_OFFSETS_S
+                self._offsets_due_s = now_s + COORDINATOR_OFFSETS_S
                 await self._send_offsets(client)
             if self._is_leaving and not self._backlog:
                 await self._submit_change_batch(client, [Left(self._identity.incarnation)])

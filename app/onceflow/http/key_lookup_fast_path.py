@@ -31,10 +31,13 @@ from onceflow.limits import (
     HTTP_LINE_BYTES_MAX,
     HTTP_REQUEST_S_MAX,
     HTTP_STATE_CONNECTIONS_MAX,
-    STATE_BATCH_LINGER_S,
     STATE_RESPONSE_MARGIN_S,
 )
 from onceflow.text_sanitizing import format_json
+
+STATE_BATCH_LINGER_S = 0.005
+"""How long a worker collects interactive queries before it serves them as one batch."""
+
 
 SECURITY_HEADERS = {
     "Cache-Control": "no-store",

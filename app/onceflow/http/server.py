@@ -71,6 +71,10 @@ from onceflow.text_sanitizing import format_json
 
 log = EventLogger(__name__)
 
+HTTP_START_S_MAX = 10.0
+"""Timeout for starting and stopping the status server; both take milliseconds."""
+
+
 DEFAULT_HOST = "127.0.0.1"
 DEFAULT_PORT = 9464
 """The default port of the status server.
@@ -230,7 +234,7 @@ class HttpServer:
         thread = threading.Thread(target=loop.run_forever, name="onceflow-http", daemon=True)
         thread.start()
         opening = asyncio.run_coroutine_threadsafe(self._start_serving(listening), loop)
-        self._serving = _RunningServer(loop, thread, opening.result(limits.HTTP_START_S_MAX))
+        self._serving = _RunningServer(loop, thread, opening.result(HTTP_START_S_MAX))
         if self._address.port not in (0, self.port):
             log.warning(
                 LogEvent.HTTP_PORT_TAKEN,
@@ -250,11 +254,9 @@ class HttpServer:
         if self._lookups is not None and self._lookups.other is not None:
             for connection in tuple(self._lookups.other.open):
                 self._lookups.other.loop.call_soon_threadsafe(connection.close)
-        asyncio.run_coroutine_threadsafe(self._stop_serving(serving), loop).result(
-            limits.HTTP_START_S_MAX
-        )
+        asyncio.run_coroutine_threadsafe(self._stop_serving(serving), loop).result(HTTP_START_S_MAX)
         loop.call_soon_threadsafe(loop.stop)
-        serving.thread.join(limits.HTTP_START_S_MAX)
+        serving.thread.join(HTTP_START_S_MAX)
         loop.close()
         log.debug(LogEvent.HTTP_STOPPED, port=self._port)
 

@@ -23,13 +23,16 @@ from importlib.resources import files
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from onceflow.http.chart_layout import FlowDirection, layout_topology, layout_trend_plot
-from onceflow.limits import PAGE_IN_DOUBT_S, PAGE_STALE_S
+from onceflow.limits import PAGE_STALE_S
 from onceflow.observe.coordinator_monitoring import NodeStatusDocument
 from onceflow.observe.status_page_data import WorkerStatusDocument
 from onceflow.text_sanitizing import escape_controls, format_duration, format_timestamp
 
 if TYPE_CHECKING:
     from jinja2 import Environment
+
+PAGE_IN_DOUBT_S = 5.0
+"""Age at which the status page highlights an in-doubt transaction. Most take milliseconds."""
 
 
 TERM_DEFINITIONS: Final = {

@@ -16,6 +16,41 @@ from enum import Enum
 from onceflow import limits
 from onceflow.ids import Partition
 
+POLL_LINGER_S = 0.002
+"""How long a consumer poll waits for more records after the first record has arrived.
+
+The wait adds 2 ms of latency, but wakes the event loop less often at moderate rates. A poll that
+has reached its record limit returns immediately.
+"""
+
+POLL_IDLE_S = 0.05
+"""The consumer's poll timeout when no records arrive.
+
+A command sent to the poll thread may be delayed by up to this long.
+"""
+
+HOLD_OTHERS_S = 0.5
+"""A shorter ``HOLD_S``, which applies if only some of the partitions are congested.
+
+Under backpressure, the poll thread stops fetching and waits for the agents to catch up.
+That wait also starves the partitions that are not congested. So after this time, the
+thread pauses the congested partitions. It then polls the other partitions until the
+backlog of unprocessed records exceeds its limit by 50 %.
+
+With this value, an agent that processes 200,000 records a second loses no throughput.
+"""
+
+REVOKE_S_MAX = 10.0
+"""The default for how long the poll thread waits for a revocation to be handled.
+
+When this time is up, the thread drops the partitions without a clean handover, and the
+broker rejects any later commit. The engine's own timeout (``revoke_bound_s``, 5 s by
+default) must expire first, so a worker replaces this value with twice that timeout.
+"""
+
+LOST_S_MAX = 1.0
+"""Timeout for handling lost partitions. It is short because nothing can be committed anymore."""
+
 
 class BackpressureState(Enum):
     """Whether the thread that polls Kafka is slowing down to let processing catch up.
@@ -126,14 +161,14 @@ class PollLimits:
 
     run_records_max: int = limits.RUN_RECORDS_MAX
     poll_records_max: int = limits.POLL_RECORDS_MAX
-    poll_linger_s: float = limits.POLL_LINGER_S
-    poll_idle_s: float = limits.POLL_IDLE_S
+    poll_linger_s: float = POLL_LINGER_S
+    poll_idle_s: float = POLL_IDLE_S
     flight_records_max: int = limits.FLIGHT_RECORDS_MAX
     flight_bytes_max: int = limits.FLIGHT_BYTES_MAX
     hold_s: float = limits.HOLD_S
-    hold_others_s: float = limits.HOLD_OTHERS_S
-    revoke_s: float = limits.REVOKE_S_MAX
-    lost_s: float = limits.LOST_S_MAX
+    hold_others_s: float = HOLD_OTHERS_S
+    revoke_s: float = REVOKE_S_MAX
+    lost_s: float = LOST_S_MAX
 
 
 DEFAULT_POLL_LIMITS = PollLimits()

@@ -43,6 +43,14 @@ from onceflow.kafka.errors import (
     translate_kafka_errors,
 )
 
+ADMIN_LATE_S = 1.0
+"""Extra time to wait for an admin request after the request's timeout has passed.
+
+If a request does not end in time, the admin client is replaced. The extra time lets
+librdkafka end the request first, so that the client is not replaced in mid-request.
+"""
+
+
 T = TypeVar("T")
 
 _FIRST_STEP_S = 0.5
@@ -85,7 +93,7 @@ class InterruptibleAdminClient:
 
     def await_result(self, future: Any, timeout_s: float) -> Any:
         """Wait for a request's future and return its result; raise on timeout or error."""
-        env.wait_for_any([future, self._abandoned], timeout_s + limits.ADMIN_LATE_S)
+        env.wait_for_any([future, self._abandoned], timeout_s + ADMIN_LATE_S)
         if not future.done():
             raise concurrent.futures.TimeoutError
         result = future.result()

@@ -61,7 +61,6 @@ from typing import NamedTuple
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
-from onceflow import limits
 from onceflow.decisions.commit.offset_metadata_codec import (
     NO_COMMIT_EPOCH,
     CommitMarker,
@@ -81,6 +80,38 @@ from onceflow.kafka.errors import (
     unwrap_kafka_error_from_system_error,
 )
 from onceflow.limits import ADMIN_RETRY_S, ADMIN_S_MAX
+
+OFFSETS_ATTEMPT_S = 0.2
+"""Timeout of the first attempt to read committed offsets. It doubles with each retry.
+
+A request can hang in librdkafka even after the group coordinator has been found (as in
+librdkafka #5456). With a short timeout, such a request is soon retried.
+"""
+
+OFFSETS_RETRY_S = 0.02
+"""Delay between attempts to read committed offsets."""
+
+READ_PROOF_POLL_S = 0.001
+"""How often a reader of committed offsets checks whether its test commit has completed.
+
+Before it trusts the offsets, the reader commits a test offset to prove that the broker is still the
+group coordinator. That commit takes about a millisecond.
+"""
+
+READ_PROOF_RETRY_S = 0.5
+"""How long a reader of committed offsets waits for its test commit before it retries.
+
+The test commit proves that the broker is still the group coordinator. A retry uses a new client and
+a new test commit.
+"""
+
+PENDING_DIAGNOSIS_S = 2.0
+"""The time that is reserved for finding out why committed offsets cannot be read.
+
+This time is taken out of the read's timeout. A read can be blocked by an open
+transaction or by an unavailable group coordinator. The diagnosis uses a new client,
+which needs a few tenths of a second to find the coordinator.
+"""
 
 
 class OffsetReadConsistency(Enum):
@@ -276,7 +307,7 @@ class CommittedOffsetReader:
         # The commit is asynchronous, and the worker may be about to exit.
         end_s = env.monotonic() + _REPLACE_S_MAX
         while read_stored_metadata() == before and env.monotonic() < end_s:
-            env.sleep(limits.OFFSETS_RETRY_S)
+            env.sleep(OFFSETS_RETRY_S)
 
     def _fetch(
         self,
@@ -299,7 +330,7 @@ class CommittedOffsetReader:
         silence_end_s = request.started_s + max(timeout_s, silence_s)
         if stable is OffsetReadConsistency.LATEST:
             return self._fetch_with_retry(request, stable, silence_end_s)
-        diagnosis_s = min(limits.PENDING_DIAGNOSIS_S, timeout_s / 2)
+        diagnosis_s = min(PENDING_DIAGNOSIS_S, timeout_s / 2)
         try:
             return self._fetch_with_retry(request, stable, end_s - diagnosis_s)
         except Unreachable:
@@ -351,7 +382,7 @@ class CommittedOffsetReader:
                     "be the group coordinator. Its response may be stale and was not used; no "
                     "data is lost. Check that the brokers can reach each other"
                 )
-            env.sleep(limits.READ_PROOF_POLL_S)
+            env.sleep(READ_PROOF_POLL_S)
 
     def _fetch_with_retry(
         self, request: _OffsetRequest, stable: OffsetReadConsistency, end_s: float
@@ -361,7 +392,7 @@ class CommittedOffsetReader:
         Retries are needed because a single request may be lost.
         """
         key = (request.group, stable)
-        attempt_s = limits.OFFSETS_ATTEMPT_S
+        attempt_s = OFFSETS_ATTEMPT_S
         with self._borrow_consumer(key) as reader:
             while (left_s := end_s - env.monotonic()) > 0:
                 try:
@@ -373,7 +404,7 @@ class CommittedOffsetReader:
                         raise classify_error(raised, operation) from error
                 # Each attempt at a pending offset continues inside librdkafka until it is closed.
                 attempt_s *= 2
-                env.sleep(limits.OFFSETS_RETRY_S)
+                env.sleep(OFFSETS_RETRY_S)
             # This reader may wait for a former coordinator; the next caller gets a new reader.
             self._retire_consumer(key, reader)
             waited_s = round(env.monotonic() - request.started_s, 1)
@@ -469,7 +500,7 @@ class _GroupCoordinatorProbe:
         errors = reader.connection.count
         if self._first is None:
             # Start the retry timer only now: on a busy machine the first response may be slow.
-            self._again_s = env.monotonic() + limits.READ_PROOF_RETRY_S
+            self._again_s = env.monotonic() + READ_PROOF_RETRY_S
             self._first = metadata, reader, errors
         before, *source = self._first
         # Changed metadata means that another process has committed a test offset. That counts only

@@ -27,7 +27,10 @@ import msgspec
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError
-from onceflow.limits import OAUTH_TOKEN_S
+
+OAUTH_TOKEN_S = 300.0
+"""Assumed lifetime of an OAuth token that does not say when it expires."""
+
 
 FETCH_S_MAX = 10.0
 """How long a token fetch may take before it counts as failed.

@@ -113,6 +113,41 @@ from onceflow.kafka.poll_thread_commands import PollCommand, PollCommandQueue
 from onceflow.kafka.records import RecordRun, build_record_runs, split_by_partition
 from onceflow.observe.logs import with_current_log_keys
 
+HOLD_POLL_INTERVAL_S = 0.1
+"""Interval between consumer polls while the poll thread waits under backpressure.
+
+Rebalance callbacks run only during a poll, so the wait delays them by at most this
+interval. Each poll adds one record to the backlog. A full wait of ``HOLD_S`` therefore
+adds fifty records.
+"""
+
+FETCH_WAKE_S = 0.5
+"""Timeout for waking librdkafka's fetcher threads after partitions are resumed.
+
+Waking them takes a millisecond. Threads that are not woken continue by themselves after a second.
+"""
+
+SEEK_S_MAX = 10.0
+"""Timeout for a consumer seek.
+
+A seek on a newly assigned partition must wait until librdkafka starts fetching the partition.
+"""
+
+READ_PROOF_EXPECTED_S = 1.0
+"""How long the consumer keeps its poll timeout short after a strongly consistent query.
+
+For such a query, the consumer commits a test offset to detect a stale group coordinator. A long
+poll would delay that commit, and more queries are likely to follow.
+"""
+
+READ_PROOF_IDLE_POLL_S = 0.002
+"""The consumer's short poll timeout while strongly consistent queries are expected.
+
+For such a query, the consumer commits a test offset to detect a stale group coordinator. A long
+poll would delay that commit.
+"""
+
+
 _NO_RECORDS_TIME = 2**62
 """A far-future timestamp, used in a dummy ``offsets_for_times`` request.
 
@@ -127,7 +162,7 @@ def to_topic_partitions(partitions: Iterable[Partition]) -> list[TopicPartition]
 
 
 def seek_with_retry(consumer: Consumer, offsets: Mapping[Partition, int]) -> None:
-    deadline = env.monotonic() + limits.SEEK_S_MAX
+    deadline = env.monotonic() + SEEK_S_MAX
     for (topic, number), offset in offsets.items():
         while True:
             try:
@@ -154,7 +189,7 @@ def resume_and_wake_fetcher(consumer: Consumer, partitions: Iterable[Partition])
     lookups = [TopicPartition(each.topic, each.partition, _NO_RECORDS_TIME) for each in resumed]
     # The response is ignored; if the request fails, fetching starts a second later.
     with suppress(KafkaException):
-        consumer.offsets_for_times(lookups, limits.FETCH_WAKE_S)
+        consumer.offsets_for_times(lookups, FETCH_WAKE_S)
 
 
 _JOIN_S_MAX = 3.0
@@ -565,7 +600,7 @@ class PollThread:
                     self._resume_congested_partitions(consumer, drained)
 
     def _wait_under_backpressure(self, consumer: Consumer) -> None:
-        woken = self._commands.wake.wait(min(limits.HOLD_POLL_INTERVAL_S, self._limits.hold_s / 4))
+        woken = self._commands.wake.wait(min(HOLD_POLL_INTERVAL_S, self._limits.hold_s / 4))
         self._commands.wake.clear()
         if self.flight.is_below_resume_threshold():
             self.flow = BackpressureState.OPEN
@@ -614,8 +649,8 @@ class PollThread:
         if not messages:
             # A command waits for this to end, and while nothing is started no record can come.
             idle_s = self._limits.poll_idle_s if self._position else self._limits.poll_idle_s / 5
-            if self._last_iteration_s - self._last_probe_s < limits.READ_PROOF_EXPECTED_S:
-                idle_s = min(idle_s, limits.READ_PROOF_IDLE_POLL_S)
+            if self._last_iteration_s - self._last_probe_s < READ_PROOF_EXPECTED_S:
+                idle_s = min(idle_s, READ_PROOF_IDLE_POLL_S)
             messages = consumer.consume(1, idle_s)
             if messages:
                 messages += consumer.consume(size - 1, self._limits.poll_linger_s)

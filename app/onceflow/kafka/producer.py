@@ -69,6 +69,17 @@ from onceflow.kafka.idempotent_producer import (
 )
 from onceflow.kafka.records import Headers
 
+ABORT_FLUSH_S = 2.0
+"""Timeout for flushing the producer's queued records before a transaction is aborted.
+
+The flush normally takes milliseconds. If the broker is slower, it is better to wait in the abort
+call itself.
+"""
+
+ABORT_STEP_S = 1.0
+"""Before an abort, the producer stops flushing if it makes no progress for this long."""
+
+
 __all__ = [
     "BlockingCallThread",
     "DeliveryReport",
@@ -520,7 +531,7 @@ class TransactionalProducer:
         # Aborting before the broker knows of the transaction is fatal (librdkafka #4849). Dropping
         # queued records also forces a new producer epoch: without this flush, 2 of 150 aborts led
         # to a 10 s hang.
-        self._flush_while_progressing(min(limits.ABORT_FLUSH_S, timeout_s))
+        self._flush_while_progressing(min(ABORT_FLUSH_S, timeout_s))
         is_refused = isinstance(self._get_abort_reason(), SerializationError)
         result = self._end_transaction(
             self._client.abort_transaction, timeout_s, TxnEndOutcome.ABORTED
@@ -534,7 +545,7 @@ class TransactionalProducer:
 
         This call waits briefly for delivery reports, which may reveal the cause.
         """
-        self._flush_while_progressing(limits.ABORT_STEP_S)
+        self._flush_while_progressing(ABORT_STEP_S)
         return self._get_abort_reason() or TransactionAborted(
             "the transaction accepts no more records, and the Kafka client reports no reason. It "
             "is aborted, and its input will be reprocessed"
@@ -622,9 +633,7 @@ class TransactionalProducer:
             try:
                 is_held_back = self._get_abort_reason() is not None
                 with unwrap_kafka_error_from_system_error():
-                    left = self._client.flush(
-                        limits.FLUSH_STEP_S if is_held_back else limits.ABORT_STEP_S
-                    )
+                    left = self._client.flush(limits.FLUSH_STEP_S if is_held_back else ABORT_STEP_S)
             except KafkaException as error:
                 self._fatal = error.args[0]
                 return

@@ -30,7 +30,6 @@ from typing import IO, Self
 
 from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import ListenerAddress
-from onceflow.limits import KAFKA_READY_S, KAFKA_STOP_S
 from onceflow.localkafka.broker import BrokerLaunchOptions, LocalBroker
 from onceflow.localkafka.cluster_config import (
     ClusterLayout,
@@ -47,6 +46,15 @@ from onceflow.localkafka.readiness import (
     is_broker_responding,
     wait_for_cluster_ready,
 )
+
+KAFKA_READY_S = 180.0
+"""Startup timeout of a local Kafka. It usually takes 3 s, but took 90 s under heavy load."""
+
+KAFKA_STOP_S = 15.0
+"""Time that local Kafka brokers get to shut down gracefully before they are killed. A kill loses
+nothing, because they recover their logs at the next start.
+"""
+
 
 _START_ATTEMPTS = 4
 """Maximum number of attempts to start the cluster.

@@ -30,7 +30,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from onceflow.errors import ConfigError, Unreachable
-from onceflow.limits import JAVA_VERSION_MIN, MAVEN_S
+from onceflow.limits import JAVA_VERSION_MIN
+
+MAVEN_S = 900
+"""Timeout for downloading Kafka (44 MB) with Maven. A slow network needs minutes."""
 
 
 def ensure_cache_directory() -> Path:

@@ -32,7 +32,7 @@ from prometheus_client import (
 from prometheus_client.registry import Collector
 
 from onceflow.environment import env
-from onceflow.limits import GATE_WINDOW_S, METRIC_SERIES_MAX
+from onceflow.limits import METRIC_SERIES_MAX
 from onceflow.observe import metric_definitions
 from onceflow.observe.health import TaskState
 from onceflow.observe.metric_definitions import (
@@ -43,6 +43,13 @@ from onceflow.observe.metric_definitions import (
 )
 from onceflow.observe.rdkafka_metrics import RdkafkaStatisticsCollector
 from onceflow.text_sanitizing import encode_utf8
+
+GATE_WINDOW_S = 10.0
+"""The time window of the metric "fraction of time paused for commits".
+
+It covers 100 commits at the default commit interval.
+"""
+
 
 OVERFLOW_LABEL = "other"
 """The label value that is used once a metric has too many label combinations.

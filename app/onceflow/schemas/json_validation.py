@@ -28,8 +28,14 @@ from jsonschema import validators
 from jsonschema.protocols import Validator
 from referencing.jsonschema import DRAFT7, specification_with
 
-from onceflow.limits import JSON_SCHEMA_PATTERNS_S_MAX, JSON_SCHEMA_STEPS_PER_BYTE_MAX
+from onceflow.limits import JSON_SCHEMA_STEPS_PER_BYTE_MAX
 from onceflow.schemas.registered_schema import SchemaDefinition
+
+JSON_SCHEMA_PATTERNS_S_MAX = 0.5
+"""CPU time limit for matching the patterns of a JSON Schema against one value. Typical patterns
+take a microsecond per string, but some take exponential time.
+"""
+
 
 _extend = cast("Callable[[type, Mapping[str, object]], type[Validator]]", validators.extend)
 """A typed alias of `jsonschema.validators.extend`, which has no type annotations."""

@@ -16,9 +16,17 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ParticipantUnavailable, RowsRefused, Unreachable
-from onceflow.limits import PARTICIPANT_CALL_RETRY_S, PARTICIPANT_CALL_RETRY_S_MAX, SINK_OPEN_S_MAX
+from onceflow.limits import PARTICIPANT_CALL_RETRY_S, SINK_OPEN_S_MAX
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.row_conversion import bisect_rejected_rows
+
+PARTICIPANT_CALL_RETRY_S_MAX = 0.5
+"""Maximum delay before a failed request to a two-phase sink is retried.
+
+It applies to the retries within a single sink call. The delay is short, so that the sink
+reconnects soon after its server has restarted.
+"""
+
 
 T = TypeVar("T")
 E = TypeVar("E", bound=Exception)

@@ -22,13 +22,11 @@ from enum import Enum, auto
 from msgspec import Struct
 
 from onceflow.errors import invariant
-from onceflow.limits import (
-    RESTART_BACKOFF_S,
-    RESTART_BACKOFF_S_MAX,
-    RESTART_STEADY_S,
-    RESTART_WINDOW_S,
-    RESTARTS_MAX,
-)
+from onceflow.limits import RESTART_BACKOFF_S, RESTART_BACKOFF_S_MAX, RESTART_WINDOW_S, RESTARTS_MAX
+
+RESTART_STEADY_S = 10.0
+"""A worker is restarted without delay if its last two exits are at least this far apart."""
+
 
 RUN_RESTART_WINDOW_S = 3600.0
 """The time window for counting a worker's restarts in a bounded run (``--until-end``).

@@ -24,13 +24,19 @@ from onceflow.engine.adapter.app_argument_types import FaustAppOptions
 from onceflow.engine.adapter.keyword_argument_checks import check_spelling
 from onceflow.errors import ConfigError
 from onceflow.kafka.oauth_tokens import parse_token_expiry
-from onceflow.limits import RECORD_BOUND_S_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.public_names import get_public_name
 from onceflow.settings import SETTING_NAMES
 
 log = EventLogger(__name__)
+
+RECORD_BOUND_S_MAX = 450.0
+"""The highest allowed value of the processing timeout (``record_timeout_s``).
+
+The Kafka transaction timeout is set to twice the processing timeout, and Kafka allows at most 900 s
+by default.
+"""
 
 
 class SettingTranslation(NamedTuple):

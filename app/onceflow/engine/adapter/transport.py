@@ -25,7 +25,6 @@ from onceflow.engine.commit.group_membership import FaustRebalanceCallbacks
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.errors import ConfigError, TopologyError
 from onceflow.kafka.partitioner import partition_for
-from onceflow.limits import PRODUCER_STOP_S
 from onceflow.settings import (
     BROKER_VARIABLE,
     FAUST_BROKER_VARIABLE,
@@ -36,6 +35,9 @@ from onceflow.settings import (
     settings_file,
     url_arguments,
 )
+
+PRODUCER_STOP_S = 10.0
+"""Timeout for flushing non-transactional sends when the process exits."""
 
 
 class Producer(FaustProducer):

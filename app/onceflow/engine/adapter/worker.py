@@ -35,12 +35,18 @@ from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.environment import env, random_uuid
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.ids import SCHEME, new_worker_instance_id
-from onceflow.limits import LEFT_TASKS_S
 from onceflow.observe import logs
 from onceflow.observe.logs import LIBRARY_PATHS
 from onceflow.output_name_suffix import INPUT_TOPICS_VARIABLE, SUFFIX_VARIABLE, has_name_suffix
 from onceflow.public_names import get_public_name
 from onceflow.state.store_directory import require_writable_directory
+
+LEFT_TASKS_S = 1.0
+"""How long shutdown waits for leftover asyncio tasks, both before and after cancelling them.
+
+Faust uses the same value.
+"""
+
 
 _PERMANENT_ERRORS = (
     ArithmeticError,

@@ -24,7 +24,7 @@ from onceflow.kafka.hanging_transactions import (
     HangingTxnRepair,
     HangingTxnRepairLimits,
 )
-from onceflow.limits import HANGING_TXN_CHECK_S, HANGING_TXN_RECHECK_S, TAKEOVER_RETRY_S
+from onceflow.limits import TAKEOVER_RETRY_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 
@@ -35,6 +35,13 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 log = EventLogger(__name__)
+
+HANGING_TXN_CHECK_S = 5.0
+"""How long a read may be blocked before the worker looks for a hanging Kafka transaction."""
+
+HANGING_TXN_RECHECK_S = 30.0
+"""Interval between checks for a hanging Kafka transaction, after the first check."""
+
 
 _BUDGET: Final = HangingTxnRepairLimits(time_s=20.0, log_bytes=32 << 20)
 """The limits for one repair of hanging transactions.

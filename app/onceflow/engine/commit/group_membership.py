@@ -21,13 +21,7 @@ from onceflow.kafka.consumer_lag_stats import has_forgotten_brokers
 from onceflow.kafka.errors import OffsetOutOfRange
 from onceflow.kafka.group_membership import PartitionAssignment, check_consumer_protocol
 from onceflow.kafka.poll_thread import PollLimits, PollThread
-from onceflow.limits import (
-    CLOSE_S_MAX,
-    OFFSETS_S_MAX,
-    OUTAGE_AT_STOP_S,
-    RELEASE_S_MAX,
-    STOP_IN_OUTAGE_S,
-)
+from onceflow.limits import CLOSE_S_MAX, OFFSETS_S_MAX, OUTAGE_AT_STOP_S, STOP_IN_OUTAGE_S
 from onceflow.observe.health import WorkerState
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -43,6 +37,17 @@ if TYPE_CHECKING:
     from onceflow.engine.tasks.task_manager import TaskManager
 
 log = EventLogger(__name__)
+
+RELEASE_S_MAX = 2.5
+"""Extra time for a worker to clean up after a revocation or shutdown has timed out.
+
+The worker aborts its transaction and releases its partitions. That takes milliseconds, or a second
+if the coordinator has changed.
+
+If the release fails, the next owner must fence this worker. A worker with two-phase sinks then also
+needs a new instance id.
+"""
+
 
 _STATISTICS_MS = 1000
 _STATISTICS_OFTEN_MS = 100

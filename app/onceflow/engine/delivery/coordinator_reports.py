@@ -20,12 +20,15 @@ from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.errors import ConfigError
 from onceflow.ids import BranchId, CommitEpoch, Incarnation, Partition
-from onceflow.limits import COORDINATOR_STOP_S, COORDINATOR_TRY_S
+from onceflow.limits import COORDINATOR_STOP_S
 from onceflow.sinks.gid import Scope, format_gid
 
 if TYPE_CHECKING:
     from onceflow.coordinator.commit_reporter import CoordinatorReporter
     from onceflow.engine.clients.kafka_clients import KafkaClients
+
+COORDINATOR_TRY_S = 5.0
+"""Timeout of one attempt to report to the coordinator. A leader change takes half a second."""
 
 
 _FINDINGS = {

@@ -49,7 +49,6 @@ from onceflow.kafka.records import RecordRun
 from onceflow.limits import (
     ADMIN_S_MAX,
     DEAD_LETTER_HEADER_BYTES_MAX,
-    OUTBOX_MEASURE_S,
     OUTBOX_POLL_RECORDS,
     OUTBOX_POLL_S,
     OUTBOX_UNTOLD_MAX,
@@ -76,6 +75,9 @@ if TYPE_CHECKING:
     from onceflow.engine.output.sender import OutputRecordSender
 
 log = EventLogger(__name__)
+
+OUTBOX_MEASURE_S = 5.0
+"""How often an outbox topic and its progress rows are checked, and its lag is measured."""
 
 
 OUTBOX_STALL_S = 30.0

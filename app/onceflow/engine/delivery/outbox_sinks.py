@@ -28,7 +28,6 @@ from onceflow.engine.delivery.two_phase_participants import (
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.stream_reader import StreamReader
 from onceflow.errors import ConfigError
-from onceflow.limits import OUTBOX_STOP_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.sinks.gid import Scope
@@ -42,6 +41,12 @@ if TYPE_CHECKING:
     from onceflow.engine.output.sender import OutputRecordSender
 
 log = EventLogger(__name__)
+
+OUTBOX_STOP_S = 3.0
+"""How long a stopping worker keeps applying committed outbox messages to the database.
+
+The partition's next owner applies the remaining messages.
+"""
 
 
 class _OutboxAssignmentTopic(NamedTuple):

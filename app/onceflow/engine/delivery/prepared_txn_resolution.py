@@ -47,7 +47,7 @@ from onceflow.errors import (
 from onceflow.ids import BranchId, Incarnation, Partition
 from onceflow.kafka.blocking_call_thread import BlockingCallThread
 from onceflow.kafka.producer import fence_transactional_id
-from onceflow.limits import FENCE_S_MAX, SCAN_INTERVAL_S
+from onceflow.limits import FENCE_S_MAX
 from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -60,6 +60,12 @@ if TYPE_CHECKING:
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
 
 log = EventLogger(__name__)
+
+SCAN_INTERVAL_S = 60.0
+"""How often a worker scans for prepared sink transactions that no worker will finish. Such
+transactions hold locks in the sink, but do not block the stream.
+"""
+
 
 _STUCK_S = FENCE_S_MAX * 4
 

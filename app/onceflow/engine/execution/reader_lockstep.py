@@ -21,11 +21,25 @@ from typing import TYPE_CHECKING, Final
 from onceflow.engine.execution.input_partition import InputPartition
 from onceflow.environment import env
 from onceflow.kafka.records import RecordRun
-from onceflow.limits import PIECE_RECORDS_MAX, PIECE_S_LONG, PIECE_S_SHORT
+from onceflow.limits import PIECE_RECORDS_MAX
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
     from onceflow.ids import Partition
+
+PIECE_S_LONG = 1.0
+"""A chunk of records is too large if the agents take longer than this to process it.
+
+Agents that share a partition get its records in chunks. A slow chunk delays commits.
+"""
+
+PIECE_S_SHORT = 0.1
+"""The processing time below which a chunk of records counts as fast.
+
+Agents that share a partition get its records in chunks. After a fast chunk, the chunk size
+may grow.
+"""
+
 
 _PRIORITY_S: Final = 60.0
 """How many seconds an agent keeps priority after one of its records has failed.

@@ -83,7 +83,7 @@ from onceflow.errors import (
     TransactionAborted,
 )
 from onceflow.ids import AttemptId, CommitEpoch, Offset, OnRetriesExhausted, Partition
-from onceflow.limits import REFUSED_BACKOFF_S, RETRY_BACKOFF_S_MAX, WATCH_S
+from onceflow.limits import REFUSED_BACKOFF_S, RETRY_BACKOFF_S_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import redact_text
@@ -95,6 +95,18 @@ if TYPE_CHECKING:
     from onceflow.engine.failures.store_failures import StoreFailureHandler
 
 log = EventLogger(__name__)
+
+WATCH_S = 2.0
+"""The delay before a waiting commit checks again which records the agents are processing.
+
+Before a commit, the worker pauses its input and waits for the agents to finish their
+records. It checks which records are in progress when the wait begins, and again after this
+delay. If the wait times out, a record that is still in progress is blamed only if one of
+these checks saw it.
+
+The delay is capped at a quarter of ``record_timeout_s``.
+"""
+
 
 _UNDO_S = 60.0
 """For how many seconds an agent takes savepoints after one of its records has failed.

@@ -14,11 +14,16 @@ from onceflow.errors import OnceflowError
 from onceflow.gil_switch_interval import short_switch_interval
 from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
-from onceflow.limits import STATE_MARKERS_EVERY_S
 
 if TYPE_CHECKING:
     from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset
     from onceflow.engine.clients.kafka_clients import KafkaClients
+
+STATE_MARKERS_EVERY_S = 0.01
+"""How often a worker reads committed offsets to answer strongly consistent queries.
+
+Each read costs as much as several queries.
+"""
 
 
 MarkerReading = asyncio.Future["Mapping[Partition, CommittedOffset]"]

@@ -49,13 +49,7 @@ from onceflow.http.server import HttpDataSources, HttpServer, ListenAddress, Lis
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.admin import MetadataCache
 from onceflow.kafka.configuration import librdkafka_version
-from onceflow.limits import (
-    ADMIN_S_MAX,
-    COORDINATOR_STOP_S,
-    POLL_ALIVE_S,
-    TRIM_INTERVAL_S,
-    YOUNG_OBJECTS_MAX,
-)
+from onceflow.limits import ADMIN_S_MAX, COORDINATOR_STOP_S, TRIM_INTERVAL_S, YOUNG_OBJECTS_MAX
 from onceflow.observe import metric_definitions
 from onceflow.observe.health import HeartbeatSource, TaskState, WorkerState
 from onceflow.observe.log_events import LogEvent
@@ -63,6 +57,13 @@ from onceflow.observe.logs import EventLogger, bind_process_log_keys, print_to_c
 from onceflow.settings import Settings
 
 log = EventLogger(__name__)
+
+POLL_ALIVE_S = 5.0
+"""The Kafka poll thread counts as stalled if its loop has not run for this long.
+
+The loop normally runs at least 10 times a second.
+"""
+
 
 _IDLE_S = 4.0
 """How often, in seconds, an idle worker runs its housekeeping, including the stall check.

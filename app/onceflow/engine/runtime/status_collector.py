@@ -29,12 +29,7 @@ from onceflow.errors import ConfigError, OnceflowError
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
 from onceflow.kafka.admin import ConsumerGroupInfo, GroupMember, describe_group
 from onceflow.kafka.configuration import librdkafka_version
-from onceflow.limits import (
-    CLUSTER_POLL_INTERVAL_S,
-    CLUSTER_POLL_TIMEOUT_S,
-    PAGE_NODES_MAX,
-    PAGE_PARTITIONS_MAX,
-)
+from onceflow.limits import CLUSTER_POLL_TIMEOUT_S, PAGE_NODES_MAX, PAGE_PARTITIONS_MAX
 from onceflow.observe import metric_definitions
 from onceflow.observe.health import ROLE_NAMES, TaskState, format_task_name
 from onceflow.observe.status_page_data import (
@@ -59,6 +54,10 @@ if TYPE_CHECKING:
     from onceflow.coordinator.transaction_log_client import CoordinatorClusterStatus
     from onceflow.engine.runtime.component_wiring import EngineComponents
     from onceflow.engine.runtime.query_service import QueryService
+
+CLUSTER_POLL_INTERVAL_S = 5.0
+"""How often a worker fetches the state of the coordinator nodes for its status page."""
+
 
 _GROUP_POLL_S = 10.0
 """How often, in seconds, a worker fetches the consumer group's description.

@@ -29,7 +29,7 @@ from onceflow.kafka.broker_features import (
     BrokerFeature,
     are_topic_ids_required,
 )
-from onceflow.limits import ADMIN_RETRY_S, TOPICS_CHECK_INTERVAL_S, TOPICS_FINAL_CHECK_S
+from onceflow.limits import ADMIN_RETRY_S, TOPICS_CHECK_INTERVAL_S
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.compatibility_resolver import CompatibilityResolver
@@ -43,6 +43,10 @@ if TYPE_CHECKING:
     from onceflow.engine.stores.store_manager import StoreManager
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.kafka.admin import TopicDescription
+
+TOPICS_FINAL_CHECK_S = 5.0
+"""Timeout of the final topic check at shutdown. If it expires, the worker stops normally."""
+
 
 _Configs = Mapping[str, Mapping[str, str]]
 

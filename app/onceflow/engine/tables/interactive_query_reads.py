@@ -26,11 +26,15 @@ from onceflow.engine.tables.row_decoders import (
 )
 from onceflow.environment import env
 from onceflow.kafka.partitioner import partition_for
-from onceflow.limits import STATE_ROWS_SCANNED_MAX, STATE_TIME_SLICE_S
+from onceflow.limits import STATE_ROWS_SCANNED_MAX
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.set_table_codec import build_set_key_range_end
 from onceflow.state.task_store import TaskStore
 from onceflow.state.timer_codec import session_page_key, unpack_timer_or_session_row
+
+STATE_TIME_SLICE_S = 0.001
+"""How long an interactive query reads entries before it yields to the event loop."""
+
 
 _KEYS_SAMPLED = 8
 """How many table keys are sampled to detect keys that are stored in the wrong partition.

@@ -35,12 +35,7 @@ from onceflow.errors import ConfigError, DeserializationError, invariant
 from onceflow.ids import Partition, TaskId
 from onceflow.kafka.blocking_admin_requests import LogStartAndEndOffsets
 from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
-from onceflow.limits import (
-    RESTORE_POLL_RECORDS,
-    RESTORE_POLL_S,
-    RESTORE_PROGRESS_S,
-    STORE_HEARTBEAT_S,
-)
+from onceflow.limits import RESTORE_POLL_RECORDS, RESTORE_POLL_S, STORE_HEARTBEAT_S
 from onceflow.observe import metric_definitions
 from onceflow.observe.health import TaskState, WorkerState, format_task_name
 from onceflow.observe.log_events import LogEvent
@@ -61,6 +56,9 @@ if TYPE_CHECKING:
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 log = EventLogger(__name__)
+
+RESTORE_PROGRESS_S = 1.0
+"""How often the progress of a restore is reported."""
 
 
 class _TablePartitionBeingRestored(NamedTuple):

@@ -20,7 +20,7 @@ from psycopg import errors as pg_errors
 
 from onceflow.errors import ConfigError, ParticipantUnavailable, RowsRefused, Superseded
 from onceflow.ids import BranchId, CommitEpoch, Incarnation
-from onceflow.limits import FENCE_ROW_LOCK_S, FINISH_S_MAX, PREPARE_S_MAX
+from onceflow.limits import FINISH_S_MAX, PREPARE_S_MAX
 from onceflow.output_name_suffix import add_name_suffix
 from onceflow.sinks.gid import Scope, derive_sink_name, format_gid, parse_gid, validate_sink_name
 from onceflow.sinks.participant import (
@@ -50,6 +50,13 @@ from onceflow.sinks.row_conversion import (
 from onceflow.sinks.sql_table import (
     SqlTableSink,
 )
+
+FENCE_ROW_LOCK_S = 0.25
+"""How long a worker waits for a database row lock when it fences a previous sink writer.
+
+After that, the worker terminates the database session that holds the lock.
+"""
+
 
 _T = TypeVar("_T")
 
