@@ -169,6 +169,8 @@ class Operator:
             self._run_offline(self._rescale, databases)
         elif not self._stop_workers():
             simulation.report_problem("workers did not stop", f"before {plan.restart}")
+        if plan.restart is Restart.RAISE_GRACE:  # The oracles keep the old one as a lower bound.
+            self._program.plan = replace(plan, grace_s=plan.grace_s + 30)
         ledger.active = plan.versions[0]
         self._program.deploy(ledger.active)
         for worker in simulation.workers:

@@ -58,6 +58,13 @@ def _with_restart(rng: Random, plan: Plan) -> Plan:
     restarted = replace(plan, restart_at_s=middle_s, queries=())
     if plan.table_join and rng.random() < 0.4:
         return replace(restarted, restart=rng.choice((Restart.ADD_JOIN, Restart.ADD_TABLES)))
+    has_windows = plan.steps & {Step.TUMBLING, Step.HOPPING, Step.SESSION, *AGGREGATES}
+    if has_windows and plan.grace_s < 10 and Step.DEADLINE not in plan.steps and rng.random() < 0.3:
+        records = tuple(
+            replace(each, time_ms=each.time_ms - rng.choice((0, 20_000)) * (each.at_s >= middle_s))
+            for each in plan.records
+        )
+        return replace(restarted, restart=Restart.RAISE_GRACE, records=records)
     # A reset leaves the rows of sinks, and the records of the application's ordinary topics.
     if not plan.sinks and Step.DOWNSTREAM not in plan.steps and rng.random() < 0.1:
         return replace(restarted, restart=Restart.RESET)

@@ -7,13 +7,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from onceflow.errors import OnceflowError
+from onceflow.errors import OnceflowError, OutcomeUnknown
 from onceflow.simulation.simulation import GuaranteeViolation, Simulation
 from onceflow.simulation.worker import WorkerUnavailable
 from simulation.workers.oracle import compare
 
 TOPIC = "requests"
 WAIT_S = 1.5
+RECOVERY_S = 90
 
 
 class ExternalSender:
@@ -35,6 +36,16 @@ class ExternalSender:
                 simulation.scheduler.count_path("program.send_confirmed")
                 if value not in self._list_committed():
                     simulation.report_problem("external send: lost", str(value))
+
+    def check_all_workers(self) -> None:
+        """Once the faults have ended, every worker must confirm a send, even without partitions."""
+        for worker in self._simulation.workers:
+            try:
+                worker.call(partial(_send, worker.name.encode()), RECOVERY_S)
+            except WorkerUnavailable as error:
+                self._simulation.report_problem("external send: never confirmed", str(error))
+            except OutcomeUnknown:  # A fault has fenced the idle producer, unnoticed so far.
+                self._simulation.scheduler.count_path("program.send_in_doubt")
 
     def check(self) -> Iterator[GuaranteeViolation]:
         return compare("external send", self._list_committed(), {*self._list_committed()})

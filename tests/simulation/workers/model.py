@@ -124,6 +124,8 @@ class Restart(StrEnum):
 
     RESCALE = auto()
     RESET = auto()
+    RAISE_GRACE = auto()
+    """The grace period of the tables grows, which must not reopen a closed window."""
     ADD_TTL = auto()
     ADD_JOIN = auto()
     """The table-table join is added to tables that already have entries."""

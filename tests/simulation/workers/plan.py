@@ -287,12 +287,13 @@ def _draw_records(rng: Random, plan: Plan, duration_s: float) -> tuple[Record, .
     # In a short history, an out-of-order change can bring a deleted key back.
     may_be_deleted = Step.VERSIONED_LOOKUP not in plan.steps or plan.history_s > 1_000
     gaps, count = rng.choice(((0,), (0,), (0, 1, 3))), rng.choice((8, 16, 16, 30))
-    keys = rng.choice((KEYS, KEYS, KEYS[:2]))
+    has_join = any(each.source in JOIN_SOURCES for each in plan.agents)
+    keys = KEYS if has_join else rng.choice((KEYS, KEYS, KEYS[:2]))
     advances_s = rng.choice(((0, 0, 1, 1, 3, 12), (0, 0, 2, 2, 4, 10), (0, 0, 5)))
     backlog = rng.choice((0, count // 3, count // 3, count))
     bursts_s = sorted(rng.uniform(0, duration_s) for _ in range(rng.choice((3, count))))
     if plan.feature:  # Every fault must meet records.
-        count, backlog = max(count, 30), 3
+        count, backlog = 24, 3
         bursts_s = [duration_s * (each + 1) / 12 for each in range(12)]
     # On whole seconds, records often meet the edge of a window, a gap or a grace period.
     fractions_ms = rng.choice(((0,), (0, 0, 1, -1), (0, 500, *rng.sample(range(1000), 4))))

@@ -107,6 +107,9 @@ class _Run:
         if (plan.restart_s or plan.is_bounded or plan.operations) and not is_finished:
             self._end_input()
         self._await_results()
+        if plan.external_sends_s and not (simulation.problems or self._losses.has_stopped):
+            self._sender.check_all_workers()
+        self._report(self._sender.check())
         for feature in features_of(plan, self._ledger, self._program.service):
             simulation.scheduler.count_path(f"program.{feature}")
 
@@ -309,7 +312,6 @@ class _Run:
         yield from check_event_time(ledger, processed, stores)
         yield from oracle_ttl.check_ttl_results(ledger, processed, stores)
         yield from oracle_state.check_stores(ledger, processed, stores)
-        yield from self._sender.check()
         yield from oracle_state.check_sinks(
             ledger, processed, self._databases, simulation.directory
         )

@@ -252,7 +252,8 @@ entry["nested"]["tags"].append("changed after the write")
 balance = {table}[item.key]
 await service.sleep(item.tag)
 {table}[item.key] = balance + item.weight""",
-    Step.TIMER: f"{{table}}.set(item.tag, at=item.time_ms / 1000 + {TIMER_DELAY_S}, value=item.key)",
+    Step.TIMER: f"""\
+{{table}}.set(item.tag, at=item.time_ms / 1000 + {TIMER_DELAY_S}, value=item.key)""",
     Step.DEADLINE: _SET_DEADLINE.replace("AT", "item.time_ms / 1000 + item.delay_s"),
     Step.WALL_DEADLINE: _SET_DEADLINE.replace("AT", "time.time() + item.delay_s / 10"),
     Step.TUMBLING: "{table}[item.key] += [item.tag]",
