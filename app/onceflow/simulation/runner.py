@@ -10,6 +10,7 @@ a fresh child after every few simulations. Requests and responses are lines of J
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import importlib
 import json
@@ -179,11 +180,25 @@ def _handle_requests(
             os._exit(_END_OF_REQUESTS)
         gc.freeze()  # a collection during this run must not finalize the objects of earlier ones
         try:
-            _write_response(responses, {"result": function(json.loads(line))})
+            with _pin_to_current_core():
+                result = function(json.loads(line))
+            _write_response(responses, {"result": result})
         except BaseException:  # noqa: BLE001 - the parent reports it
             _write_response(responses, {"crash": traceback.format_exc()})
             break  # a thread of the run may still be running
     os._exit(_END_OF_RUNS)
+
+
+@contextmanager
+def _pin_to_current_core() -> Generator[None]:
+    """Keep new threads on this core. They run one at a time, and waking another core is slow."""
+    with ExitStack() as stack:
+        if sys.platform == "linux":
+            with suppress(OSError, ValueError):
+                allowed = os.sched_getaffinity(0)
+                os.sched_setaffinity(0, {ctypes.CDLL(None).sched_getcpu()})
+                stack.callback(os.sched_setaffinity, 0, allowed)
+        yield
 
 
 def _write_response(responses: IO[bytes], response: dict[str, Any]) -> None:
