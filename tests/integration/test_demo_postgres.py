@@ -150,6 +150,7 @@ def _on_shared_kafka(kafka, admin, monkeypatch):
 
 @pytest.mark.kafka
 @pytest.mark.usefixtures("_on_shared_kafka", "_in_postgres")
+@pytest.mark.long
 def test_statistics_in_postgresql_are_verified_although_workers_are_killed(postgres):
     outcome = run_demo(DemoRunOptions(flights=2_500, kills=1))
     assert outcome.findings.examples == []

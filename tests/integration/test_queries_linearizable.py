@@ -108,6 +108,7 @@ async def stand_still(shop, clients, frozen, other):
 
 
 @pytest.mark.parametrize("is_broken", [False, True])
+@pytest.mark.long
 async def test_a_worker_that_was_stalled_serves_no_stale_entry(program, tmp_path, is_broken):
     shop = Shop(program, tmp_path, 2, **({"BELIEVES": "1"} if is_broken else {}))
     workers = [shop.start(0), shop.start(1)]

@@ -109,6 +109,7 @@ def make(tmp_path, kafka, unique):
         yield lambda: made.append(Kinds(tmp_path, kafka, unique("kinds"))) or made[-1]
 
 
+@pytest.mark.long
 def test_every_kind_of_table_gives_the_same_results_across_a_rescale(make):
     still, growing = make(), make()
     for each in (still, growing):

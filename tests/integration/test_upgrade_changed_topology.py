@@ -146,6 +146,7 @@ def versions(tmp_path, kafka, unique):
     made.program.stop_all()
 
 
+@pytest.mark.long
 def test_a_version_with_other_names_and_partitions_takes_over_and_rolls_back(versions):
     old = versions.start(versions.place)
     versions.send(0, ODD)

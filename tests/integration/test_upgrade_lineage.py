@@ -154,6 +154,7 @@ def bank(kafka, unique, tmp_path, postgres_place):
         bank.program.stop_all()
 
 
+@pytest.mark.long
 def test_a_dead_letter_counts_once_after_its_version_was_removed(bank):
     bank.bug(1, -10).touch()
     bank.start(1)
