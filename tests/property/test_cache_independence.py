@@ -64,3 +64,16 @@ def test_a_cached_table_equals_one_that_reads_its_store(kind, keys, seed, tmp_pa
         runs.append(seen)
     for number, (cached, stored) in enumerate(zip(*runs, strict=True)):
         assert cached == stored, runs[0][max(0, number - 4) : number]
+
+
+def test_a_set_with_numeric_members_is_found_under_an_equal_key_after_a_restart(tmp_path):
+    app = make_app()
+    table = app.SetTable("t")
+    driver = TableDriver(app, tmp_path).open(0)
+    with driver.record():
+        table[1.0].add(7)
+    driver.commit_now()
+    driver.close(0)
+    driver.open(0)
+    with driver.record():
+        assert {*table[1]} == {7}

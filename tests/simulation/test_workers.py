@@ -5,12 +5,24 @@ from itertools import count, islice
 import msgspec
 import pytest
 
+from harness.tiers import revision
 from simulation.workers import coverage, mutations
 from simulation.workers.shrink import Shrinker
 from simulation.workers.sweep import Outcome, run_requests, run_seeds, upgrade_seeds
 
 SEEDS = range(40)
-REPEATED = (*range(0, 40, 5), next(upgrade_seeds(0)))
+"""The seeds that a sweep with ``--coverage`` has suggested."""
+REPEATED = {*SEEDS[::6], next(each for each in SEEDS if each == next(upgrade_seeds(each)))}
+NEW_SEEDS = 12
+
+
+def check_passed(outcomes):
+    failed = [
+        f"make sim ENGINE=workers SEED={each.seed} SEEDS=1  # {each.problems[0]}"
+        for each in outcomes
+        if each.problems
+    ]
+    assert not failed, "\n".join(["Repeat and shrink with:", *failed])
 
 
 @pytest.fixture(scope="module")
@@ -20,12 +32,16 @@ def outcomes():
 
 def test_generated_programs_give_exact_results_under_faults(outcomes):
     assert sorted(outcomes) == [*SEEDS]
-    failed = {seed: each.problems[0] for seed, each in outcomes.items() if each.problems}
-    assert not failed, "repeat one with: make sim ENGINE=workers SEED=n SEEDS=1"
+    check_passed(outcomes.values())
+
+
+def test_the_new_seeds_of_this_commit_give_exact_results():
+    first = int(revision()[:7], 16)
+    check_passed(run_seeds(range(first, first + NEW_SEEDS)))
 
 
 def test_a_seed_repeats_exactly_in_another_process_and_in_another_order(outcomes):
-    again = {outcome.seed: outcome.digest for outcome in run_seeds(reversed(REPEATED))}
+    again = {outcome.seed: outcome.digest for outcome in run_seeds(sorted(REPEATED, reverse=True))}
     assert again == {seed: outcomes[seed].digest for seed in REPEATED}
     assert len({*again.values()}) == len(REPEATED)
 

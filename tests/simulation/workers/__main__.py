@@ -28,6 +28,7 @@ from simulation.workers.sweep import Outcome, run_requests, run_seeds, upgrade_s
 
 RESULTS = Path(".cache/sim-workers.jsonl")
 RESULT_FIELDS = ("seed", "digest", "cpu_s", "problems", "hits")
+FIXED_SEEDS = 36
 PROGRESS_S = 30.0
 
 
@@ -130,6 +131,7 @@ def measure(options: argparse.Namespace) -> bool:
     lines, path = LineCoverage.read(options.results), options.results.with_name("sim-missed.txt")
     path.write_text(lines.list_missed_lines())
     print(f"{lines.table()}\nThe lines that no seed executed are in {path}.")
+    print(f"These seeds execute the most for their cost: {lines.choose_seeds(FIXED_SEEDS)}")
     return has_passed
 
 

@@ -63,6 +63,10 @@ CAPACITIES = {
 """The values that a seed may give to each capacity."""
 
 
+_FEW_RECORDS = [path for path in CAPACITIES if path.endswith(".FEW_RECORDS_MAX")]
+"""These modules must agree on when a column is a list instead of an Arrow array."""
+
+
 def with_small_capacities(rng: Random, plan: Plan) -> Plan:
     """Return a plan in which none, some or most of the capacities are small."""
     share = rng.choice((0, 0.3, 0.3, 0.8))
@@ -73,8 +77,11 @@ def with_small_capacities(rng: Random, plan: Plan) -> Plan:
 
 @contextmanager
 def override_capacities(capacities: Iterable[tuple[str, int]]) -> Generator[None]:
+    values = dict(capacities)
+    if shared := [values[path] for path in _FEW_RECORDS if path in values]:
+        values |= dict.fromkeys(_FEW_RECORDS, max(shared))
     with ExitStack() as stack:
-        for path, value in capacities:
+        for path, value in values.items():
             name, _, constant = path.rpartition(".")
             module = import_module(f"onceflow.{name}")
             stack.callback(setattr, module, constant, getattr(module, constant))

@@ -46,6 +46,20 @@ class LineCoverage:
         """Return the seeds that executed the statement that begins on a line."""
         return self.seeds[module].get(line * len(probes.KINDS) + probes.STATEMENT, [])
 
+    def choose_seeds(self, count: int) -> list[int]:
+        """Choose seeds one by one, each for the most new probes per CPU-second."""
+        left: dict[int, int] = dict.fromkeys(self.cpu_s, 0)
+        every = (seeds for module in self.seeds.values() for seeds in module.values())
+        for bit, seeds in enumerate(each for each in every if len(each) < len(left) / 2):
+            for seed in seeds:
+                left[seed] |= 1 << bit
+        chosen = []
+        for _ in range(min(count, len(left))):
+            chosen.append(max(left, key=lambda seed: left[seed].bit_count() / self.cpu_s[seed]))
+            covered = left.pop(chosen[-1])
+            left = {seed: bits & ~covered for seed, bits in left.items()}
+        return sorted(chosen)
+
     def list_missed_lines(self) -> str:
         return "".join(
             f"{path}:{number // len(probes.KINDS)}\n"
