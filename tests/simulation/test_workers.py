@@ -10,7 +10,11 @@ from simulation.workers import coverage, mutations
 from simulation.workers.shrink import Shrinker
 from simulation.workers.sweep import Outcome, run_requests, run_seeds, upgrade_seeds
 
-SEEDS = range(40)
+SEEDS = (
+    *(50070, 50086, 50090, 50140, 50199, 50214, 50224, 50235, 50263, 50270, 50280, 50291),
+    *(50292, 50302, 50339, 50356, 50382, 50386, 50432, 50434, 50462, 50542, 50610, 50656),
+    *(50662, 50714, 50726, 50728, 50816, 50820, 50898, 50902, 50903, 50963, 50980, 50990),
+)
 """The seeds that a sweep with ``--coverage`` has suggested."""
 REPEATED = {*SEEDS[::6], next(each for each in SEEDS if each == next(upgrade_seeds(each)))}
 NEW_SEEDS = 12
