@@ -32,6 +32,7 @@ from simulation.workers.directed_upgrades import (
     outer_join_renamed_and_rebuilt,
     rebuild_past_a_failed_call,
     rollback_after_tombstones_expired,
+    takeover_cancelled_while_reading_the_role,
     worker_learns_of_cutover_late,
 )
 from simulation.workers.model import APP_ID
@@ -591,5 +592,6 @@ SCENARIOS = {
         *(rollback_after_tombstones_expired, worker_learns_of_cutover_late),
         *(cutover_while_copy_is_held_back, outer_join_renamed_and_rebuilt),
         *(rebuild_past_a_failed_call, abort_under_backpressure),
+        takeover_cancelled_while_reading_the_role,
     )
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from dataclasses import replace
 from functools import partial
@@ -92,6 +93,20 @@ def _switch(simulation: Simulation, command: Any, make_app: Any = _store_app) ->
         await command(get_runtime(make_app(2)), CutoverOptions(wait_s=PATIENCE_S), lambda _: None)
 
     simulation.run_command(run)
+
+
+def takeover_cancelled_while_reading_the_role(simulation: Simulation) -> None:
+    """A rebalance cancels a standby's takeover. Its other partitions must go on."""
+
+    async def begin_and_cancel(app: Any) -> None:
+        check = asyncio.create_task(get_runtime(app).upgrade_watcher.prepare_partition_takeover())
+        await asyncio.sleep(0)
+        check.cancel()
+
+    store = _Store(simulation)
+    simulation.workers[1].call(begin_and_cancel, 1)
+    _switch(simulation, cut_over)
+    store.check(2, kept=1)
 
 
 def rollback_after_tombstones_expired(simulation: Simulation) -> None:

@@ -284,6 +284,9 @@ class UpgradeRoleWatcher:
             )
         upgrade.is_role_verified = not has_backup
         self._claims += 1
+        # Before any await: if the takeover is cancelled, the other partitions must still resume.
+        if has_backup:
+            self.inbox.spawn(self._verify_role_after_takeover(self._claims))
         self.planner.update_manifest()
         self.peer.reset_read_limits()
         if upgrade.latest_role.stage is not UpgradeStage.ACTIVE:
@@ -302,8 +305,6 @@ class UpgradeRoleWatcher:
                 self.topic_creator,
                 former,
             )
-        if has_backup:
-            self.inbox.spawn(self._verify_role_after_takeover(self._claims))
 
     async def _verify_role_after_takeover(self, claim: int) -> None:
         """Resume processing after a partition takeover, once the upgrade role has been reread.
