@@ -112,6 +112,12 @@ def check_commit(ledger: Ledger, processed: Processed) -> Iterator[GuaranteeViol
                 yield GuaranteeViolation(f"changelog of {problem.kind}", problem.detail)
 
 
+def check_all_input_read(ledger: Ledger) -> Iterator[GuaranteeViolation]:
+    """Check at the end that each record was read once in the partition of its key."""
+    read = [each.id for topic in ledger.plan.topics for each in ledger.consumed[topic]]
+    return compare("input", read, ledger.records.keys())
+
+
 def table_writes(processed: Processed, step: Step) -> dict[str, dict[str, Delivery]]:
     """Return per table of a step the records that have been written to it, by tag."""
     tables: defaultdict[str, dict[str, Delivery]] = defaultdict(dict)
@@ -239,8 +245,10 @@ PROGRAM_ERRORS = {
     Error.OS_ERROR: "OSError",
     Error.TIMEOUT: "TimeoutError",
     Error.HANG: "TimeoutError",
+    Error.OVERSIZED: " bytes",
+    Error.REJECTED_ROW: "constraint",
 }
-"""What the error of a dead letter contains if the program has failed some of its attempts."""
+"""What the error of a dead letter contains if the program has failed the record."""
 
 HARMLESS_TO_OWNERS = (
     *(FaultKind.DAMAGED_STORE, FaultKind.SINK_OUTAGE, FaultKind.ABORTABLE_ERROR),
@@ -257,14 +265,13 @@ def _may_be_dead_lettered(
         return _is_malformed(ledger, delivery)
     if agent.on_error == "skip":
         return False
-    if _always_fails(ledger, agent, delivery) or _is_caused_by_faults(
-        ledger.plan, agent, letter.error
-    ):
+    if _is_caused_by_faults(ledger.plan, agent, letter.error):
         return True
+    if _is_malformed(ledger, delivery):
+        return _is_addressed(ledger, agent, delivery)
     failure = failure_of(agent, delivery.id)
-    if failure is None or not _reaches_steps(ledger, agent, delivery):
-        return False
-    if PROGRAM_ERRORS[failure.error] not in letter.error:
+    is_planned = failure is not None and PROGRAM_ERRORS[failure.error] in letter.error
+    if not (is_planned and _reaches_steps(ledger, agent, delivery)):
         return False
     # An agent that fails on 16 records in a row gets no more retries.
     letters = sum(each.agent == agent.name for each in ledger.dead_letters)

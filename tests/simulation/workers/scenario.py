@@ -308,6 +308,7 @@ class _Run:
             if agent.source is Source.JOIN_AT_ONCE:
                 processed[agent] = joined_records(ledger, agent)
         yield from oracle.check_commit(ledger, processed)
+        yield from oracle.check_all_input_read(ledger)
         yield from check_joins(ledger, processed)
         yield from check_event_time(ledger, processed, stores)
         yield from oracle_ttl.check_ttl_results(ledger, processed, stores)
