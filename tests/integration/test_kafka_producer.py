@@ -57,7 +57,7 @@ def _patient(monkeypatch):
     """A machine that stands still spends no producer, and what is queued is still sent."""
     monkeypatch.setattr(limits, "SLOW_END_TXN_S", FAR_S)
     for bound in ("ABORT_FLUSH_S", "ABORT_STEP_S"):
-        monkeypatch.setattr(limits, bound, 60.0)
+        monkeypatch.setattr(f"onceflow.kafka.producer.{bound}", 60.0)
 
 
 @pytest.fixture

@@ -133,8 +133,8 @@ class Full:
         self.refusals = refusals
         self.produced = []
 
-    def poll(self):
-        return 0
+    def flush(self, timeout_s):
+        pass
 
     def produce(self, topic, value, key=None, *_):
         if self.refusals:

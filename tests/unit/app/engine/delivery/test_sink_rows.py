@@ -249,7 +249,9 @@ async def test_rows_of_an_aborted_attempt_are_dropped(tmp_path, path):
 
 def buffered(gate=None, stamp=None, *, is_finished=False):
     """A buffer with one open participant, and a reader that was handed a record."""
-    gate = gate or SimpleNamespace(attempt_id=object(), excluded_records=set(), is_committing=False)
+    gate = gate or SimpleNamespace(
+        attempt_id=object(), excluded_records=set(), is_committing=False, is_read_only=False
+    )
     gate.loop = WorkerEventLoop()
     rows = EpochRowBuffer(gate, UpgradeState(()))
     sized = SimpleNamespace(

@@ -46,6 +46,9 @@ class Transaction:
     def poll(self):
         self.refusing = None
 
+    def flush(self, timeout_s):
+        self.poll()
+
     def deliver(self):
         for offset, (*_, on_delivery) in enumerate(self.records):
             if on_delivery is not None:

@@ -35,7 +35,7 @@ class Watched:
         self.app = app or onceflow.App("standing", topic_partitions=1)
         self.runtime = get_runtime(self.app)
         self.runtime.run_housekeeping = lambda: None
-        self.now_s = time.monotonic()
+        self.now_s = int(time.monotonic())  # A fraction is rounded at the next power of two.
 
     def copy(self):
         words = self.app.topic("words", key_type=str, value_type=str)
