@@ -58,6 +58,10 @@ class StoreChecker:
 
 
 def _list_stores(runtime: Any) -> Iterator[tuple[Any, int, Any]]:
+    # The stores of partitions that were lost during a commit are closed without being written.
+    held = runtime.membership.assigned.intersection(runtime.inbox.machine.committed_offsets)
     for table in runtime.state_registry.list_state_sources():
         for number in table.parts:
-            yield table, number, runtime.tasks.get_store(TaskId(table.partition_count, number))
+            task = runtime.tasks.open[TaskId(table.partition_count, number)]
+            if task.partitions <= held:
+                yield table, number, task.store

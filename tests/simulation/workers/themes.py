@@ -81,8 +81,10 @@ def failing_lists(rng: Random, plan: Plan) -> Plan:
     dropped = [each for each in numbers if not passes_filter(f"a{each}")]
     kept = [each for each in numbers if each not in dropped]
     # The filter drops the first record of each burst, so the second one is blamed without a retry.
-    records = _bursts(plan, chain.from_iterable(zip(dropped[:15], kept, strict=False)), size=2)
-    failures = tuple(Failure(each.id, "end", Error.OS_ERROR, ALWAYS) for each in records[1::2])
+    # The last burst is the other way round: its list ends with a dropped record.
+    bursts = *zip(dropped[1:15], kept, strict=False), (kept[-1], dropped[0])
+    records = _bursts(plan, chain.from_iterable(bursts), size=2)
+    failures = tuple(Failure(each.id, "end", Error.OS_ERROR, ALWAYS) for each in records[1:-2:2])
     agent = _agent(Step.SEND, style=Style.FILTER_TAKE, on_error="dead_letter", failures=failures)
     return _with_short_epochs(replace(plan, agents=(agent,), records=records))
 
