@@ -195,7 +195,6 @@ def versions(tmp_path, kafka, unique, postgres_place):
     made.program.stop_all()
 
 
-@pytest.mark.long
 def test_a_new_version_takes_over_and_the_old_one_comes_back(versions):
     versions.begin()
     versions.start("new").wait_ready()

@@ -110,9 +110,9 @@ class WindowClosingProgress(NamedTuple):
         """
         if len(self.clocks_ms) < self.partitions:
             return None
-        return self._last_closed_window_end_ms(min(self.clocks_ms.values()))
+        return self.last_closed_window_end_ms(min(self.clocks_ms.values()))
 
-    def _last_closed_window_end_ms(self, watermark_ms: int) -> int:
+    def last_closed_window_end_ms(self, watermark_ms: int) -> int:
         end_ms, step_ms = watermark_ms - self.windows.lag_ms, self.windows.step_ms
         return end_ms // step_ms * step_ms if step_ms else end_ms
 
@@ -130,7 +130,7 @@ class WindowClosingProgress(NamedTuple):
         end_ms = self.end_ms
         if partitions == self.partitions:
             watermark_ms = self.clocks_ms.get(number)
-            end_ms = None if watermark_ms is None else self._last_closed_window_end_ms(watermark_ms)
+            end_ms = None if watermark_ms is None else self.last_closed_window_end_ms(watermark_ms)
         # A window of the other version that ends after `end_ms` stays open, and is closed later as
         # a whole.
         return None if end_ms is None else end_ms + windows.lag_ms
@@ -149,4 +149,6 @@ def window_overlap_ms(active: WindowClosingProgress, windows: Windows) -> int:
     """
     if active.end_ms is None or not windows.step_ms:
         return 0
-    return active.end_ms % windows.step_ms
+    # Each partition continues from its own last window, so all of them must be at a boundary.
+    ends_ms = map(active.last_closed_window_end_ms, active.clocks_ms.values())
+    return max(end_ms % windows.step_ms for end_ms in ends_ms)

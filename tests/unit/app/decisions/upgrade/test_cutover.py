@@ -39,6 +39,12 @@ def test_no_time_is_missing_between_the_windows_of_two_versions():
     assert twice > 100, "windows that do not end together were not tried"
 
 
+def test_a_partition_that_is_ahead_of_a_common_boundary_would_overlap():
+    two, four = Windows(0, 2000), Windows(0, 4000)
+    assert window_overlap_ms(WindowClosingProgress(two, 2, {0: 65_990, 1: 66_010}), four) == 2000
+    assert window_overlap_ms(WindowClosingProgress(two, 2, {0: 65_990, 1: 68_010}), four) == 0
+
+
 def test_no_time_is_counted_twice_when_window_boundaries_of_both_versions_coincide():
     five, ten = Windows(0, 300_000), Windows(0, 600_000)
     assert window_overlap_ms(WindowClosingProgress(five, 1, {0: 727_000}), ten) == 0  # up to 600
