@@ -136,7 +136,9 @@ class WindowClosingProgress(NamedTuple):
         return None if end_ms is None else end_ms + windows.lag_ms
 
 
-def window_overlap_ms(active: WindowClosingProgress, windows: Windows) -> int:
+def window_overlap_ms(
+    active: WindowClosingProgress, windows: Windows, partitions: int | None = None
+) -> int:
     """Return how far the new version's first window overlaps the old version's closed windows.
 
     An overlap can arise when a blue/green upgrade changes the window size. Suppose that the old
@@ -146,9 +148,13 @@ def window_overlap_ms(active: WindowClosingProgress, windows: Windows) -> int:
     Args:
         active: How far the old version has closed the table's windows.
         windows: The table's window settings in the new version.
+        partitions: Its partition count in the new version; None if that is unchanged.
     """
     if active.end_ms is None or not windows.step_ms:
         return 0
-    # Each partition continues from its own last window, so all of them must be at a boundary.
     ends_ms = map(active.last_closed_window_end_ms, active.clocks_ms.values())
+    if partitions not in (None, active.partitions):
+        # All new partitions continue from the slowest old one.
+        return max(ends_ms) - active.end_ms // windows.step_ms * windows.step_ms
+    # Each partition continues from its own last window, so all of them must be at a boundary.
     return max(end_ms % windows.step_ms for end_ms in ends_ms)

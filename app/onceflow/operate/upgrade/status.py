@@ -91,7 +91,7 @@ def compute_upgrade_progress(
     emitted, computed = get_windowed_tables(active, names), get_windowed_tables(standby, {})
     both = [name for name in emitted if name in computed]
     overlap_ms = {
-        name: window_overlap_ms(emitted[name], computed[name].windows)
+        name: window_overlap_ms(emitted[name], computed[name].windows, computed[name].partitions)
         for name in both
         if computed[name].partitions
     }

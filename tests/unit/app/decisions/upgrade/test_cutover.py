@@ -45,6 +45,12 @@ def test_a_partition_that_is_ahead_of_a_common_boundary_would_overlap():
     assert window_overlap_ms(WindowClosingProgress(two, 2, {0: 65_990, 1: 68_010}), four) == 0
 
 
+def test_with_another_partition_count_all_partitions_must_have_closed_the_same_windows():
+    two = Windows(0, 2000)
+    assert window_overlap_ms(WindowClosingProgress(two, 2, {0: 65_990, 1: 68_010}), two, 4) == 4000
+    assert window_overlap_ms(WindowClosingProgress(two, 2, {0: 69_990, 1: 68_010}), two, 4) == 0
+
+
 def test_no_time_is_counted_twice_when_window_boundaries_of_both_versions_coincide():
     five, ten = Windows(0, 300_000), Windows(0, 600_000)
     assert window_overlap_ms(WindowClosingProgress(five, 1, {0: 727_000}), ten) == 0  # up to 600
