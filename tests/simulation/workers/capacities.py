@@ -11,7 +11,7 @@ from dataclasses import replace
 from importlib import import_module
 from random import Random
 
-from simulation.workers.model import Plan
+from simulation.workers.model import Plan, Restart
 
 _COUNTS = {
     "columns.aggregate_input_extraction": "FEW_RECORDS_MAX",
@@ -72,6 +72,8 @@ def with_small_capacities(rng: Random, plan: Plan) -> Plan:
     share = rng.choice((0, 0.3, 0.3, 0.8))
     drawn = [(name, rng.choice(each)) for name, each in CAPACITIES.items() if rng.random() < share]
     queue = rng.choice((3, 8, 20)) if rng.random() < share / 2 else None
+    if plan.restart is Restart.ADD_JOIN:  # Such plans are too rare to leave this to chance.
+        drawn.append(("engine.joins.table_join.BACKFILL_ROWS_MAX", 1 + plan.seed % 2))
     return replace(plan, capacities=tuple(drawn), producer_queue=queue)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -18,10 +19,11 @@ RECOVERY_S = 90
 
 
 class ExternalSender:
-    """A confirmed send must be committed by then, and no send may be committed twice."""
+    """A confirmed send must be committed by then, no send twice, and none may stay unanswered."""
 
     def __init__(self, simulation: Simulation) -> None:
         self._simulation = simulation
+        self._sends: dict[bytes, tuple[Any, asyncio.Future]] = {}
 
     def run(self, times_s: tuple[float, ...]) -> None:
         simulation, start_s = self._simulation, self._simulation.scheduler.now
@@ -32,7 +34,7 @@ class ExternalSender:
             if not (worker.runtime and worker.runtime.inbox.is_running):
                 continue
             with suppress(WorkerUnavailable, OnceflowError):
-                worker.call(partial(_send, value), WAIT_S)
+                worker.call(partial(self._send, value), WAIT_S)
                 simulation.scheduler.count_path("program.send_confirmed")
                 if value not in self._list_committed():
                     simulation.report_problem("external send: lost", str(value))
@@ -41,11 +43,14 @@ class ExternalSender:
         """Once the faults have ended, every worker must confirm a send, even without partitions."""
         for worker in self._simulation.workers:
             try:
-                worker.call(partial(_send, worker.name.encode()), RECOVERY_S)
+                worker.call(partial(self._send, worker.name.encode()), RECOVERY_S)
             except WorkerUnavailable as error:
                 self._simulation.report_problem("external send: never confirmed", str(error))
             except OutcomeUnknown:  # A fault has fenced the idle producer, unnoticed so far.
                 self._simulation.scheduler.count_path("program.send_in_doubt")
+            for value, (app, sent) in self._sends.items():
+                if app is worker.app and not sent.done():
+                    self._simulation.report_problem("external send: never confirmed", str(value))
 
     def check(self) -> Iterator[GuaranteeViolation]:
         return compare("external send", self._list_committed(), {*self._list_committed()})
@@ -53,6 +58,7 @@ class ExternalSender:
     def _list_committed(self) -> list[bytes]:
         return [each.value for each in self._simulation.kafka.records(TOPIC)]
 
-
-async def _send(value: bytes, app: Any) -> None:
-    await (await app.send(TOPIC, value=value, value_serializer="raw"))
+    async def _send(self, value: bytes, app: Any) -> None:
+        sent = await app.send(TOPIC, value=value, value_serializer="raw")
+        self._sends[value] = app, sent
+        await asyncio.shield(sent)  # The send outlasts a caller that stops waiting.

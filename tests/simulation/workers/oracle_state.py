@@ -37,6 +37,9 @@ async def read_stores(app: Any) -> Stores:
     for source in get_runtime(app).state_registry.list_tables():
         if source.kind.ttl_ms is not None:
             stores[ttl_index_name(common_name(source.name))] = _read_ttl_keys(source)
+        elif source.name.startswith(Step.BALANCE):  # Views and tasks read single keys.
+            name = common_name(source.name)
+            stores[name] = {key: source[key] for key in stores[name]}
     return stores
 
 

@@ -58,6 +58,8 @@ class StoreChecker:
 
 
 def _list_stores(runtime: Any) -> Iterator[tuple[Any, int, Any]]:
+    if not runtime.inbox.is_running:
+        return
     # The stores of partitions that were lost during a commit are closed without being written.
     held = runtime.membership.assigned.intersection(runtime.inbox.machine.committed_offsets)
     for table in runtime.state_registry.list_state_sources():

@@ -13,6 +13,8 @@ from decimal import Decimal
 from random import Random
 from typing import Any
 
+import faust
+
 from simulation.workers.library import Item
 from simulation.workers.model import SESSION_GAP_S, WINDOW_S, Step
 
@@ -86,7 +88,10 @@ def _use_window(step: str, table: Any, rng: Random, key: Any) -> Any:
     elif action == "assign":
         table[key] = value
     elif action == "delete" and table[key].value():
-        del table[key]
+        if step == Step.WINDOW_READS and value[0] % 2 and not isinstance(table, WindowModel):
+            del table[key][table.table.window.current(faust.current_event().timestamp)]
+        else:
+            del table[key]
     seen = [table[key].value(), table[key].current(), table[key].delta(rng.choice((4, 10)))]
     if step == Step.WINDOW_READS:
         seen.append(key in table)
