@@ -64,6 +64,7 @@ nav:
   - How-to guides:
       - Develop:
           - project-layout.md
+          - topology.md
           - table-values.md
           - event-time.md
           - joins.md

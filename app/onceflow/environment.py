@@ -146,7 +146,8 @@ class Environment:
     def limit(self, name: str, default: int) -> int:
         """Return ``default``, unless a simulation test overrides the limit called ``name``.
 
-        This is for waits and polling intervals that would cost a simulation real time.
+        This is for waits and polling intervals that would cost a simulation real time, and for
+        switching hints off.
         """
         del name
         return default

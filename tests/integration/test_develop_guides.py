@@ -67,7 +67,7 @@ async def test_orders_are_repartitioned_through_the_topics_that_the_guide_names(
         await driver.settle()
         assert driver.table("spent") == {"ann": 45}
         assert driver.table("order-count") == {"ann": 10}
-        assert len(driver.outputs("shop.add-orders-customer-repartition")) == 10
+        assert len(driver.outputs("shop-shop.add-orders-customer-repartition")) == 10
         assert len(driver.outputs("shop-orders-customer-repartition")) == 10
         [refund] = driver.outputs("shop-refunds-aligned-repartition")
         assert refund.key == b"order-1"

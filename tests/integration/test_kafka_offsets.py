@@ -214,7 +214,7 @@ async def test_orphaned_records_are_distinguished_from_transaction_markers(clien
     """The application's agent `count`, which uses `group_by()`, has been renamed."""
     app = onceflow.App(unique("renamed"), broker=clients.bootstrap)
     runtime = get_runtime(app)
-    topic = f"count-{app.conf.id}-letter-repartition"
+    topic = f"{app.conf.id}-count-{app.conf.id}-letter-repartition"
     clients.admin.create_topics([NewTopic(topic, 1, 1)])[topic].result(FAR_S)
     member = Consumer({"bootstrap.servers": clients.bootstrap, "group.id": app.conf.id})
     try:

@@ -62,7 +62,7 @@ PAGES = (
             Class(
                 ":App",
                 "topic agent Table GlobalTable SetTable SetGlobalTable Timers join group_by "
-                "windowed_aggregate is_shadow is_silent",
+                "deduplicate windowed_aggregate is_shadow is_silent",
             ),
         ),
     ),
@@ -78,6 +78,7 @@ PAGES = (
             Class(
                 ":Stream",
                 "events batches take take_events take_with_timestamp noack_take group_by through "
+                "deduplicate "
                 "echo clone combine",
             ),
             returned(":RecordEvent", "idempotency_key ack"),

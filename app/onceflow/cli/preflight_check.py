@@ -13,7 +13,6 @@ from onceflow.cli.shared_options import OutputOption, with_dataclass_options
 from onceflow.cli.target_app_options import (
     KafkaConnectionOptions,
     MaybeAppPath,
-    adopt_existing_topic_names,
 )
 from onceflow.text_sanitizing import format_one_line
 
@@ -65,13 +64,14 @@ def check(
 
     Example: onceflow check --broker localhost:9092 -o json
     """
+    from onceflow.engine.runtime.repartition_topic_names import adopt_repartition_names
     from onceflow.operate.check.runner import OptionalPreflightCheck, run_preflight_checks
 
     wanted = {OptionalPreflightCheck.TRANSACTION: probe, OptionalPreflightCheck.SINKS: sinks}
     probes = frozenset(each for each, is_wanted in wanted.items() if is_wanted)
     target = options.resolve_app_and_cluster(app_path)
     if target.runtime is not None:
-        adopt_existing_topic_names(target.runtime)
+        adopt_repartition_names(target.runtime)
     report = asyncio.run(run_preflight_checks(target, probes, options.timeout_s))
     print_result(report, output, print_check_report)
     raise typer.Exit(report.exit_code)

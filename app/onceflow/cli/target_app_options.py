@@ -95,14 +95,12 @@ def adopt_kept_behavior(application: Any) -> None:
 
     from onceflow.cli.console_output import print_message
     from onceflow.engine.clients.compatibility_resolver import SETTING_ADVICE
+    from onceflow.engine.runtime.repartition_topic_names import load_stored_topology
     from onceflow.engine.runtime.runtime import get_runtime
 
     runtime = get_runtime(application)
-    try:
-        asyncio.run(runtime.compatibility.load_for_command())
-    finally:
-        runtime.clients.admin.close()
-        runtime.clients.discard_closed_admin_client()
+    load_stored_topology(runtime)
+    asyncio.run(runtime.compatibility.load_for_command())
     if runtime.compatibility.source.is_assumption:
         print_message(f"warning: {runtime.compatibility.describe()}. {SETTING_ADVICE}")
 

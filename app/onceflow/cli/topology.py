@@ -18,11 +18,14 @@ from onceflow.cli.target_app_options import (
 from onceflow.errors import OnceflowError
 
 if TYPE_CHECKING:
+    from onceflow.engine.runtime.runtime import EngineRuntime
     from onceflow.engine.runtime.topology_description import TableNode, TopicNode, Topology
     from onceflow.operate.state_history_cost import StateHistoryCost
     from onceflow.operate.topology_export import KafkaResources
 
 app = typer.Typer()
+
+_BROKER_WAIT_S = 3.0
 
 
 @app.command(epilog="Exit codes: 0 ok, 2 usage or configuration error.")
@@ -63,8 +66,8 @@ def topology(
 ) -> None:
     """Show an application's topics, agents, tables and sinks, and how they are connected.
 
-    The command needs no running broker. To find an agent's output topics, it
-    looks for their variable names in the agent's code.
+    The command needs no running broker. If one responds, the result includes
+    the edges that the application's workers have observed.
 
     If the application sets state_history, then --resources also estimates the
     size of the state history. This estimate does query Kafka.
@@ -82,6 +85,7 @@ def topology(
     )
 
     runtime = adopt_existing_topic_names(load_runtime(app_path))
+    _load_observed_edges(runtime)
     described = describe_topology(runtime)
     needed = list_required_resources(described, runtime.context.settings)
     if resources and (keep_ms := runtime.context.settings.keep_past_ms):
@@ -103,6 +107,18 @@ def topology(
         print_message(note)
 
 
+def _load_observed_edges(runtime: EngineRuntime) -> None:
+    from onceflow.engine.runtime.repartition_topic_names import load_stored_topology
+    from onceflow.kafka.errors import check_local_broker_listens
+
+    try:
+        check_local_broker_listens(runtime.clients.config.bootstrap_servers)
+        runtime.clients.admin.timeout_s = _BROKER_WAIT_S
+        load_stored_topology(runtime)
+    except OnceflowError:
+        print_message("Kafka is unavailable: this is the topology of a first start.")
+
+
 def _estimate_history_cost(
     app_path: str, described: Topology, keep_ms: int
 ) -> StateHistoryCost | None:
@@ -121,7 +137,7 @@ def _estimate_history_cost(
 
 
 def print_topology(topology: Topology) -> None:
-    """Print the agents with their inputs and outputs, then joins, topics, tables and sinks."""
+    """Print the agents with their connections, then edges, joins, topics, tables and sinks."""
     topology = topology.with_joins_collapsed()
     labels = {f"sink:{each.name}": each.called for each in topology.sinks}
     print_text(f"application {topology.app}")
@@ -151,6 +167,17 @@ def print_topology(topology: Topology) -> None:
         ),
         title="agents",
     )
+    edges = (
+        {
+            "from": e.start.replace(":", " ", 1),
+            "edge": e.kind,
+            "to": _format_node_names([e.end]),
+            "origin": e.origin,
+        }
+        for e in topology.edges
+        if e.kind in ("uses", "sends")
+    )
+    print_table(edges, title="edges")
     joins = (
         {
             "join": j.name,

@@ -35,6 +35,9 @@ class KeptBehavior(StrEnum):
     METADATA_NOT_INHERITED = "metadata_not_inherited"
     NONE_AS_NULL = "none_as_null"
     GET_IGNORES_DEFAULT = "get_ignores_default"
+    SENDS_GET_CURRENT_TIME = "sends_get_current_time"
+    LATE_EDGES_ACCEPTED = "late_edges_accepted"
+    REPARTITION_NAMES_WITHOUT_ID = "repartition_names_without_id"
 
 
 class Difference(NamedTuple):
@@ -111,6 +114,18 @@ DIFFERENCES: Final[Mapping[KeptBehavior, Difference]] = {
     ),
     KeptBehavior.GET_IGNORES_DEFAULT: Difference(
         "0.1.0", "0.1.0", "table.get(key) returns None for a missing key, not the table's default"
+    ),
+    KeptBehavior.SENDS_GET_CURRENT_TIME: Difference(
+        "0.1.0",
+        "0.2.0",
+        "a send to the application's own topic inherits the event time only if that topic is "
+        "known to feed an event-time table",
+    ),
+    KeptBehavior.LATE_EDGES_ACCEPTED: Difference(
+        "0.1.0", "0.2.0", "an edge that is observed too late causes a warning instead of an exit"
+    ),
+    KeptBehavior.REPARTITION_NAMES_WITHOUT_ID: Difference(
+        "0.1.0", "0.2.0", "new repartition topics of stream.group_by() lack the application id"
     ),
 }
 

@@ -201,6 +201,20 @@ class LogEvent(StrEnum):
     Action: Give the topic a longer idle timeout (``idle_after=``), or the table a longer grace
     period (``grace=``)."""
 
+    EDGE_OBSERVED_LATE = "edge_observed_late"
+    """warning: An agent or callback first used a table or topic after event time had advanced
+    without it, so results may differ from those with a known edge.
+
+    Action: Add the ``uses=`` that the message names.
+    """
+
+    REPARTITION_TOPIC_SHARED = "repartition_topic_shared"
+    """warning: The application ``other`` has committed offsets on a repartition ``topic`` of this
+    application. If both run, each also processes the records of the other.
+
+    Action: Stop one of them, or give its ``group_by()`` another ``name=``.
+    """
+
     DEDUPLICATION_LATE = "deduplication_late"
     """warning: A record arrived too late for ``deduplicate`` to check whether it is a duplicate.
     The record is ``lag_s`` seconds behind stream time, which exceeds the grace period. Logged

@@ -31,7 +31,7 @@ def backdate_idle_partitions(watermarks: TaskWatermarks, graph: DataflowGraph) -
         for task in watermarks.tasks_with_watermarks()
         for table, _ in watermarks.event_time_tables(task)
     }:
-        together = graph.find_upstream_topics(feeds)
+        together = graph.flow.find_upstream_topics(feeds)
         known = [
             at.watermark_ms or 0
             for task in watermarks.tasks_with_watermarks()

@@ -1,7 +1,7 @@
 """Turns a plan into the Python source of an application.
 
-Programs are generated as source, not interpreted, because the engine inspects an agent's code to
-find its tables and topics. An interpreter would always get the engine's most conservative paths.
+Programs are generated as source, not interpreted, because the engine takes hints from an agent's
+code. An interpreter would seem to use every table.
 The source is also what a failure prints.
 """
 

@@ -314,9 +314,7 @@ class Upgrader:
     async def _run_command(self, command: Command) -> None:
         self._command = self._simulation.scheduler.current
         runtime = get_runtime(self._program.make_app(None, self._new.number))
-        runtime.context.has_predecessor = (
-            True  # The command line finds this out with `adopt_repartition_names`.
-        )
+        runtime.context.has_shared_topic_names = False  # as `adopt_repartition_names` finds
         await command(runtime)
 
     def _kill_command(self, process: SimulatedProcess, request: str) -> None:

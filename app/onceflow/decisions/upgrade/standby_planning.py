@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, Edge
 from onceflow.decisions.upgrade.table_manifest import (
     Manifest,
     StandbyPlan,
@@ -36,8 +37,6 @@ from onceflow.errors import ConfigError
 
 class DataflowProcessor(NamedTuple):
     """The topics and tables that one agent, table callback or join uses.
-
-    They are determined by inspecting the processor's code.
 
     Attributes:
         agent: The agent's name, or "" if the processor is not an agent.
@@ -387,6 +386,36 @@ def _is_read_before_cutover(
     # The readers' output would be discarded. An event-time table needs the topic anyway, or its
     # windows could close without the topic's records.
     return bool(used & flow.timed) or not any(each.has_output for each in readers)
+
+
+def find_lost_writers(
+    plan: StandbyPlan, active: Manifest, own: Collection[Edge], names: Mapping[str, str]
+) -> dict[str, list[str]]:
+    """Map rebuilt tables to the active version's writers that the standby lacks.
+
+    A writer's counterpart has the same name, or reads one of the same topics.
+
+    Args:
+        plan: The standby's plan.
+        active: The active version's manifest.
+        own: The standby's inputs, its writes, and the uses that no record has exercised yet.
+        names: Maps the active version's renamed tables and agents to their names in the standby.
+    """
+    current = {AGENT + each for each in active.agents} | {CALLBACK + e for e in active.tables}
+    edges = dict.fromkeys(each.edge for each in active.edges if each.edge.processor in current)
+    theirs = [each.with_names(names) for each in edges]
+    lost: dict[str, list[str]] = {}
+    for writer, access, name in theirs:
+        table = plan.computed.get(name)
+        if access is not Access.WRITES or not (table and table.source) or table.definition.owner:
+            continue
+        inputs = {e.target for e in theirs if e[:2] == (writer, Access.READS)}
+        readers = {e.processor for e in own if e.access is Access.READS and e.target in inputs}
+        if not any(
+            e.processor in (writer, *readers) and e.as_use[1:] == (Access.USES, name) for e in own
+        ):
+            lost.setdefault(name, []).append(writer)
+    return lost
 
 
 def find_invalidated_tables(published: StandbyPlan, plan: StandbyPlan) -> list[str]:

@@ -22,11 +22,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec import Struct, field
 
+from onceflow.decisions.dataflow import Edge, EdgeOrigin
 from onceflow.ids import Offset
+
+MANIFEST_FORMAT: Final = 2
+"""The current format version of `Manifest`. Version 1 has no edges and no release."""
 
 
 class TtlDefinition(Struct, frozen=True):
@@ -70,8 +74,23 @@ class TableDefinition(Struct, frozen=True):
         return ", ".join(f"{name} {own[name]} instead of {theirs[name]}" for name in changed)
 
 
+class StoredEdge(NamedTuple):
+    """An edge that a record has used.
+
+    Fields:
+        origin: How the edge was first known. ``OBSERVED`` means that nothing had announced it.
+        observed_ms: The Unix time of the first use.
+        uses: The processor's ``uses=`` at that time. Another declaration invalidates the edge.
+    """
+
+    edge: Edge
+    origin: EdgeOrigin
+    observed_ms: int
+    uses: tuple[str, ...] | None = None
+
+
 class Manifest(Struct, frozen=True):
-    """A description of the tables and topics of one application version.
+    """A description of the tables, topics, edges and defaults of one application version.
 
     A worker publishes the manifest whenever it takes ownership of partitions. Blue/green upgrades
     use it to compare two versions.
@@ -89,6 +108,9 @@ class Manifest(Struct, frozen=True):
         agents: The names of the version's agents.
         repartition_topics: The internal topics that pass records between the version's agents.
         outbox_topics: The topics of the version's outbox sinks.
+        format_version: See `MANIFEST_FORMAT`. A new version may only add fields.
+        edges: The observed edges of the dataflow graph.
+        release: The onceflow release whose defaults the application keeps, or "" if none is stored.
     """
 
     tables: dict[str, TableDefinition] = field(default_factory=dict[str, TableDefinition])
@@ -100,6 +122,9 @@ class Manifest(Struct, frozen=True):
     agents: tuple[str, ...] = ()
     repartition_topics: tuple[str, ...] = ()
     outbox_topics: tuple[str, ...] = ()
+    format_version: int = 1
+    edges: tuple[StoredEdge, ...] = ()
+    release: str = ""
 
 
 class TableTreatment(StrEnum):
@@ -165,8 +190,10 @@ class StandbyPlan(Struct, frozen=True):
             of the standby needs. The standby reads them before the cutover, and discards
             the resulting output.
         unfed: Topics that link two running agents, but get no records from the standby. The
-            sending agent refers to such a topic only indirectly, for example through an
-            object. So the topic counts as external, and the standby discards sends to it.
+            send was unknown when the standby started, so the topic counts as external, and the
+            standby discards sends to it.
+        lost_writers: Maps rebuilt tables to the processors that have written them in the active
+            version, and that have no counterpart in the standby.
     """
 
     period: int = 0
@@ -178,6 +205,7 @@ class StandbyPlan(Struct, frozen=True):
     deferred: frozenset[str] = frozenset()
     consumed: frozenset[str] = frozenset()
     unfed: frozenset[str] = frozenset()
+    lost_writers: dict[str, list[str]] = field(default_factory=dict[str, list[str]])
 
     @property
     def expendable_topics(self) -> frozenset[str]:

@@ -52,6 +52,7 @@ from onceflow.engine.topology.agent_inspection import (
     find_deduplicate_call,
     find_objects_used_by,
 )
+from onceflow.engine.topology.expected_edges import parse_uses
 from onceflow.environment import random_uuid
 from onceflow.errors import ConfigError, OutsideRecord, ProcessingError, SerializationError
 from onceflow.kafka.record_size import RecordSizeLimit
@@ -168,10 +169,12 @@ class Agent(faust.Agent):
         after: Any = (),
         wait: Any = 0,
         ahead: AsyncCallSpec | None = None,
+        uses: Any = None,
         **options: Any,
     ) -> None:
         """Create the agent. ``error_policy`` is the ``on_error`` argument of `App.agent`."""
         self.ahead = ahead
+        self.uses = parse_uses(uses, "An agent")
         self.after: tuple[Any, ...] = tuple(after) if isinstance(after, list | tuple) else (after,)
         self.wait_s = want_seconds(wait)
         self.policy: OnError | None = None

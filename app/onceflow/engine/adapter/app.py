@@ -33,6 +33,7 @@ from onceflow.engine.adapter.declaration_argument_types import (
     TableOptions,
     TopicOptions,
 )
+from onceflow.engine.adapter.deduplication import DeduplicateOptions, declare_deduplication
 from onceflow.engine.adapter.faust_settings import check_argument_spelling
 from onceflow.engine.adapter.keyword_argument_checks import with_checked_arguments
 from onceflow.engine.adapter.repartition import declare_group_by
@@ -299,6 +300,7 @@ class App(faust.App):
         on_error: ErrorPolicy | None = None,
         retries_max: int | None = None,
         retry_backoff_ms: int | None = None,
+        uses: Iterable[object] | None = None,
         after: Any = (),
         wait: Duration = 5,
         ahead: Any = None,
@@ -324,6 +326,9 @@ class App(faust.App):
                 `retries_max`.
             retry_backoff_ms: The delay before the first retry. None uses the setting
                 `retry_backoff_ms`.
+            uses: The tables that the agent reads or writes and the topics that it sends to, as
+                objects or names. Workers find these themselves, so declare them only if a worker
+                asks for it, or to replace what workers have observed with earlier code.
             after: For a stream-table join, a table that is materialized with `Table.follow`, or a
                 list of such tables. Each record waits until these tables have read their topics up
                 to the record's event time, or to the end.
@@ -373,6 +378,7 @@ class App(faust.App):
         decorator = super().agent(
             *(channel,),
             error_policy=on_error,
+            uses=uses,
             after=after,
             wait=wait,
             ahead=ahead,
@@ -429,6 +435,7 @@ class App(faust.App):
             partitions: The partition count, which must equal that of the input topics.
             on_window_close: A function that is called with `(key, (start, end))` and the value when
                 a window closes.
+            uses: The tables and topics that the callback uses; see `App.agent`.
             late: The topic for late records of windows with a grace period.
             ttl: How long an entry lives after its last write, in seconds or as a `timedelta`. With
                 None, entries never expire.
@@ -498,6 +505,7 @@ class App(faust.App):
             value_type: The type of the values.
             partitions: The partition count, which must equal that of the input topics.
             on_window_close: A function that is called when a window expires; see `App.Table`.
+            uses: The tables and topics that the callback uses; see `App.agent`.
             late: Not supported, because the windows of a global table have no grace period.
             **options: Other arguments of `faust.App.GlobalTable`.
         """
@@ -609,7 +617,7 @@ class App(faust.App):
         return made
 
     @with_checked_arguments()
-    def Timers(  # noqa: N802 - as Faust's Table
+    def Timers(  # noqa: N802, PLR0913 - as Faust's Table
         self,
         name: str,
         *,
@@ -620,6 +628,7 @@ class App(faust.App):
         key_type: DeclaredType[K] = None,
         value_type: DeclaredType[V] = None,
         partitions: int | None = None,
+        uses: Iterable[object] | None = None,
     ) -> timers.Timers[K, V]:
         """Declare per-key timers that are stored as state and fire exactly once.
 
@@ -636,6 +645,7 @@ class App(faust.App):
             key_type: The type of the keys.
             value_type: The type of the values that are stored with the timers.
             partitions: The partition count, which must equal that of the input topics.
+            uses: The tables and topics that `on_due` uses; see `App.agent`.
 
         Returns:
             A `Timers` object.
@@ -668,6 +678,7 @@ class App(faust.App):
             self,
             name=name,
             on_window_close=on_due,
+            uses=uses,
             grace=grace,
             clock=clock,
             key_type=key_type,
@@ -820,6 +831,53 @@ class App(faust.App):
             ```
         """
         return declare_group_by(self, topic, key, name, partitions)
+
+    @with_checked_arguments()
+    def deduplicate(
+        self,
+        topic: SubscribedTopic[K, V] | str,
+        key: Callable[[V], object] | object = None,
+        *,
+        name: str,
+        within: Duration,
+        grace: Duration | None = None,
+        scope: Literal["topic", "key"] = "topic",
+        late: SubscribedTopic | str | None = None,
+    ) -> Topic[K, V]:
+        """Return an internal topic that has the records of a topic without their duplicates.
+
+        The rules are those of `Stream.deduplicate`. Unlike that method, this one can be called
+        anywhere before the worker starts, and its result can be joined or read by several agents.
+
+        Args:
+            topic: A topic or a topic name.
+            key: The id: a field of the topic's model, a field's name, or a function that takes a
+                value. With None, the record key is the id.
+            name: The base name of the state, of the internal topics and of the agent that writes
+                them.
+            within: The length of the interval in which duplicates are dropped, in event time.
+            grace: How far a record may lag behind stream time. None means `within`.
+            scope: `"topic"` looks for duplicates in all partitions. `"key"` compares only records
+                with the same record key.
+            late: The topic for late records. With None, they are counted and passed on.
+
+        Example:
+            ```python
+            import onceflow
+
+            app = onceflow.App("shop")
+            payments = app.topic("payments", key_type=str, value_serializer="json")
+            paid = app.Table("paid", default=int)
+
+
+            @app.agent(app.deduplicate(payments, "id", within=3600, name="payments"))
+            async def book(stream):
+                async for account, payment in stream.items():
+                    paid[account] += payment["cents"]
+            ```
+        """
+        options = DeduplicateOptions(key, within, grace, scope, late, name)
+        return declare_deduplication(self, topic, options)
 
     @property
     def is_silent(self) -> bool:

@@ -375,6 +375,7 @@ class TableManager(FaustTableManager):
                 sources,
                 {each.name for each in self.values() if isinstance(each, ReplicatedTable)},
                 {each.name for each in self.values() if isinstance(each, StreamJoinBufferTable)},
+                runtime.graph.guess_table_input_topics(),
             )
             if runtime.inbox.is_running:
                 await runtime.declare_topics()

@@ -84,6 +84,7 @@ class AgentOptions(FaustAgentOptions, total=False):
     on_error: ErrorPolicy | None
     retries_max: int | None
     retry_backoff_ms: int | None
+    uses: Iterable[object] | None
     after: object
     wait: Duration
     at_once: int
@@ -138,6 +139,7 @@ class TableOptions(RareTableOptions, Generic[K, V], total=False):
     value_type: DeclaredType[V]
     partitions: int | None
     on_window_close: WindowCloseCallback[K, V] | None
+    uses: Iterable[object] | None
     late: SubscribedTopic | str | None
 
 

@@ -3,7 +3,7 @@
 ``deduplicate`` drops records whose id has occurred before. It keeps the ids in a table. The user
 calls it inside an agent, but the table must exist before the worker starts. So
 `topology.agent_inspection` finds the call in the agent's source code, and `declare_state` then
-declares the table.
+declares the table. ``App.deduplicate`` declares an agent and its table directly.
 
 If duplicates always have the same record key, they are in the same partition. The check then runs
 directly in the agent's stream. The id is stored in the same transaction as the agent's other
@@ -45,6 +45,7 @@ from onceflow.engine.tables.deduplication_table import (
     Verdict,
 )
 from onceflow.engine.topology.agent_inspection import DeduplicateCall
+from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 from onceflow.errors import ConfigError, SerializationError
 from onceflow.kafka.errors import ProducerFull
 from onceflow.serialization.tables.ambiguous_keys import (
@@ -129,11 +130,55 @@ def _declare_topics(table: DeduplicationTable, source: Any) -> DeduplicationTopi
         allow_empty=True,
         **internal,
     )
-    unique = source.derive(topics=[prefix + DEDUPLICATED_SUFFIX], **internal)
-    names = [*by_id.topics, *unique.topics]
-    clear_declared_partition_counts(app, names, like=source.topics[0])
-    table.context.repartition_topics.update(names)
-    return DeduplicationTopics(by_id, unique)
+    clear_declared_partition_counts(app, by_id.topics, like=source.topics[0])
+    table.context.repartition_topics.update(by_id.topics)
+    return DeduplicationTopics(by_id, _declare_unique_topic(table, source))
+
+
+def _declare_unique_topic(table: DeduplicationTable, source: Any) -> Any:
+    """Declare the topic that gets the records of ``source`` without duplicates."""
+    name = f"{source.app.conf.id}-{table.name.removesuffix('-deduplicate')}{DEDUPLICATED_SUFFIX}"
+    unique = source.derive(topics=[name], internal=True, config=REPARTITION_CONFIG)
+    clear_declared_partition_counts(source.app, [name], like=source.topics[0])
+    table.context.repartition_topics.add(name)
+    return unique
+
+
+def declare_deduplication(app: Any, source: Any, options: DeduplicateOptions) -> Any:
+    """Declare the state, topics and agent of `App.deduplicate`, and return its result."""
+    topic, name = (
+        app.topic(source) if isinstance(source, str) else source,
+        f"{options.name}-deduplicate",
+    )
+    if not isinstance(topic, Topic) or len(topic.topics) != 1 or topic.join_tables:
+        raise _build_error(name, f"got {source!r}", "Pass exactly one topic, or its name")
+    if not options.name or name in app.agents:
+        raise _build_error(name, "needs a unique name", "Pass another name=")
+
+    async def deduplicate(stream: Any) -> None:
+        if table.topics is None:
+            stream.add_processor(steps.check_in_place)
+            stream.add_processor(partial(steps.send_to_same_partition, str(unique)))
+        else:
+            stream.pin_processors()
+            stream, forward = stream.chain_through_topic(table.topics.by_id, "deduplicate")
+            forward(steps.send_to_id)
+            stream.add_processor(steps.check_and_send_to_origin)
+        async for _ in stream:
+            pass
+
+    agent = app.agent(topic, name=name)(deduplicate)
+    is_repartitioned = options.key is not None and options.scope == "topic"
+    declare_state(agent, DeduplicateCall(options.name, is_repartitioned, options.late))
+    table, interval = _find_table(agent, options), _parse_interval(name, options)
+    get_id = None if options.key is None else build_key_function(options.key, "deduplicate")
+    steps = _DeduplicationSteps(table, interval, get_id, AmbiguousKeyWarnings(table=table.name))
+    unique = _declare_unique_topic(table, topic) if table.topics is None else table.topics.unique
+    graph = get_dataflow_graph(app)
+    if table.topics is not None:
+        graph.add_forwarding_edges(table.topics.by_id.topics, topic.topics, name)
+    graph.add_forwarding_edges(unique.topics, table.fed_by or ())
+    return unique
 
 
 # -- the call --
@@ -216,9 +261,7 @@ def _find_table(agent: Any, options: DeduplicateOptions) -> DeduplicationTable:
             agent.name,
             "has no state, because this call was not found in the agent's source code before the "
             "worker started",
-            "Write one call, stream.deduplicate(..., within=...), in the agent's function, in a "
-            "source file. Pass name= and scope= as literals or module-level constants, and omit "
-            "key= instead of passing None",
+            "Have the agent read app.deduplicate(topic, ..., name=...), which needs no source code",
         )
     return table
 
@@ -306,6 +349,13 @@ class _DeduplicationSteps:
             raise Skip
         if verdict is Verdict.DUPLICATE:
             raise Skip
+        return value
+
+    async def send_to_same_partition(self, topic: str, value: Any) -> Any:
+        """Forward the current record to the partition of ``topic`` that has its number."""
+        event = _get_current_record()
+        key, headers = event.batch.run.keys[event.index], _readdress_key_header(event, topic)
+        await self._send(event, topic, key, event.batch.number, headers or None)
         return value
 
     async def send_to_id(self, value: Any) -> Any:

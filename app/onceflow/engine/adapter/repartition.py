@@ -380,7 +380,7 @@ def _get_field(value: Any, name: str) -> Any:
 def derive_repartition_topic(source: Any, name: str, partitions: int | None, prefix: str) -> Any:
     """Declare the repartition topic of ``Stream.group_by``."""
     app = source.app
-    if get_runtime(app).context.has_other_version:  # which must not read its records
+    if get_runtime(app).context.has_id_in_stream_topics:
         prefix = f"{app.conf.id}-{prefix}" if prefix else app.conf.id
     return _derive_prefixed_topic(source, name, partitions, prefix)
 

@@ -906,7 +906,9 @@ class Stream(faust.Stream[V_co]):
             raise ConfigError(message)
         if isinstance(target, Topic) and isinstance(self.channel, Topic):
             check_forwarding_serializers(self.channel, target)
-            get_runtime(self.app).graph.add_forwarding_edges(target.topics, self.channel.topics)
+            get_runtime(self.app).graph.add_forwarding_edges(
+                target.topics, self.channel.topics, self.reader.agent
+            )
         name = str(target)
         # A restarted agent reuses its subscription, and so keeps its read position.
         channel_it = self.subscriptions.get(name)

@@ -168,9 +168,8 @@ class Topic(SubscribedTopic[K, V]):
             value: The record value. None sends a tombstone.
             partition: A partition number that overrides the choice by key.
             timestamp: The record timestamp, in seconds since the Unix epoch. The default is the
-                current time. If the topic feeds the application's own windows, the default is
-                the event time of the input record, provided that the worker finds the topic by
-                inspecting the sender's code. So refer to the topic by a module-level variable.
+                current time. If the application uses event time and reads the topic, the
+                default is the event time of the input record.
                 Kafka counts retention from the timestamp.
             headers: Record headers, as a dict or a list of `(name, bytes)` pairs.
             schema: A `faust.Schema` that replaces the topic's schema for this record.

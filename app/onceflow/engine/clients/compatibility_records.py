@@ -20,10 +20,9 @@ from typing import Final, NamedTuple
 
 from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.engine.clients.offset_backup import WORKER_PREFIX
-from onceflow.engine.clients.upgrade_metadata import MetadataRecords
+from onceflow.engine.clients.upgrade_metadata import RELEASE_KEY, MetadataRecords
 from onceflow.ids import Partition
 
-RELEASE_KEY: Final = Partition("compatibility release", 0)
 _KEY_FORMAT_KEY: Final = Partition("typed keys", 0)
 
 

@@ -26,7 +26,6 @@ from onceflow.decisions.compatibility import (
     list_behaviors,
 )
 from onceflow.engine.clients.compatibility_records import (
-    RELEASE_KEY,
     KeyFormatRecord,
     ReleaseHistory,
     ReleaseSource,
@@ -37,6 +36,7 @@ from onceflow.engine.clients.compatibility_records import (
 )
 from onceflow.engine.clients.offset_backup import OffsetBackup, encode_backup_record
 from onceflow.engine.clients.shared_lookups import SharedLookups
+from onceflow.engine.clients.upgrade_metadata import RELEASE_KEY
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import OffsetReadConsistency, OffsetsPending

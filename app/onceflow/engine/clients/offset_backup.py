@@ -319,6 +319,8 @@ class OffsetBackup:
         """The current ids and partition counts of the topics that the application uses."""
         self.compatibility_records: list[BackupRecord] = []
         """The records with which the next claim stores the application's kept behaviour."""
+        self.edge_records = frozenset[BackupRecord]()
+        """This worker's additions to the manifest. The next commit stores those that are new."""
         self.first_offsets: dict[Partition, int | None] = {}
         """The starting offset of each partition that the application is reading for the first time.
 
@@ -489,7 +491,7 @@ class OffsetBackup:
         """
         if not self.is_enabled:
             return
-        due = {*map(encode_not_key_partitioned_record, scattered)}
+        due = {*map(encode_not_key_partitioned_record, scattered), *self.edge_records}
         first = self.compatibility_records if endpoint is not None else []
         first = [each for each in first if each not in self._committed_records]
         yield from first

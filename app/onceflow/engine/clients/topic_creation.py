@@ -387,6 +387,7 @@ class TopicCreator:
         sources: Mapping[str, Collection[str]],
         global_tables: Collection[str] = (),
         joins: Collection[str] = (),
+        likely_sources: Mapping[str, Collection[str]] | None = None,
     ) -> None:
         """Check that each table has the same partition count as its input topics.
 
@@ -397,6 +398,7 @@ class TopicCreator:
             sources: Maps each table's name to its input topics.
             global_tables: The names of the global tables, which are exempt from the check.
             joins: The names of the tables that belong to joins.
+            likely_sources: Replaces ``sources`` for choosing partition counts, but is not checked.
         """
         changelogs: dict[str, Any] = {}
         for each in tables:
@@ -407,13 +409,13 @@ class TopicCreator:
                 )
         if not changelogs:
             return
-        wanted = {*changelogs, *chain.from_iterable(sources.values())}
+        wanted = {*changelogs, *chain.from_iterable((likely_sources or sources).values())}
         known = self.partition_counts
         for name, description in (await self._clients.admin.describe_topics(wanted)).items():
             known[name] = description.partition_count
             if name in changelogs:
                 self.existing.add(name)  # The limits of the others are not read yet.
-        self.infer_partition_counts(changelogs.values(), sources)
+        self.infer_partition_counts(changelogs.values(), likely_sources or sources)
         missing = [name for name in changelogs if name not in self.existing]
         if not self._app.conf.topic_allow_declare:
             await self.require_topics(missing)

@@ -1,7 +1,11 @@
-"""Builds and reads the metadata records that describe tables in a blue/green upgrade.
+"""Builds and reads the metadata records of an application's manifest and of its upgrades.
 
 Each application version stores these records as JSON in its offset backup topic. Their contents are
 defined in `decisions.upgrade.table_manifest`.
+
+The manifest is spread over several keys, because Kafka cannot update a record conditionally. Every
+claim replaces the main record, even a claim by an earlier release. So the parts that any worker may
+add have keys of their own: the release, each edge, and each horizon.
 
 Each record looks like an ordinary offset backup, but has an invalid topic name in its key. Earlier
 onceflow releases therefore ignore it.
@@ -13,13 +17,17 @@ from collections.abc import Iterator, Mapping
 from typing import Final, TypeAlias, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
+from onceflow.decisions.dataflow import WatermarkLink
 from onceflow.decisions.upgrade.table_manifest import (
+    MANIFEST_FORMAT,
     ChangelogCopyPosition,
     Deactivation,
     Manifest,
     StandbyPlan,
+    StoredEdge,
 )
 from onceflow.ids import Partition
 
@@ -29,6 +37,9 @@ MetadataRecord: TypeAlias = tuple[Partition, OffsetBackupRecord]
 T = TypeVar("T")
 
 _MANIFEST: Final = Partition("manifest ", 0)
+_EDGE: Final = "manifest edge "
+_HORIZON: Final = "manifest horizon "
+RELEASE_KEY: Final = Partition("compatibility release", 0)
 _PLAN: Final = Partition("standby plan ", 0)
 _DEACTIVATION: Final = Partition("deactivation ", 0)
 _COPY: Final = "copy "
@@ -55,7 +66,29 @@ def read_json_record(metadata: MetadataRecords, key: Partition, kind: type[T]) -
 
 
 def build_manifest_record(manifest: Manifest) -> MetadataRecord:
-    return build_json_record(_MANIFEST, manifest)
+    """Return the main record of a manifest."""
+    main = replace(manifest, format_version=MANIFEST_FORMAT, edges=(), release="")
+    return build_json_record(_MANIFEST, main)
+
+
+def build_edge_record(stored: StoredEdge) -> MetadataRecord:
+    """Return the record of an edge. Its key has the time, so that the first use is not replaced."""
+    key = f"{_EDGE}{' '.join(stored.edge)} {stored.observed_ms}"
+    return build_json_record(Partition(key, 0), stored)
+
+
+def find_stored_edges(metadata: MetadataRecords) -> tuple[StoredEdge, ...]:
+    keys = sorted(key for key in metadata if key.topic.startswith(_EDGE))
+    return tuple(msgspec.json.decode(metadata[key].metadata, type=StoredEdge) for key in keys)
+
+
+def get_horizon_key(link: WatermarkLink, number: int) -> Partition:
+    """Return the key of a link's horizon in one partition; see `engine.commit.edge_guard`."""
+    return Partition(_HORIZON + " ".join(link), number)
+
+
+def iter_horizon_keys(metadata: MetadataRecords) -> Iterator[Partition]:
+    return (key for key in metadata if key.topic.startswith(_HORIZON))
 
 
 def find_manifest(metadata: MetadataRecords) -> Manifest | None:
@@ -64,7 +97,9 @@ def find_manifest(metadata: MetadataRecords) -> Manifest | None:
     Return None if the application has only run on older onceflow releases, which publish no
     manifest.
     """
-    return read_json_record(metadata, _MANIFEST, Manifest)
+    main = read_json_record(metadata, _MANIFEST, Manifest)
+    release = metadata[RELEASE_KEY].topic_id if RELEASE_KEY in metadata else ""
+    return main and replace(main, edges=find_stored_edges(metadata), release=release)
 
 
 def build_deactivation_record(deactivation: Deactivation) -> MetadataRecord:

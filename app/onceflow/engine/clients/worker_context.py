@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 from mode import Worker
 
 from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
-from onceflow.decisions.compatibility import Compatibility
+from onceflow.decisions.compatibility import Compatibility, KeptBehavior
 from onceflow.decisions.event_time.watermarks import PartitionIdleTimeout
 from onceflow.decisions.rescale_plan import RescaleStage, RescaleState
 from onceflow.engine.clients.component_registry import get_component_registry
@@ -176,8 +176,8 @@ class WorkerContext:
         idle_timeouts: The idle timeout of each topic that declares ``idle_after``.
         other_names: An `App.group_by` topic has two possible names. This dict maps the name
             in use to the other name. See `repartition_topic_names`.
-        has_predecessor: Whether the topic names in Kafka show that this version was started
-            as a blue/green upgrade. Only the CLI sets this field.
+        has_shared_topic_names: Whether Kafka shows that the topics of `Stream.group_by` lack the
+            application id. None until that has been looked up.
         pending_repartitions: The agents that have not started yet and may repartition
             records. Until they start, it is unknown which topics they feed.
         joined_topics: The topics that were added to a task while the task was already
@@ -231,7 +231,7 @@ class WorkerContext:
         self.repartition_topics: set[str] = set()
         self.idle_timeouts: dict[str, PartitionIdleTimeout] = {}
         self.other_names: dict[str, str] = {}
-        self.has_predecessor = False
+        self.has_shared_topic_names: bool | None = None
         self.pending_repartitions: set[str] = set()
         self.joined_topics: set[str] = set()
         self.placement_checked: set[str] = set()
@@ -249,6 +249,8 @@ class WorkerContext:
         self._changelog_topics = changelog_topics
         self._schema_topics = schema_topics
         self._crash_point_hits = 0
+        self.tables_with_late_records: set[str] = set()
+        """The tables for which a record of the current epoch was late."""
         self._late = Counter[str]()
 
     def count_late_records(self, store: str, records: int) -> None:
@@ -258,6 +260,7 @@ class WorkerContext:
         """
         self.metrics.update(metric_definitions.LATE_RECORDS, records, store)
         self._late[store] += records
+        self.tables_with_late_records.add(store)
 
     def pop_late_record_counts(self) -> Counter[str]:
         """Return each table's or aggregate's count of late records, and reset the counts."""
@@ -288,7 +291,16 @@ class WorkerContext:
         same agent names.
         """
         predecessor = self.upgrade.version_info.after or self.settings.predecessor
-        return has_name_suffix() or self.has_predecessor or bool(predecessor)
+        return has_name_suffix() or bool(predecessor)
+
+    @property
+    def has_id_in_stream_topics(self) -> bool:
+        """Whether the names of the topics of `Stream.group_by` begin with the application id."""
+        is_shared = self.has_shared_topic_names
+        if is_shared is None:
+            selected = Compatibility(self.settings.compatibility).kept
+            is_shared = KeptBehavior.REPARTITION_NAMES_WITHOUT_ID in selected
+        return self.has_other_version or not is_shared
 
     @property
     def is_event_time_frozen(self) -> bool:

@@ -495,6 +495,7 @@ class EpochDriver:
                 self.intake.check_read_up_to(partition, position)
             offsets[partition] = max(offsets[partition], position)  # pyright: ignore[reportArgumentType]
         offset_backup = self.transactions.offset_backup
+        self.work.edges.on_drained(offsets)
         self.upgrade_listener.on_drained(offsets)
         has_effects = (
             self.work.has_effects()
@@ -520,7 +521,7 @@ class EpochDriver:
             with self.failures.stores.abandon_if_damaged():
                 await self._produce_epoch_output(effect)
 
-        if self.work.may_run_user_callbacks():
+        if self.work.may_run_user_callbacks() or self.context.has_event_time:
             # A separate task lets a partition revocation cancel the window and timer callbacks.
             self._wait_task = self.inbox.spawn(produce())
         else:
@@ -535,6 +536,7 @@ class EpochDriver:
                 abortable = ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.ABORTABLE)
                 self.inbox.post(abortable)
                 return
+            await self.work.edges.check_epoch()
             self.txn_errors.changelogs = await self.work.seal()
         except StaleAttempt:
             if self.gate.rejected is not None:

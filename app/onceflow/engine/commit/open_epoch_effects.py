@@ -27,6 +27,7 @@ from onceflow.observe.health import WorkerState
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.commit.edge_guard import EdgeGuard
     from onceflow.engine.commit.group_membership import GroupMembership
     from onceflow.engine.commit.upgrade_listener import StandbyEpochListener
     from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
@@ -61,6 +62,7 @@ class OpenEpoch:
     membership: GroupMembership
     participants: TwoPhaseSinkSet
     punctuator: DueCallbackPunctuator
+    edges: EdgeGuard
     standby: StandbyEpochListener
     listeners: Sequence[EpochListener]
 
@@ -75,6 +77,7 @@ class OpenEpoch:
         if self.membership.hooks.end_rebalance() or has_begun:
             self.context.report_state(WorkerState.RUNNING)
         self.tasks.watermarks.opened()
+        self.edges.on_epoch_opened()
         self.punctuator.reset()
         self.membership.on_gate_opened()
         self.intake.on_epoch_opened()

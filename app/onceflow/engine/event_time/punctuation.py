@@ -42,7 +42,6 @@ from onceflow.engine.execution.record_event import current_record
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
 from onceflow.engine.stores.table_base import StoredTable
-from onceflow.engine.topology.dataflow_graph import is_used_by_agents_of_same_topic
 from onceflow.environment import env
 from onceflow.errors import ProcessingError, StaleAttempt
 from onceflow.ids import Partition, TaskId
@@ -230,7 +229,7 @@ class DueCallbackPunctuator:
             table
             for table in self.state.list_tables()
             if _has_event_time_callback(table)
-            and (_has_timers_or_ttl(table) or self.graph.find_tables_used_by_callback(table))
+            and (has_timers_or_ttl(table) or table.name in self.graph.flow.tables_using_others)
         ]
 
     @property
@@ -562,7 +561,7 @@ class DueCallbackPunctuator:
             if (
                 _has_event_time_callback(table)
                 and all(read.values())
-                and (_has_timers_or_ttl(table) or not has_shared)
+                and (has_timers_or_ttl(table) or not has_shared)
             ):
                 holding = watermarks.find_blocking_partitions(task, feeds)
                 readers = [get_reader_watermark(p, each, holding) for p in read for each in read[p]]
@@ -584,13 +583,17 @@ class DueCallbackPunctuator:
         So do the watermarks of the task's other windowed tables, because the callback may write
         to those tables.
         """
-        agents = self.context.app.agents
         return frozenset(
             each.name
             for each in self.state.list_tables()
-            if _has_event_time_callback(each) and not _has_timers_or_ttl(each)
-            if is_used_by_agents_of_same_topic(self.graph, each, agents)
+            if _has_event_time_callback(each) and not has_timers_or_ttl(each)
+            if each.name in self.graph.flow.shared_tables
         )
+
+    def on_graph_changed(self) -> None:
+        """Discard everything that was derived from the dataflow graph."""
+        for name in ("partition_counts", "_order_sensitive_tables", "_shared_table_names"):
+            vars(self).pop(name, None)
 
     def reset(self) -> None:
         """Discard the cached callback schedules, because a new transaction begins."""
@@ -604,7 +607,7 @@ def _has_event_time_callback(table: StoredTable) -> bool:
     return table.follows_clock and table.closes_windows() and table.unmatched_join is None
 
 
-def _has_timers_or_ttl(table: StoredTable) -> bool:
+def has_timers_or_ttl(table: StoredTable) -> bool:
     """Return whether a table holds timers or has a TTL.
 
     An entry with a TTL behaves like a timer: an input record can cancel or postpone its

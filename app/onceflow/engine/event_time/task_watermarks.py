@@ -353,7 +353,7 @@ class TaskWatermarks(EpochListener):
                 restored = InputWatermark.from_takeover(at_ms, age_ms, delay_ms)
                 inputs = {**task.watermarks.inputs, partition: restored}
                 task.watermarks = replace(task.watermarks, inputs=inputs)
-        self._graph.find_internal_topic_sources()  # before anything is sent
+        self._graph.refresh()  # before anything is sent
 
     def drop_partitions(self, partitions: frozenset[Partition]) -> None:
         """Forget the watermarks of revoked partitions.

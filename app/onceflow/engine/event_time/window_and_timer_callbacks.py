@@ -91,7 +91,7 @@ class CallbackBatch(InFlightBatch):
     The record has no real offset. ``due_ms`` is the time at which the callback became due.
     """
 
-    __slots__ = ("_arguments", "_table", "due_ms")
+    __slots__ = ("_arguments", "due_ms", "table")
 
     def __init__(
         self,
@@ -103,7 +103,7 @@ class CallbackBatch(InFlightBatch):
     ) -> None:
         super().__init__(run, attempt_id, 1)
         self.due_ms = due_ms
-        self._table = table
+        self.table = table
         self._arguments = arguments
 
     def format_record_id(self, offset: int) -> str:
@@ -115,7 +115,7 @@ class CallbackBatch(InFlightBatch):
         del offset
         key = sha256(self._arguments.text).hexdigest()[:32]
         return (
-            f"{self._table.changelog_topic_name}-{self.number}-{key}-{self._arguments.timestamp_ms}"
+            f"{self.table.changelog_topic_name}-{self.number}-{key}-{self._arguments.timestamp_ms}"
         )
 
 

@@ -10,8 +10,8 @@ application itself reads. There, the time moves to the header if it is too old f
 topic. If the topic feeds the application's own windows, the time also moves if it is too
 far in the future, or if the broker would overwrite the timestamp.
 
-A record without ``timestamp=`` normally gets the current time. But if the topic feeds the
-application's own windows, the record inherits the event time of its input record.
+A record without ``timestamp=`` normally gets the current time. But if the topic may feed
+the application's own windows, the record inherits the event time of its input record.
 Otherwise the result of a window from last week would get today's time, and would advance
 the downstream windows to today.
 """
@@ -80,7 +80,7 @@ class OutputTimestampPolicy:
     """Decides whether an event time is sent as the Kafka timestamp or in a header.
 
     Fields:
-        inheriting_topics: the topics through which the application feeds its own windows. A
+        inheriting_topics: the topics through which the application may feed its own windows. A
             record that is sent to such a topic without a timestamp inherits the event time
             of its input record.
         read: the topics that the application reads.

@@ -55,6 +55,7 @@ from onceflow.ids import AttemptId, Partition
 if TYPE_CHECKING:
     from faust.types import AppT
 
+    from onceflow.decisions.dataflow import Access
     from onceflow.engine.execution.savepoints import RecordUndoLog
 
 
@@ -545,6 +546,8 @@ class RecordDeliveryGate:
         self.on_misrouted: Callable[[InFlightBatch], None] = _noop_batch_callback
         self.oversized = OversizedEntries()
         self.check_oversized: Callable[[], None] = lambda: None
+        self.on_first_access: Callable[[Any, Access, str], None] = lambda *_: None
+        """Called with the record when a subscription first accesses a table or sends to a topic."""
         self.undo: RecordUndoLog | None = None
         self.on_missing_time: Callable[[InFlightBatch, str], None] = _noop_batch_callback
         self.attempt_id = attempt_id

@@ -1,12 +1,13 @@
 """Checks each send and write (an *effect*) before it joins the current transaction.
 
 Sends, table writes, timers, aggregates, sink rows, late records and dead-letter records all
-go through `admit_send_or_write`. That function does two things:
+go through `admit_send_or_write`. That function does three things:
 
 - It rejects an effect that would not be committed in the same transaction as the offset of
   the record that caused it.
 - It notes that the record has effects. If the record fails later, they must be undone, by a
   rollback to a savepoint or by aborting the transaction.
+- It reports new edges of the dataflow graph.
 
 `tests/codebase/test_effects.py` lists all code that may add to a transaction, so a new kind
 of effect cannot bypass the check.
@@ -18,6 +19,7 @@ from collections.abc import Callable
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 
+from onceflow.decisions.dataflow import Access
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError
 from onceflow.errors import OnceflowError, OutsideRecord, StaleAttempt
 
@@ -80,6 +82,11 @@ def admit_send_or_write(
     # Rows for two-phase sinks need no undo. They stay in memory until the commit, and are dropped
     # if their record is in `gate.excluded_records`.
     if record is not None and kind is not SINK_ROWS:
+        if kind is SEND:
+            if name not in record.channel.output_topics:
+                gate.on_first_access(record, Access.SENDS, name)
+        elif name not in record.channel.written_tables and kind is not CHANNEL_PUT:
+            gate.on_first_access(record, Access.WRITES, name)
         undo = gate.undo
         record.has_effects = (
             undo is None

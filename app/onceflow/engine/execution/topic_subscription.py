@@ -100,6 +100,10 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
     def __init__(self, app: AppT, **options: Any) -> None:
         super().__init__(app, **options)
         self._codecs: TopicCodecs | None = None
+        # What this subscription's records have accessed. The first access is reported as an edge.
+        self.used_tables: set[str] = set()
+        self.written_tables: set[str] = set()
+        self.output_topics: set[str] = set()
         self.is_stock = is_default_faust_schema(self.schema)
 
     def _compile_decode(self) -> None:

@@ -25,6 +25,7 @@ from weakref import ref
 from faust.types import TP, AppT, FutureMessage
 from faust.types.tuples import RecordMetadata
 
+from onceflow.decisions.dataflow import Access
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.execution.channel_event import ChannelEvent
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
@@ -59,6 +60,7 @@ from onceflow.engine.output.pending_sends import (
     PendingSend,
     SendThrottle,
 )
+from onceflow.engine.output.record_headers import normalize_headers
 from onceflow.engine.output.unsendable_record_errors import (
     check_key_and_value_encoded,
 )
@@ -190,7 +192,7 @@ class OutputRecordSender(EpochListener):
         if key is None and topic in self.compacted:
             raise self._missing_key_error(topic)
         timestamp_ms = None
-        if timestamp is not None or topic in self._inheriting_topics:
+        if timestamp is not None or (topic in self.timestamps.read and self._inherits_time(topic)):
             timestamp_ms, headers = self._resolve_timestamp(topic, timestamp, headers)
         if headers is not None or self.announce is not None:
             timestamp = None if timestamp_ms is None else timestamp_ms / 1000
@@ -227,6 +229,13 @@ class OutputRecordSender(EpochListener):
         self.sent_bytes += size_bytes
         self.produced[topic] = self.produced.get(topic, 0) + 1
         return self._accepted[topic] if partition is None else AcceptedSendResult(topic, partition)
+
+    def _inherits_time(self, topic: str) -> bool:
+        """Return whether a send to ``topic`` gets the event time of the current record."""
+        record = current_record()
+        if record is not None and topic not in record.channel.output_topics:
+            self.gate.on_first_access(record, Access.SENDS, topic)  # It can change the answer.
+        return topic in self._inheriting_topics
 
     def _report_producer_error(self, error: Exception) -> None:
         """Prevent the commit after an error that no record has caused, even if it is caught.
@@ -268,7 +277,7 @@ class OutputRecordSender(EpochListener):
         """
         if headers is not None and topic in self.timestamps.read:
             # A record that comes back to a topic has a new time there.
-            headers = strip_time_header(topic, _normalize_headers(topic, headers) or ())
+            headers = strip_time_header(topic, normalize_headers(topic, headers) or ())
         at_s = timestamp
         if at_s is None:
             record = current_record()
@@ -284,7 +293,7 @@ class OutputRecordSender(EpochListener):
             self._check_timestamp(topic, -age_ms)
             return at_ms, headers
         self.timestamps.warn_timestamp_replaced(topic, origin)
-        listed = _normalize_headers(topic, headers or ()) or ()
+        listed = normalize_headers(topic, headers or ()) or ()
         return None, [*listed, EventTimeHeader(at_ms).to_header(topic)]
 
     def _can_use_as_timestamps(
@@ -328,7 +337,7 @@ class OutputRecordSender(EpochListener):
             self.announce(
                 key=key, value=value, partition=partition, timestamp=timestamp, headers=headers
             )
-        return _normalize_headers(topic, headers)
+        return normalize_headers(topic, headers)
 
     def send_batch(
         self,
@@ -356,7 +365,7 @@ class OutputRecordSender(EpochListener):
         if topic in self.compacted and None in keys:
             raise self._missing_key_error(topic)
         record, given_ms = cast("RecordEvent", current_record()), timestamps_ms
-        if given_ms is None and topic in self._inheriting_topics:
+        if given_ms is None and self._inherits_time(topic):
             timestamps_ms = [record.batch.run.event_times[record.index]] * len(values)
         origin = _classify_time_origin(None if given_ms is None else time_class)
         if timestamps_ms and not self._can_use_as_timestamps(topic, timestamps_ms, origin):
@@ -881,33 +890,6 @@ _QUEUE_POLLS_MAX = 500
 After that, the broker is presumably unreachable, and the transaction's timeouts apply.
 """
 _QUEUED_RECORDS_MAX = 400_000
-
-
-def _normalize_headers(topic: str, headers: Any) -> list[tuple[str, bytes | None]] | None:
-    """Convert record headers to Kafka's list of ``(name, bytes)`` pairs.
-
-    ``headers`` is a dict or a sequence of pairs. Each value may be str, bytes or None.
-    """
-    pairs = headers.items() if isinstance(headers, Mapping) else headers
-    listed: list[tuple[str, bytes | None]] = []
-    for name, value in pairs:
-        try:
-            str(name).encode()
-            plain = value.encode() if isinstance(value, str) else value
-        except UnicodeEncodeError as error:
-            raise SerializationError(
-                f"Header {name!r} of a record for {topic} cannot be encoded as UTF-8 because it "
-                f"contains an unpaired surrogate, such as half of an emoji: {error.object!r:.200}. "
-                "Nothing was sent. Replace that character, or send the value as bytes."
-            ) from error
-        if plain is not None and not isinstance(plain, bytes):
-            raise SerializationError(
-                f"Header {name!r} of a record for {topic} has the type {type(value).__name__}; "
-                "header values must be bytes, str or None. Nothing was sent. Encode the "
-                "value first."
-            )
-        listed.append((str(name), plain))
-    return listed or None
 
 
 async def _await_record_metadata(delivery: Awaitable[Any]) -> RecordMetadata:

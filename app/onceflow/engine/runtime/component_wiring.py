@@ -22,6 +22,7 @@ from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.topic_creation import TopicCreator
 from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.commit.blocking_transaction_calls import KafkaTransactionRunner
+from onceflow.engine.commit.edge_guard import EdgeGuard
 from onceflow.engine.commit.epoch_driver import EpochDriver
 from onceflow.engine.commit.group_membership import GroupMembership
 from onceflow.engine.commit.open_epoch_effects import OpenEpoch
@@ -64,6 +65,7 @@ from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 from onceflow.engine.tasks.task_manager import TaskManager
 from onceflow.engine.tasks.upgrade_table_copier import UpgradeTableCopier
 from onceflow.engine.topology.dataflow_graph import DataflowGraph
+from onceflow.engine.topology.edge_observer import EdgeObserver
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk
 from onceflow.ids import AttemptId, new_worker_instance_id
@@ -290,6 +292,18 @@ class EngineComponents:
             watermarks=self.tasks.watermarks,
             cursors=self.intake.get_cursors,
         )
+        self.edge_observer = EdgeObserver(context, self.graph, self.offset_backup)
+        self.edge_guard = EdgeGuard(
+            context=context,
+            clients=clients,
+            offset_backup=self.offset_backup,
+            graph=self.graph,
+            observer=self.edge_observer,
+            gate=self.gate,
+            tasks=self.tasks,
+            punctuator=self.punctuator,
+        )
+        self.gate.on_first_access = self.edge_guard.on_first_access
         self.membership = GroupMembership(
             context=context,
             clients=clients,
@@ -353,6 +367,7 @@ class EngineComponents:
             state_registry=self.state_registry,
             graph=self.graph,
             topic_creator=self.topic_creator,
+            edge_observer=self.edge_observer,
         )
         peer = PeerVersionTracker(
             context=self.context,
@@ -540,6 +555,7 @@ class EngineComponents:
             membership=self.membership,
             participants=self.participants,
             punctuator=self.punctuator,
+            edges=self.edge_guard,
             standby=standby,
             listeners=listeners,
         )

@@ -47,7 +47,9 @@ class DownstreamWatermarkLimiter:
             for task in watermarks.tasks_with_watermarks()
             for table, _ in watermarks.event_time_tables(task)
         }
-        reached = {key: graph.find_downstream_topics(table) for key, table in tables.items()}
+        reached = {
+            key: graph.flow.find_downstream_topics(table.name) for key, table in tables.items()
+        }
         reached_from: dict[FeedingTopics, set[str]] = {}
         for (_, feeds), topics in reached.items():
             reached_from.setdefault(feeds, set()).update(topics)

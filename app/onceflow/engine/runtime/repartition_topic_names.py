@@ -16,30 +16,42 @@ exist in Kafka. The CLI then restarts its process, with the correct form in the
 environment variable `FORM_VARIABLE`. An application that was not started by the CLI
 raises an error instead.
 
-`Stream.group_by` does not have this problem. It names its topics when the agents start.
-By then, the worker has read from Kafka whether this application version has a predecessor.
+`Stream.group_by` names its topics when the agents start, after `choose_stream_topic_names`. The
+names begin with the application id, unless the application already uses Faust's names, which two
+applications with the same agent would share.
 """
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
 from collections.abc import Collection, Sequence
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final
 
+from onceflow.decisions.compatibility import KeptBehavior
+from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
+from onceflow.engine.clients.upgrade_metadata import find_stored_edges
 from onceflow.engine.runtime.topology_description import get_group_by_topics
 from onceflow.errors import ConfigError, Unreachable
+from onceflow.ids import POSITIONS_SUFFIX, Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.blocking_admin_requests import describe_topics
+from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.kafka.errors import check_local_broker_listens
-from onceflow.limits import ADMIN_ATTEMPT_S
+from onceflow.limits import ADMIN_ATTEMPT_S, OFFSETS_S_MAX
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
 from onceflow.output_name_suffix import has_name_suffix
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.runtime.component_wiring import EngineComponents
+
+log = EventLogger(__name__)
 
 FORM_VARIABLE: Final = "ONCEFLOW_GROUP_BY_NAMES"
 """The environment variable that selects the naming scheme of `App.group_by` topics.
@@ -103,6 +115,109 @@ async def check_repartition_names(context: WorkerContext, clients: KafkaClients)
         )
 
 
+async def choose_stream_topic_names(components: EngineComponents, known: Collection[str]) -> None:
+    """Decide whether the topics of `Stream.group_by` keep Faust's names, without the app id.
+
+    ``known`` has the topics that the application has used, according to its offset backup.
+    """
+    context = components.context
+    if context.has_shared_topic_names is not None or context.has_other_version:
+        return
+    own, agents = f"{context.app.conf.id}-", tuple(f"{name}-" for name in context.app.agents)
+    used = known or await _find_own_topics(components.clients, str(context.app.conf.id), agents)
+    declared = {*components.topic_creator.plans}  # A program may read or configure such a topic.
+    names = [
+        e
+        for e in declared.union(used) - context.repartition_topics
+        if e.endswith(REPARTITION_SUFFIX)
+    ]
+    has_id = any(name.startswith(own + agent) for name in names for agent in agents)
+    lacks_id = any(e.startswith(agents) or not (e in declared or e.startswith(own)) for e in names)
+    is_kept = (
+        KeptBehavior.REPARTITION_NAMES_WITHOUT_ID in context.compatibility.kept
+        and not components.compatibility.source.is_assumption
+    )
+    context.has_shared_topic_names = (lacks_id or is_kept) and not has_id
+
+
+async def _find_own_topics(clients: KafkaClients, app_id: str, agents: tuple[str, ...]) -> set[str]:
+    """Return the repartition topics that an application has read, or that were created for it."""
+    partitions = await clients.admin.list_partitions()
+    candidates = [each for each in partitions if each.topic.endswith(REPARTITION_SUFFIX)]
+    named = [
+        e
+        for e in candidates
+        if any(n.startswith(agents) for n in (e.topic, e.topic.removeprefix(f"{app_id}-")))
+    ]
+    ends = await clients.admin.fetch_end_offsets(named) if named else {}
+    empty = {each.topic for each in named} - {each.topic for each, end in ends.items() if end}
+    taken = {topic for topic, _ in await _find_other_readers(clients, app_id, empty)}
+    # This comes last, because another worker commits offsets before it fills the topics.
+    return await _find_committed_topics(clients, app_id, candidates) or empty - taken
+
+
+async def _find_other_readers(
+    clients: KafkaClients, app_id: str, topics: Collection[str]
+) -> list[tuple[str, str]]:
+    """Return (topic, application) for the other onceflow applications that read ``topics``."""
+    if not topics:
+        return []
+    names = {each.topic for each in await clients.admin.list_partitions()}
+    apps = {e.removesuffix(POSITIONS_SUFFIX) for e in names if e.endswith(POSITIONS_SUFFIX)}
+    found, partitions = list[tuple[str, str]](), [Partition(each, 0) for each in sorted(topics)]
+    for other in sorted(apps - {app_id}):
+        with suppress(ConfigError):  # ACLs may hide the group.
+            found += [(e, other) for e in await _find_committed_topics(clients, other, partitions)]
+    return sorted(found)
+
+
+async def _find_committed_topics(
+    clients: KafkaClients, group: str, partitions: Sequence[Partition]
+) -> set[str]:
+    if not partitions:
+        return set()
+    committed = await clients.offsets.fetch_committed(
+        group, partitions, OffsetReadConsistency.LATEST, OFFSETS_S_MAX
+    )
+    return {partition.topic for partition, at in committed.items() if at.offset is not None}
+
+
+async def warn_of_shared_topics(context: WorkerContext, clients: KafkaClients) -> None:
+    """Warn if another onceflow application reads a repartition topic of this one."""
+    app_id = str(context.app.conf.id)
+    names = sorted(each for each in context.repartition_topics if not each.startswith(f"{app_id}-"))
+    for topic, other in await _find_other_readers(clients, app_id, names):
+        log.warning(
+            LogEvent.REPARTITION_TOPIC_SHARED,
+            topic=topic,
+            other=other,
+            meaning="if both applications run, each also processes the other's records",
+            action="stop one of them, or give its group_by() another name=",
+        )
+
+
+def load_stored_topology(components: EngineComponents) -> None:
+    """Give a command the topic names and the edges that the application's workers have."""
+    clients = components.clients
+    # The application's own backup stays unread, because a replay runs it on in-memory topics.
+    backup = OffsetBackup(components.app.conf.id, clients, components.topic_creator)
+
+    async def load() -> None:
+        with suppress(ConfigError):  # A command may have fewer ACLs than the workers.
+            if await clients.admin.describe_topics([backup.topic]):
+                await backup.read_stable_metadata()
+        components.graph.add_stored_edges(find_stored_edges(backup.cached_records))
+        await components.compatibility.load()
+        with suppress(ConfigError):
+            await choose_stream_topic_names(components, backup.known_topics)
+
+    try:
+        asyncio.run(load())
+    finally:
+        clients.admin.close()
+        clients.discard_closed_admin_client()
+
+
 def adopt_repartition_names(components: EngineComponents, command: Sequence[str] = ()) -> None:
     """Restart this CLI process if its repartition topic names differ from those in Kafka.
 
@@ -114,8 +229,13 @@ def adopt_repartition_names(components: EngineComponents, command: Sequence[str]
     """
     own, names = f"{components.app.conf.id}-", components.context.other_names
     agents = () if components.context.has_other_version else components.app.agents.values()
-    of_streams = [own + name for agent in agents for name in get_group_by_topics(components, agent)]
-    wanted, existing = sorted({*names, *names.values(), *of_streams}), set[str]()
+    shared = [
+        name for agent in agents for name in get_group_by_topics(components, agent, prefix="")
+    ]
+    wanted, existing = (
+        sorted({*names, *names.values(), *shared, *[own + e for e in shared]}),
+        set[str](),
+    )
     if not wanted or has_name_suffix():
         return
     config = components.clients.config
@@ -126,7 +246,10 @@ def adopt_repartition_names(components: EngineComponents, command: Sequence[str]
         existing |= admin.client.run_request(
             "describe topics", lambda c, s: describe_topics(c, wanted, s), ADMIN_ATTEMPT_S
         ).keys()
-    components.context.has_predecessor = bool(existing.intersection(of_streams))
+    if any(own + each in existing for each in shared):
+        components.context.has_shared_topic_names = False
+    elif existing.intersection(shared):  # They may belong to another application.
+        load_stored_topology(components)
     if (
         form := _find_required_name_form(components.context, existing)
     ) and FORM_VARIABLE not in os.environ:

@@ -28,7 +28,11 @@ from onceflow.engine.failures.failure_handler import resolve_failure_options
 from onceflow.engine.runtime.background_tasks import BackgroundTaskController
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.engine.runtime.query_service import QueryService
-from onceflow.engine.runtime.repartition_topic_names import check_repartition_names
+from onceflow.engine.runtime.repartition_topic_names import (
+    check_repartition_names,
+    choose_stream_topic_names,
+    warn_of_shared_topics,
+)
 from onceflow.engine.runtime.stall_detection import WorkerStallMonitor
 from onceflow.engine.runtime.status_collector import StatusCollector
 from onceflow.engine.runtime.stop_at_end_of_input import BoundedRunDriver
@@ -204,6 +208,8 @@ class EngineRuntime(EngineComponents):
         await self._load_rescale_state()
         await self.upgrade_watcher.load_initial_role()
         await self.compatibility.load()
+        self.edge_observer.load()
+        await choose_stream_topic_names(self, self.offset_backup.known_topics)
         self._subscribe_to_role_changes()
         await self.intake.schemas.start()
         await self.coordinator_reports.start(self.clients)
@@ -504,9 +510,9 @@ class EngineRuntime(EngineComponents):
         # All streams have started by now.
         if not self._has_checked_orphans:
             self._has_checked_orphans = True
-            asyncio.ensure_future(
-                warn_of_orphaned_records(self.context, self.clients)
-            ).add_done_callback(_log_cleanup_failure)
+            for warn in (warn_of_orphaned_records, warn_of_shared_topics):
+                check = asyncio.ensure_future(warn(self.context, self.clients))
+                check.add_done_callback(_log_cleanup_failure)
         done = {
             partition: offset
             for partition, offset in self.inbox.machine.committed_offsets.items()

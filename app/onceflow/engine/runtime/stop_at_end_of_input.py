@@ -25,8 +25,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from faust.types import AgentT, TopicT
-
+from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.decisions.event_time.end_of_input import (
     EACH_SECOND,
     BoundedRunTracker,
@@ -43,8 +42,6 @@ from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
 from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
-from onceflow.engine.topology.agent_inspection import get_topic_names
-from onceflow.engine.topology.dataflow_graph import is_onceflow_function
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, StandsStill
 from onceflow.ids import Partition
@@ -95,7 +92,6 @@ class DownstreamWindowFinder:
     gate: RecordDeliveryGate
 
     def __post_init__(self) -> None:
-        self._agents: Mapping[str, Any] = self.context.app.agents
         self._readers: dict[str, set[str]] = {}
 
     def find_closing_schedules(
@@ -115,29 +111,22 @@ class DownstreamWindowFinder:
 
     def _collect_schedules(self, topic: str) -> frozenset[WindowClosingSchedule]:
         found: set[WindowClosingSchedule] = set()
-        waiting, seen = [topic], set[str]()
+        waiting, seen, flow = [topic], set[str](), self.graph.flow
+        tables = {each.name: each for each in self.state_registry.list_state_sources()}
         while waiting:
             name = waiting.pop()
             if name in seen:
                 continue
             seen.add(name)
-            origins = self.graph.origins
-            derived = [each for each, sources in origins.items() if name in sources]
-            waiting += derived
+            waiting += [each for each, sources in self.graph.origins.items() if name in sources]
             for owner in self._readers[name]:
-                reached = self.graph.reachable_by_agent.get(owner)
-                if reached is None or (
-                    # It does not yet read the repartition topic that it sends records to.
-                    self._agents[owner].referenced_objects.has_derived_streams
-                    and not (derived or name in origins)
-                ):
+                if not owner:
                     return frozenset({EACH_SECOND})
-                for each in reached:
-                    waiting += _get_output_topics(each)
-                    if not isinstance(each, TopicT | AgentT) and not self._is_used_by_single_agent(
-                        each, owner
-                    ):
-                        found.add(_get_closing_schedule(each))
+                waiting += flow.get_targets(AGENT + owner, Access.SENDS)
+                for table in [tables[e] for e in flow.get_targets(AGENT + owner, Access.USES)]:
+                    waiting += _get_output_topics(table)
+                    if not self._is_used_by_single_agent(table, owner):
+                        found.add(_get_closing_schedule(table))
         return frozenset(found)
 
     def _is_used_by_single_agent(self, table: Any, owner: str) -> bool:
@@ -157,30 +146,14 @@ class DownstreamWindowFinder:
             or any(table in (join.left, join.right) for join in self.state_registry.table_joins)
         ):
             return False
-        others = [
-            self.graph.reachable_by_agent[name]
-            for name, agent in self._agents.items()
-            if name != owner and not is_onceflow_function(agent.fun)
-        ]
         topics = [topic for topic, owners in self._readers.items() if owner in owners]
-        return len(topics) == 1 and not any(
-            reached is None or any(each is table for each in reached)
-            for reached in (self.graph.reachable_by_callbacks, *others)
-        )
+        return len(topics) == len(self.graph.flow.get_processors(Access.USES, table.name)) == 1
 
 
-def _get_output_topics(reached: Any) -> list[str]:
-    """Return the topics that may receive records when an agent uses the object ``reached``.
-
-    - For a topic, this is the topic itself.
-    - For another agent, these are that agent's input topics.
-    - For a table, this is its topic for late records, if any. A windowed aggregate also has
-      topics for its results.
-    """
-    if isinstance(reached, TopicT | AgentT):
-        return get_topic_names(reached.channel if isinstance(reached, AgentT) else reached)
-    outputs = reached.outputs.values() if isinstance(reached, WindowedAggregate) else ()
-    return [*[each.topic_name for each in outputs], *filter(None, [reached.late])]
+def _get_output_topics(table: Any) -> list[str]:
+    """Return a table's topic for late records, and an aggregate's topics for results."""
+    outputs = table.outputs.values() if isinstance(table, WindowedAggregate) else ()
+    return [*[each.topic_name for each in outputs], *filter(None, [table.late])]
 
 
 def _get_closing_schedule(table: Any) -> WindowClosingSchedule:
@@ -416,13 +389,13 @@ class BoundedRunDriver:
             is_read = last is None
             last_ms = max(last.last_ms, self._last_session_end_ms()) if last else 0
             await self._wait_for_all_partitions()
-            chained = DownstreamWatermarkLimiter(self.context, self.tasks.watermarks, self.graph)
             while (
                 last
                 and (due_range := watermarks.due_time_range(*watermarks.tasks_with_watermarks()))
                 and due_range.first_ms <= last_ms
             ):
-                own = self.context.partition_counts.keys()
+                flow, own = self.graph.flow, self.context.partition_counts.keys()
+                chained = DownstreamWatermarkLimiter(self.context, watermarks, self.graph)
                 awaited = downstream.find_closing_schedules(
                     own if has_feedback else own - self.graph.origins.keys()
                 )
@@ -433,8 +406,9 @@ class BoundedRunDriver:
                 )
                 self.produced.clear()
                 _limit_closing_to_first_results(closing, chained)
-                watermarks.closing = closing
-                while any(
+                # A new edge withdraws the target, whose limits may then be too high.
+                watermarks.closing = closing if flow.links == self.graph.flow.links else None
+                while watermarks.closing is closing and any(
                     at_ms <= closing.get_watermark_limit_ms(f)
                     for _, f, at_ms in chained.iter_first_due_times()
                 ):

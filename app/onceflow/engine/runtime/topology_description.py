@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
+from onceflow.decisions.dataflow import STREAM, Access, Edge, EdgeOrigin
 from onceflow.engine.clients.offset_backup import OFFSET_BACKUP_PLAN
 from onceflow.engine.clients.topic_creation import (
     DEAD_LETTER_PLAN,
@@ -109,6 +110,7 @@ class TopologyEdge:
     start: str
     end: str
     kind: EdgeKind
+    origin: EdgeOrigin = field(default=EdgeOrigin.STRUCTURAL, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,7 +232,10 @@ class Topology:
         joined = self.joined
         ways = [
             TopologyEdge(
-                joined.get(edge.start, edge.start), joined.get(edge.end, edge.end), edge.kind
+                joined.get(edge.start, edge.start),
+                joined.get(edge.end, edge.end),
+                edge.kind,
+                edge.origin,
             )
             for edge in self.edges
         ]
@@ -274,11 +279,14 @@ def describe_topology(runtime: EngineComponents) -> Topology:
     return _TopologyBuilder(runtime).build()
 
 
-def get_group_by_topics(runtime: EngineComponents, agent: Any) -> dict[str, int | None]:
+def get_group_by_topics(
+    runtime: EngineComponents, agent: Any, prefix: str | None = None
+) -> dict[str, int | None]:
     """Return the declared partition count of each repartition topic of an agent."""
-    app_id = f"{runtime.app.conf.id}-" if runtime.context.has_other_version else ""
+    if prefix is None:
+        prefix = f"{runtime.app.conf.id}-" if runtime.context.has_id_in_stream_topics else ""
     return {
-        ("" if agent.channel.has_prefix else f"{app_id}{agent.name}-")
+        ("" if agent.channel.has_prefix else f"{prefix}{agent.name}-")
         + f"{source}-{grouping.name}{REPARTITION_SUFFIX}": grouping.partitions
         for grouping in agent.referenced_objects.groupings
         for source in runtime.graph.get_agent_topics_and_tables(agent).reads
@@ -302,8 +310,11 @@ class _TopologyBuilder:
         self._sinks: dict[str, SinkNode] = {}
 
     def build(self) -> Topology:
-        sources = self._runtime.graph.map_tables_to_input_topics()
+        sources = self._runtime.graph.guess_table_input_topics()
         self._runtime.topic_creator.infer_partition_counts(self._sources, sources)
+        for edge, origin in self._runtime.graph.map_edges_to_origins().items():
+            if not edge.processor.startswith(STREAM):
+                self._add_edge(edge, origin)
         tables = [self._add_table(source) for source in self._sources]
         agents = [self._add_agent(agent) for agent in self._app.agents.values()]
         self._add_outbox_topics()
@@ -341,6 +352,29 @@ class _TopologyBuilder:
             tuple(self._notes),
             tuple(sorted(self._runtime.context.joins)),
         )
+
+    def _add_edge(self, edge: Edge, origin: EdgeOrigin) -> None:
+        node, access, target = edge
+        if access is Access.USES:
+            self._edges.add(TopologyEdge(node, f"table:{target}", EdgeKind.USES, origin))
+        elif access is Access.SENDS:
+            topic = self._add_topic(target, TopicRole.OUTPUT)
+            self._edges.add(TopologyEdge(node, topic, EdgeKind.SENDS, origin))
+        elif edge in self._runtime.graph.expected.origins or not target.endswith(
+            REPARTITION_SUFFIX
+        ):
+            topic = self._add_topic(target, TopicRole.SOURCE)
+            self._edges.add(TopologyEdge(topic, node, EdgeKind.READS, origin))
+        else:
+            plan = TopicCreationPlan(None, None, REPARTITION_CONFIG, is_internal=True)
+            self._add_repartition_topic(
+                node, target, self._runtime.topic_creator.plans.get(target, plan)
+            )
+
+    def _add_repartition_topic(self, node: str, name: str, plan: TopicCreationPlan | None) -> None:
+        topic = self._add_topic(name, TopicRole.REPARTITION, plan)
+        self._edges.add(TopologyEdge(node, topic, EdgeKind.REPARTITIONS))
+        self._edges.add(TopologyEdge(topic, node, EdgeKind.READS))
 
     def _add_topic(self, name: str, role: TopicRole, plan: TopicCreationPlan | None = None) -> str:
         self._roles.setdefault(name, set()).add(role)
@@ -397,23 +431,12 @@ class _TopologyBuilder:
 
     def _add_agent(self, agent: Any) -> AgentNode:
         node = f"agent:{agent.name}"
-        connections = self._runtime.graph.get_agent_topics_and_tables(agent)
-        for name in connections.reads:
-            self._edges.add(
-                TopologyEdge(self._add_topic(name, TopicRole.SOURCE), node, EdgeKind.READS)
-            )
         for sink in (*agent.participants, *agent.outbox_sinks):
             delivery = "two_phase" if sink in agent.participants else "outbox"
             kind = get_public_name(type(sink))
             label, system = sink.label or sink.name, sink.system or kind
             self._sinks[sink.name] = SinkNode(sink.name, kind, delivery, label, system)
             self._edges.add(TopologyEdge(node, f"sink:{sink.name}", EdgeKind.YIELDS))
-        for table in connections.tables:
-            self._edges.add(TopologyEdge(node, f"table:{table.name}", EdgeKind.USES))
-        for name in connections.sends:
-            self._edges.add(
-                TopologyEdge(node, self._add_topic(name, TopicRole.OUTPUT), EdgeKind.SENDS)
-            )
         self._add_repartition_topics(node, agent)
         return AgentNode(
             str(agent.name),
@@ -435,9 +458,7 @@ class _TopologyBuilder:
         if agent.deduplication is not None:
             plans |= dict.fromkeys(map(str, agent.deduplication.topics or ()))
         for name, plan in plans.items():
-            topic = self._add_topic(name, TopicRole.REPARTITION, plan)
-            self._edges.add(TopologyEdge(node, topic, EdgeKind.REPARTITIONS))
-            self._edges.add(TopologyEdge(topic, node, EdgeKind.READS))
+            self._add_repartition_topic(node, name, plan)
 
     def _add_outbox_topics(self) -> None:
         """Add each outbox topic, which carries rows from agents to a sink, to the topology."""

@@ -11,8 +11,7 @@ from inspect import isasyncgenfunction
 from numbers import Number
 from typing import TYPE_CHECKING, Any, Final
 
-from faust.types import AgentT
-
+from onceflow.decisions.dataflow import AGENT, CALLBACK, Access
 from onceflow.decisions.joins.stream_join import JoinInterval
 from onceflow.decisions.upgrade.standby_planning import DataflowProcessor
 from onceflow.decisions.upgrade.table_manifest import TableDefinition, TtlDefinition
@@ -22,8 +21,8 @@ from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
 from onceflow.engine.tables.timers import DormantTimers, Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
-from onceflow.engine.topology.agent_inspection import find_reachable_objects, get_topic_names
-from onceflow.engine.topology.dataflow_graph import is_onceflow_function
+from onceflow.engine.topology.agent_inspection import get_topic_names
+from onceflow.engine.topology.code_hints import may_call
 from onceflow.serialization.models.type_inspection import has_fields
 from onceflow.serialization.topics.json_codec import is_json_serializer
 from onceflow.state.restore import StoreKeyLayout
@@ -225,23 +224,21 @@ def build_dataflow_processors(
 def _build_agent_processor(
     name: str, agent: Any, state: StatefulOperatorRegistry, graph: DataflowGraph
 ) -> DataflowProcessor:
-    named, sources = graph.get_agent_topics_and_tables(agent), state.list_state_sources()
-    reached = [] if is_onceflow_function(agent.fun) else graph.reachable_by_agent[name]
-    used = {id(each) for each in (*named.tables, *(sources if reached is None else reached))}
-    sends = frozenset(named.sends) | _get_topic_names(reached or ())
+    flow, reads = graph.flow, frozenset(get_topic_names(agent.channel))
+    sends = flow.get_targets(AGENT + name, Access.SENDS) - reads
+    followed = {table.name for table in state.list_tables() if table.follower == name}
     has_sinks = bool(agent._sinks) or isasyncgenfunction(agent.fun)  # noqa: SLF001 - Faust has no other way
     return DataflowProcessor(
         agent=name,
-        reads=frozenset(named.reads),
+        reads=reads,
         sends=sends,
-        through=sends if agent.referenced_objects.has_derived_streams else frozenset(),
-        uses=frozenset(
-            str(source.name)
-            for source in sources
-            if id(source) in used or (isinstance(source, StoredTable) and source.follower == name)
-        ),
+        through=flow.get_targets(AGENT + name, Access.READS) - reads,
+        uses=flow.get_targets(AGENT + name, Access.USES) | followed,
         driven_by=frozenset(str(table.name) for table in agent.hidden_tables),
-        has_output=reached is None or bool(sends) or has_sinks or agent.ahead is not None,
+        has_output=bool(sends)
+        or has_sinks
+        or agent.ahead is not None
+        or may_call(agent.fun, "send", "forward", "echo"),
     )
 
 
@@ -256,18 +253,10 @@ def _build_callback_processors(
     - Its callback sends records or uses tables.
     """
     for source in state.list_state_sources():
-        own, used, reached = frozenset({str(source.name)}), list[Any](), list[Any]()
-        if isinstance(source, StoredTable) and not is_onceflow_function(source.callback_function):
-            used = graph.find_tables_used_by_callback(source)
-            reached = (
-                find_reachable_objects(source.callback_function, state.list_state_sources()) or []
-            )
-        sends = frozenset(graph.get_output_topics(source)) | _get_topic_names(reached)
+        own, callback = frozenset({str(source.name)}), CALLBACK + source.name
+        used = graph.flow.get_targets(callback, Access.USES)
+        sends = graph.flow.get_targets(callback, Access.SENDS).union(
+            graph.get_output_topics(source)
+        )
         if used or sends:
-            uses = own | {str(table.name) for table in used}
-            yield DataflowProcessor(sends=sends, uses=uses, driven_by=own)
-
-
-def _get_topic_names(objects: Iterable[Any]) -> frozenset[str]:
-    channels = (each.channel if isinstance(each, AgentT) else each for each in objects)
-    return frozenset(name for channel in channels for name in get_topic_names(channel))
+            yield DataflowProcessor(sends=sends, uses=own | used, driven_by=own)

@@ -8,17 +8,18 @@ published description of its tables, agents and topics.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from functools import cached_property
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from onceflow.decisions.dataflow import Access, Dataflow, EdgeOrigin
 from onceflow.decisions.upgrade.cutover import UpgradeRole, UpgradeStage
 from onceflow.decisions.upgrade.standby_planning import (
     DataflowProcessor,
     StandbyDataflow,
     UpgradeVersionPair,
     find_invalidated_tables,
+    find_lost_writers,
     match_tables_across_versions,
     plan_standby,
 )
@@ -50,6 +51,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
+    from onceflow.engine.topology.edge_observer import EdgeObserver
 
 
 class StandbyPlanner:
@@ -65,7 +67,10 @@ class StandbyPlanner:
         state_registry: StatefulOperatorRegistry,
         graph: DataflowGraph,
         topic_creator: TopicCreator,
+        edge_observer: EdgeObserver,
     ) -> None:
+        self._edge_observer = edge_observer
+        self._processors: tuple[Dataflow, list[DataflowProcessor]] | None = None
         self._context = context
         self._state_registry = state_registry
         self._graph = graph
@@ -76,9 +81,11 @@ class StandbyPlanner:
     def _app_id(self) -> str:
         return str(self._context.app.conf.id)
 
-    @cached_property
-    def _processors(self) -> list[DataflowProcessor]:
-        return build_dataflow_processors(self._context, self._state_registry, self._graph)
+    def _get_processors(self) -> list[DataflowProcessor]:
+        if self._processors is None or self._processors[0] is not self._graph.flow:
+            found = build_dataflow_processors(self._context, self._state_registry, self._graph)
+            self._processors = self._graph.flow, found
+        return self._processors[1]
 
     def init_manifest(
         self,
@@ -297,7 +304,8 @@ class StandbyPlanner:
         written_by_other = find_version_info(other_metadata).sends
         internal = intermediate - written_by_other
         if role.stage is UpgradeStage.DRAINING:
-            upgrade.intermediate_topics, upgrade.private_topics = intermediate, internal
+            sent = {each for each in topics if self._graph.flow.get_processors(Access.SENDS, each)}
+            upgrade.intermediate_topics, upgrade.private_topics = intermediate | sent, internal
             return
         timed = frozenset(
             str(each.name)
@@ -305,15 +313,24 @@ class StandbyPlanner:
             if each.follows_clock
         )
         added, external = topics - internal, topics - intermediate - written_by_other
-        flow = StandbyDataflow(
-            self._processors, frozenset(shared), internal, added, timed, external
-        )
         pairing, deactivation = (
             self._build_version_pair(role.other, other_metadata),
             find_deactivation(metadata),
         )
         self._match_topics(role.other, pairing)
+        self._edge_observer.inherit(pairing.active.edges, upgrade.names)
+        flow = StandbyDataflow(
+            self._get_processors(), frozenset(shared), internal, added, timed, external
+        )
         plan = plan_standby(pairing, flow, deactivation.period)
+        if plan.computed and not pairing.is_rollback:
+            stored = self._graph.list_valid_stored_edges()
+            used = {each.edge for each in stored if each.origin is not EdgeOrigin.INHERITED}
+            only_read = {each for each in used if each.access is Access.USES}
+            own = used.union(self._graph.expected.origins) - only_read
+            plan = replace(
+                plan, lost_writers=find_lost_writers(plan, pairing.active, own, upgrade.names)
+            )
         published = find_standby_plan(metadata)
         if published is not None and (changed := find_invalidated_tables(published, plan)):
             raise ConfigError(

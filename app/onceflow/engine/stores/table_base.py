@@ -29,6 +29,7 @@ from faust.types import AppT, TopicT
 from mode.utils.times import want_seconds
 
 from onceflow.decisions.compatibility import KeptBehavior
+from onceflow.decisions.dataflow import Access
 from onceflow.engine.api_types import K, MaybeNone, V
 from onceflow.engine.clients.worker_context import WorkerContext, get_compatibility, get_context
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
@@ -59,6 +60,7 @@ from onceflow.engine.stores.table_partition import ResultSizeCheck, TablePartiti
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.stores.window_type import WindowType
 from onceflow.engine.topology.agent_inspection import ObjectsUsedByCode, find_objects_used_by
+from onceflow.engine.topology.expected_edges import parse_uses
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OutsideRecord, TopologyError
 from onceflow.serialization.topics.json_codec import is_json_serializer
@@ -360,8 +362,8 @@ class StoredTable(TableMapping[K, V]):
             values inside the entries of sliding windows. Releases before 0.2.0 ignored it then.
         is_foreign_key_target: whether a foreign-key join looks up keys in this table. Each entry
             must then be in the partition that its key hashes to.
-        fed_by: the topics whose records change the table. With None, the topics are found by
-            analyzing the agents' code.
+        fed_by: the topics whose records change the table. With None, the topics come from
+            the dataflow graph.
         unmatched_join: the buffer table of an outer join. It is set only on the table that
             holds the join's timers.
     """
@@ -382,7 +384,7 @@ class StoredTable(TableMapping[K, V]):
     fed_by: frozenset[str] | None = None
     unmatched_join: StoredTable | None = None
 
-    def __init__(self, app: AppT, *, late: Any = None, **options: Any) -> None:
+    def __init__(self, app: AppT, *, late: Any = None, uses: Any = None, **options: Any) -> None:
         name = options.get("name")
         if options.get("use_partitioner"):
             raise ConfigError(
@@ -400,6 +402,7 @@ class StoredTable(TableMapping[K, V]):
             )
         super().__init__(app, **options)
         self.parts = {}
+        self.uses = parse_uses(uses, f"Table {name}")
         self.result_size_checks: list[ResultSizeCheck] = []
         self.context, self.gate = get_context(app), get_delivery_gate(app)
         self.sender, self._stores = get_sender(app), get_store_manager(app)
@@ -634,6 +637,8 @@ class StoredTable(TableMapping[K, V]):
             loop = self.gate.loop
             if get_ident() != loop.thread_id and loop.is_other_thread:
                 raise WrongThreadError(f"A read of table {self.name}", loop)
+            if self.name not in record.channel.used_tables:
+                self.gate.on_first_access(record, Access.USES, self.name)
             return self.parts.get(record.batch.number)
         if isinstance(record, AheadEvent):
             self._async_read_guard.check_read(record)
@@ -644,7 +649,11 @@ class StoredTable(TableMapping[K, V]):
         # Fast path: tables have many attributes, so Python finds methods slowly.
         reference = get_current_ref(None)
         record: Any = reference() if reference is not None else None
-        if key.__class__ is str and record.__class__ is RecordEvent:
+        if (
+            key.__class__ is str
+            and record.__class__ is RecordEvent
+            and self.name in record.channel.used_tables
+        ):
             part: Any = self.parts.get(record.batch.number)
             if part is not None and part.is_plain and get_ident() == self.gate.loop.thread_id:
                 cell = part.cells.get(key) or part.cell_to_read(key)
@@ -660,7 +669,11 @@ class StoredTable(TableMapping[K, V]):
         if record.__class__ is RecordEvent and key.__class__ is str:
             part: Any = self.parts.get(record.batch.number)
             cell = part.cells.get(key) if part.__class__ is TablePartition else None
-            if cell is not None and cell.value is not ABSENT:
+            if (
+                cell is not None
+                and cell.value is not ABSENT
+                and self.name in record.channel.used_tables
+            ):
                 if cell.fresh:
                     return cell.value
                 if cell.row is not None and get_ident() == self.gate.loop.thread_id:

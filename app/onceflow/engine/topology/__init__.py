@@ -1,1 +1,1 @@
-"""The dataflow graph of an application, inferred from the code of its agents."""
+"""The dataflow graph of an application, from its declarations and its observed behaviour."""

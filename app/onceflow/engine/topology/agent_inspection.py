@@ -4,36 +4,26 @@
 nested functions, and the helper functions from the same top-level package. `find_agent_connections`
 adds the agent's input topics and sinks, which Faust knows.
 
-These two functions are accurate enough to display an application, but they can miss topics. They
-miss a topic that a send specifies as a string. They also miss a topic that is stored in an object's
-attribute, unless the object is a module.
-
-`find_reachable_objects` serves callers that need a complete result. If the code could reach a table
-in a way that inspection cannot follow, the function reports "unknown".
+The result may be incomplete. It serves for display, and for what must exist before an agent runs:
+the partition count of a new changelog, and the state of ``Stream.deduplicate``. Both are checked
+again at run time.
 """
 
 from __future__ import annotations
 
 import ast
 import dis
-import gc
 import inspect
-import re
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from datetime import date, time, timedelta, tzinfo
-from decimal import Decimal
-from enum import Enum
 from functools import lru_cache
-from itertools import chain
-from logging import Logger
-from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
+from itertools import chain, pairwise
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final, NamedTuple, cast
-from uuid import UUID
 
-from faust.types import AgentT, AppT, ModelT, TopicT
+from faust.types import AgentT, TopicT
 from faust.types.models import FieldDescriptorT
 from faust.types.tables import WindowWrapperT
 
@@ -51,31 +41,6 @@ _LOADS_OF_ATTRIBUTES = frozenset({"LOAD_ATTR", "LOAD_METHOD"})
 _DERIVING_METHODS = frozenset({"group_by", "through"})
 
 
-_OBJECTS_MAX: Final = 2_000
-"""The maximum number of objects that one call of `find_reachable_objects` inspects.
-
-Functions, classes and other values all count.
-"""
-
-_VALUES_MAX: Final = 100_000
-"""The maximum number of items in a collection that is searched for tables and topics.
-
-Searching this many items takes tens of milliseconds. An agent's code may refer to a much
-larger collection, such as a cache with millions of items.
-"""
-
-_COLLECTIONS = (dict, list, tuple, set, frozenset)
-
-_LEAF_TYPES = (
-    *(str, bytes, int, float, complex, Decimal, date, time, timedelta, tzinfo, UUID, Enum),
-    *(type(None), Logger, re.Pattern, BuiltinFunctionType, ModuleType, FieldDescriptorT),
-)
-"""The types whose contents are skipped in the search for an agent's tables and topics.
-
-Most of these types, such as ``str``, cannot refer to a table or topic. Modules can, so the
-search does inspect the module attributes that the agent's code loads.
-"""
-
 _LIBRARIES: Final = sys.stdlib_module_names | {
     *("faust", "mode", "orjson", "msgspec", "pydantic", "attr"),
     *("numpy", "pyarrow", "polars", "pandas", "duckdb"),
@@ -83,15 +48,6 @@ _LIBRARIES: Final = sys.stdlib_module_names | {
 """The top-level packages to skip when searching an agent's code for tables and topics.
 
 These libraries are assumed not to use the application's objects.
-"""
-
-_UNBOUNDED_NAMES: Final = frozenset(
-    {"app", "tables", "forward", "channel", "current_event", "current_agent"}
-    | {"eval", "exec", "globals", "vars", "locals", "__import__", "import_module"}
-)
-"""Identifiers, such as ``app`` and ``eval``, that give code access to any object.
-
-If a function uses such an identifier, inspection cannot determine which tables the function uses.
 """
 
 
@@ -202,7 +158,7 @@ def iter_values_loaded_by_code(code: CodeType, known: dict[str, Any]) -> Iterato
     both the module and its attribute are yielded. Attributes of library modules, and of
     objects other than modules, are not followed.
     """
-    for name, *attributes in _scan_bytecode(code).loads:
+    for name, *attributes in scan_bytecode(code).loads:
         value = known.get(name)
         while value is not None:
             yield value
@@ -212,33 +168,51 @@ def iter_values_loaded_by_code(code: CodeType, known: dict[str, Any]) -> Iterato
             value = vars(value).get(attributes.pop(0)) if is_own and attributes else None
 
 
-class _BytecodeSummary(NamedTuple):
+class BytecodeSummary(NamedTuple):
     """The names that a piece of bytecode loads, and the modules that it imports.
 
-    Each loaded name is split at its dots: ``shop.orders`` becomes ``["shop", "orders"]``.
+    Each loaded name is split at its dots: ``shop.orders`` becomes ``["shop", "orders"]``. A
+    literal subscript counts as a part too, and ``local_loads`` start with a local variable.
     """
 
     loads: list[list[str]]
+    local_loads: list[list[str]]
     imports: list[str]
 
 
-@lru_cache(maxsize=_OBJECTS_MAX)
-def _scan_bytecode(code: CodeType) -> _BytecodeSummary:
+@lru_cache(maxsize=_FUNCTIONS_MAX)
+def scan_bytecode(code: CodeType) -> BytecodeSummary:
     """Return the names that a code object loads, and the modules that it imports.
 
     The result is cached, because the same code is inspected once for each table.
     """
-    found, dotted = _BytecodeSummary([], []), list[str]()
-    for each in dis.get_instructions(code):
+    found, dotted = BytecodeSummary([], [], []), list[str]()
+    # EXTENDED_ARG is a part of the next instruction.
+    instructions = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
+    for each, following in pairwise(instructions):
+        is_key = (
+            each.opname == "LOAD_CONST" and type(each.argval) is str and _is_subscript(following)
+        )
         if each.opname in _LOADS_OF_NAMES:
             found.loads.append(dotted := [each.argval])
-        elif each.opname in _LOADS_OF_ATTRIBUTES:
+        elif "LOAD_FAST" in each.opname:  # Since Python 3.13, one may load two variables.
+            for name in [each.argval] if isinstance(each.argval, str) else each.argval:
+                found.local_loads.append(dotted := [name])
+        elif each.opname in _LOADS_OF_ATTRIBUTES or is_key:
             dotted.append(each.argval)
-        elif each.opname != "EXTENDED_ARG":  # which is a part of the next instruction
+        elif (
+            each.opname == "LOAD_CONST" and type(each.argval) is str and dotted[1:][-1:] == ["get"]
+        ):
+            dotted[-1], dotted = each.argval, list[str]()
+        elif not _is_subscript(each):
             dotted = []
         if each.opname == "IMPORT_NAME":
             found.imports.append(each.argval)
     return found
+
+
+def _is_subscript(instruction: dis.Instruction) -> bool:
+    return instruction.opname == "BINARY_SUBSCR" or instruction.argrepr == "[]"
 
 
 def get_function_scope(function: FunctionType) -> dict[str, Any]:
@@ -419,7 +393,7 @@ def find_agent_connections(agent: Any, sources: Iterable[Any]) -> AgentTopicsAnd
     sends: list[str] = []
     tables: dict[int, Any] = {}
     for found in (*agent.referenced_objects.objects, *agent._sinks):  # noqa: SLF001 - Faust has no other way
-        table = _unwrap_table(found)
+        table = unwrap_table(found)
         if id(table) in known:
             tables[id(table)] = table
         elif isinstance(found, AgentT):
@@ -429,13 +403,7 @@ def find_agent_connections(agent: Any, sources: Iterable[Any]) -> AgentTopicsAnd
     return AgentTopicsAndTables(tuple(reads), tuple(dict.fromkeys(sends)), tuple(tables.values()))
 
 
-def select_referenced_tables(mentioned: ObjectsUsedByCode, tables: Iterable[Any]) -> list[Any]:
-    """Return the members of ``tables`` that the inspected code refers to."""
-    used = {id(_unwrap_table(found)) for found in mentioned.objects}
-    return [table for table in tables if id(table) in used]
-
-
-def _unwrap_table(found: Any) -> Any:
+def unwrap_table(found: Any) -> Any:
     """Return the table inside a Faust window wrapper. Other objects are returned unchanged."""
     return found.table if isinstance(found, WindowWrapperT) else found
 
@@ -451,90 +419,6 @@ def find_callback_topics(table: Any) -> tuple[str, ...]:
 def get_topic_names(channel: Any) -> list[str]:
     """Return a channel's topic names, or an empty list if it is not a Kafka topic."""
     return [str(name) for name in channel.topics] if isinstance(channel, TopicT) else []
-
-
-def find_reachable_objects(function: Any, known: Iterable[Any]) -> list[Any] | None:
-    """Return all tables, topics and agents that a function's code could access.
-
-    Return None if inspecting the code cannot give a complete list.
-
-    Args:
-        function: The function of an agent or a callback.
-        known: All tables and aggregates of the application.
-    """
-    tables = {id(each) for each in known}
-    found: list[Any] = []
-    waiting, seen = [function], dict[int, Any]()
-    while waiting:
-        value = waiting.pop()
-        if id(value) in seen or isinstance(value, _LEAF_TYPES):
-            continue
-        seen[id(value)] = value
-        if id(value) in tables or isinstance(value, (AgentT, TopicT)):
-            found.append(value)
-            continue
-        inside = _get_referenced_values(value)
-        if inside is None or len(seen) > _OBJECTS_MAX:
-            return None
-        waiting += inside
-    return found
-
-
-def _get_referenced_values(value: Any) -> list[Any] | None:
-    """Return the objects that an object refers to; None if they cannot be determined."""
-    if isinstance(value, FunctionType):
-        return (
-            []
-            if _is_known_library_module(value.__module__)
-            else _get_values_loaded_by_function(value)
-        )
-    if isinstance(value, WindowWrapperT):
-        return [value.table]
-    if isinstance(value, type):
-        return _get_class_members(value)
-    is_too_large = isinstance(value, _COLLECTIONS) and len(value) > _VALUES_MAX
-    if is_too_large or isinstance(value, AppT):
-        return None
-    return [type(value), *gc.get_referents(value)]
-
-
-def _get_class_members(value: type) -> list[Any]:
-    """Return a class's own methods and attributes, followed by its base classes."""
-    if _is_known_library_module(value.__module__):
-        return []
-    is_model = issubclass(value, ModelT)  # its other attributes belong to Faust
-    own = [
-        each.__func__ if isinstance(each, (staticmethod, classmethod)) else each
-        for name, each in vars(value).items()
-        if isinstance(each, (FunctionType, staticmethod, classmethod))
-        or not (is_model or name.startswith("__"))
-    ]
-    return [*own, *value.__bases__]
-
-
-def _get_values_loaded_by_function(function: FunctionType) -> list[Any] | None:
-    """Return the values that a function's code loads by name.
-
-    Return None if the function may also reach values that cannot be determined.
-    """
-    codes = list(iter_code_objects(function.__code__))
-    if any(
-        not _UNBOUNDED_NAMES.isdisjoint(code.co_names) or _has_non_library_import(code)
-        for code in codes
-    ):
-        return None
-    known = get_function_scope(function)
-    loaded = [value for code in codes for value in iter_values_loaded_by_code(code, known)]
-    defaults = function.__defaults__ or (), (function.__kwdefaults__ or {}).values()
-    return [*loaded, *chain(*defaults)]
-
-
-def _has_non_library_import(code: CodeType) -> bool:
-    """Return whether ``code`` itself imports a module that is not a known library.
-
-    Through such an import, a function could reach values that the inspection cannot see.
-    """
-    return not all(map(_is_known_library_module, _scan_bytecode(code).imports))
 
 
 def _is_known_library_module(module: str | None) -> bool:

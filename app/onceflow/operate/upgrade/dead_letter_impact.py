@@ -37,6 +37,7 @@ from onceflow.engine.clients.upgrade_metadata import (
     MetadataRecords,
     find_manifest,
     find_standby_plan,
+    iter_horizon_keys,
     iter_standby_metadata_keys,
 )
 from onceflow.engine.clients.upgrade_role_enforcement import find_role
@@ -192,7 +193,8 @@ def _build_lineage_reset_records(
 
     - Every reset deletes the records that say where the application began to read its input,
       and which commits its two-phase sinks must have. It requests new sink baselines instead.
-    - A reset that empties the tables also deletes the records of manual table edits.
+    - A reset that empties the tables also deletes the records of manual table edits, and the
+      horizons of edges.
     - If the emptied tables belong to the standby version of a blue/green upgrade, the
       standby's plan and progress are deleted too.
 
@@ -201,7 +203,7 @@ def _build_lineage_reset_records(
     yield from build_baseline_requests(metadata, find_recorded_sinks(metadata))
     outdated = [*iter_first_offset_keys(metadata), *iter_sink_history_keys(metadata)]
     if tables is TableResetMode.EMPTIED:
-        outdated += iter_correction_keys(metadata)
+        outdated += [*iter_correction_keys(metadata), *iter_horizon_keys(metadata)]
         if find_role(metadata).stage in SHADOW_STAGES:
             outdated += iter_standby_metadata_keys(metadata)
             yield encode_backup_record(*build_standby_reset_record(metadata))

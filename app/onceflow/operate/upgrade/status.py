@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple
 
+from onceflow.decisions.dataflow import describe_processor
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress, window_overlap_ms
 from onceflow.decisions.upgrade.table_manifest import StandbyPlan, TableTreatment
 from onceflow.engine.clients.offset_backup import find_paused_agents
@@ -152,13 +153,21 @@ def find_static_cutover_blockers(progress: Progress) -> Iterator[str]:
     active, standby = progress.active.name, progress.standby.name
     if not progress.is_rollback:  # The old version has always lacked the new version's tables.
         yield from _describe_possible_renames(progress)
-    if unfed := (progress.standby.plan or StandbyPlan()).unfed:
+    plan = progress.standby.plan or StandbyPlan()
+    if plan.unfed:
         yield (
-            f"Code of {standby} can reach {', '.join(sorted(unfed))} only through an object or "
-            "another package, so shadow mode treats it as external input and discards records that "
-            "are sent there. The tables that are computed from it would lack them. If the code "
-            "sends there, use the topic directly in the sending agent, and run 'onceflow reset' "
-            f"for {standby}."
+            f"{standby} sends to {', '.join(sorted(plan.unfed))}, but that was unknown at its "
+            "start, so shadow mode has discarded those records. The tables that are computed from "
+            "them would be incomplete. List the topic in uses= of the sender, and run "
+            f"'onceflow reset' for {standby}."
+        )
+    for table, writers in sorted(plan.lost_writers.items()):
+        names = ", ".join(map(describe_processor, writers))
+        yield (
+            f"In {active}, table {table} is written by {names}, but {standby} has rebuilt it "
+            "without that writer so far. If the writer still "
+            f"exists, list the table in its uses=, and run 'onceflow reset' for {standby}. "
+            "Otherwise carry the table over."
         )
     if progress.cut_sessions:
         yield (

@@ -125,7 +125,7 @@ _EVENT_TIME = (
     Mutation(
         "shared-window-advances",
         "A record is late for only one of two agents that write the same window.",
-        Edit(PUNCTUATION, "(_has_timers_or_ttl(table) or not has_shared)", "True"),
+        Edit(PUNCTUATION, "(has_timers_or_ttl(table) or not has_shared)", "True"),
     ),
     Mutation(
         "callback-failure-is-fatal",

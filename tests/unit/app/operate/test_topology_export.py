@@ -53,7 +53,7 @@ def ends(topology, start, kind):
 
 def test_each_topic_has_its_roles_and_creation_settings(topology):
     topics = {each.name: each for each in topology.topics}
-    regrouped = "regroup-shop-orders-Order.customer-repartition"
+    regrouped = "shop-regroup-shop-orders-Order.customer-repartition"
     assert {name: each.roles[0] for name, each in topics.items()} == {
         "shop-orders": TopicRole.SOURCE,
         "shop-results": TopicRole.OUTPUT,
@@ -101,7 +101,7 @@ def test_tables_know_their_windows_and_the_topics_that_feed_them(topology):
     assert tables["totals"].windows is None
     assert tables["tags"].is_log_of_operations
     assert topology.get_table_source_topics(tables["hourly"]) == {"shop-orders"}
-    regrouped = "regroup-shop-orders-Order.customer-repartition"
+    regrouped = "shop-regroup-shop-orders-Order.customer-repartition"
     assert topology.read_topics == {"shop-orders", regrouped}
 
 
@@ -198,7 +198,6 @@ def test_one_rule_covers_all_topics_that_begin_with_the_applications_name(shop, 
     topics = [each for each in resources.rights if each.resource is AclResourceType.TOPIC]
     assert [(each.name, each.pattern.value) for each in topics] == [
         ("shop-", "prefixed"),
-        ("regroup-shop-orders-Order.customer-repartition", "literal"),
         ("shop-orders", "literal"),
         ("shop-orders", "literal"),
         ("shop-results", "literal"),

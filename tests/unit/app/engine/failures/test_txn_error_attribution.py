@@ -39,7 +39,7 @@ class Refusing(MemoryTransactionalProducer):
             self.error = classify_error(error, "transaction")
 
     def refuses(self, entry):
-        return len(entry.value or b"") > 100 and not entry.topic.endswith("in")
+        return len(entry.value or b"") > 100 and not entry.topic.endswith(("in", "positions"))
 
     def diagnose_failure(self):
         return self.error
@@ -84,7 +84,7 @@ class Small(Refusing):
     """The client itself refuses large records, as librdkafka does above ``message.max.bytes``."""
 
     def produce(self, topic, value, *rest, **options):
-        if len(value or b"") > 100:
+        if len(value or b"") > 100 and not topic.endswith("positions"):
             error = KafkaError(KafkaError.MSG_SIZE_TOO_LARGE)
             raise classify_error(error, f"produce to {topic}")
         super().produce(topic, value, *rest, **options)

@@ -105,7 +105,9 @@ def record(sender):
         keys=[None],
         headers=None,
     )
-    channel = types.SimpleNamespace(cursor=SubscriptionCursor(sender.gate, lambda batch: None))
+    channel = types.SimpleNamespace(
+        cursor=SubscriptionCursor(sender.gate, lambda batch: None), output_topics=set()
+    )
     event = RecordEvent(channel, InFlightBatch(run, sender.gate.attempt_id, 1), 0, None)
     token = current_event_ref.set(CurrentRecordWeakRef(event))
     yield event

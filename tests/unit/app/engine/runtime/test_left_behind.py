@@ -37,7 +37,7 @@ async def forward(directory, log=None):
         for word in ("ant", "bee"):
             await driver.feed("words-said", word, key=word)
         await driver._wait_for_processing()
-    assert len(driver.outputs("count-words-said-letter-repartition")) == 2
+    assert len(driver.outputs("words-count-words-said-letter-repartition")) == 2
     return driver._log
 
 
@@ -59,7 +59,7 @@ async def test_unread_records_of_a_renamed_component_are_reported(
             before = asyncio.all_tasks()
             get_runtime(app).run_housekeeping()
             await asyncio.wait(asyncio.all_tasks() - before)
-            assert "count-words-said-letter-repartition" in caplog.text
+            assert "words-count-words-said-letter-repartition" in caplog.text
         else:
             runtime = get_runtime(app)
             await warn_of_orphaned_records(runtime.context, runtime.clients)
@@ -107,6 +107,6 @@ async def test_unread_casts_to_a_renamed_agent_are_reported(tmp_path, caplog):
 
 def test_internal_topics_without_a_reader_are_detected():
     app = counting("tally", "letter")
-    read = ["words-said", "tally-words-said-letter-repartition"]
-    gone = ["count-words-said-letter-repartition", "words-words.count", "words-paid-pairs"]
+    read = ["words-said", "words-tally-words-said-letter-repartition"]
+    gone = ["words-count-words-said-letter-repartition", "words-words.count", "words-paid-pairs"]
     assert find_orphaned_topics(get_runtime(app), [*read, *gone, "unknown"]) == {*gone}

@@ -1,0 +1,324 @@
+"""Derives from an application's edges which topics the watermark of each table waits for.
+
+A *processor* is code that handles records: an agent, the callback of a table, or a stream outside
+of agents. An *edge* says that a processor reads a topic, uses a table, or sends to a topic.
+`engine.topology.dataflow_graph` collects the edges.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from enum import StrEnum
+from functools import cached_property
+from typing import Final, NamedTuple
+
+AGENT: Final = "agent:"
+CALLBACK: Final = "table:"
+STREAM: Final = "stream:"
+"""The prefixes of processors. They are followed by the name of an agent, a table or a topic."""
+
+
+class Access(StrEnum):
+    """What a processor does with the target of an edge."""
+
+    READS = "reads"
+    """It consumes the topic."""
+    SENDS = "sends"
+    USES = "uses"
+    """It reads or writes the table."""
+    WRITES = "writes"
+    """It is known to write the table."""
+
+
+class EdgeOrigin(StrEnum):
+    """How an edge became known."""
+
+    STRUCTURAL = "structural"
+    """It belongs to a declaration, such as an agent's input, a sink or a join."""
+    DECLARED = "declared"
+    """``uses=`` lists it."""
+    OBSERVED = "observed"
+    INHERITED = "inherited"
+    """The previous version of the application has observed it."""
+    HINT = "hint"
+    """The processor's code names the target."""
+
+
+class Edge(NamedTuple):
+    """A connection between a processor and the topic or table ``target``."""
+
+    processor: str
+    access: Access
+    target: str
+
+    @property
+    def as_use(self) -> Edge:
+        """This edge without the distinction between reading and writing a table."""
+        return self._replace(access=Access.USES) if self.access is Access.WRITES else self
+
+    def with_names(self, names: Mapping[str, str]) -> Edge:
+        """Return this edge after agents and tables have been renamed."""
+        kind, _, name = self.processor.partition(":")
+        is_table = self.as_use.access is Access.USES
+        target = names.get(self.target, self.target) if is_table else self.target
+        return Edge(f"{kind}:{names.get(name, name)}", self.access, target)
+
+
+class WatermarkLink(NamedTuple):
+    """One step on the way from a topic to an event-time table.
+
+    The watermark of the topic ``target`` waits for the topic ``source``. In the last step,
+    ``target`` is "", and the table itself waits.
+    """
+
+    table: str
+    source: str
+    target: str = ""
+
+
+class TableFacts(NamedTuple):
+    """What the declaration of a table or aggregate says about its place in the graph.
+
+    Fields:
+        fed_by: Its input topics, if the engine alone writes it.
+        delay_ms: The event time between the timestamp of a callback and its call.
+        results: The topics to which an aggregate emits.
+    """
+
+    has_event_time: bool = False
+    fed_by: frozenset[str] | None = None
+    delay_ms: int = 0
+    results: frozenset[str] = frozenset()
+
+
+class UpstreamTopicSources(NamedTuple):
+    """The topics that feed an intermediate topic, and the maximum delay on the way.
+
+    An intermediate topic is a topic that the application both writes and reads.
+
+    Fields:
+        topics: The topics whose records cause writes to the intermediate topic, either
+            directly or by closing a window.
+        later_ms: How much event time can pass between such a record and the write that it
+            causes. An agent writes at once, but a window's callback writes only when the
+            window closes.
+    """
+
+    topics: frozenset[str]
+    later_ms: int
+
+
+class Dataflow:
+    """An immutable graph of topics, processors and tables.
+
+    Args:
+        edges: The edges.
+        tables: The tables and aggregates, by name.
+        topics: The topics that the application reads.
+        origins: Maps each repartition topic to the topics whose records are forwarded there.
+        awaited: Topics that wait for their senders even if they are not known to feed a table.
+        observed_ms: When each send was first observed.
+    """
+
+    def __init__(
+        self,
+        edges: Iterable[Edge],
+        tables: Mapping[str, TableFacts],
+        topics: frozenset[str],
+        origins: Mapping[str, frozenset[str]],
+        awaited: Collection[str] = (),
+        observed_ms: Mapping[Edge, int] | None = None,
+    ) -> None:
+        self._observed_ms = observed_ms or {}
+        self._tables = tables
+        self._topics = topics
+        self._origins = origins
+        self._awaited = awaited
+        self._targets = defaultdict[tuple[str, Access], set[str]](set)
+        self._processors = defaultdict[tuple[Access, str], set[str]](set)
+        for processor, access, target in (each.as_use for each in edges):
+            self._targets[processor, access].add(target)
+            self._processors[access, target].add(processor)
+
+    def get_targets(self, processor: str, access: Access) -> frozenset[str]:
+        """Return the topics or tables of a processor. ``USES`` includes ``WRITES``."""
+        return frozenset(self._targets[processor, access])
+
+    def get_processors(self, access: Access, target: str) -> frozenset[str]:
+        """Return the processors that read or send to a topic, or that use a table."""
+        return frozenset(self._processors[access, target])
+
+    @cached_property
+    def _known_feeds(self) -> Mapping[str, frozenset[str]]:
+        return {name: frozenset(self._find_feeds(name, set())) for name in self._tables}
+
+    def _find_feeds(self, table: str, seen: set[str]) -> set[str]:
+        if (fed_by := self._tables[table].fed_by) is not None:
+            return {*fed_by}
+        seen.add(table)
+        found: set[str] = set()
+        for processor in self._processors[Access.USES, table]:
+            if not processor.startswith(CALLBACK):
+                found |= self._targets[processor, Access.READS]
+            elif (other := processor.removeprefix(CALLBACK)) not in seen:
+                found |= self._find_feeds(other, seen)
+        return found
+
+    def get_feeds(self, table: str) -> frozenset[str]:
+        """Return the topics whose records reach a table; all topics if none is known."""
+        return self._known_feeds.get(table) or self._topics
+
+    def get_inputs(self, processor: str) -> frozenset[str]:
+        """Return the topics that drive a processor. Any topic may fill an in-memory channel."""
+        if processor.startswith(CALLBACK):
+            return self.get_feeds(processor.removeprefix(CALLBACK))
+        return self.get_targets(processor, Access.READS) or self._topics
+
+    @cached_property
+    def _senders(self) -> Mapping[str, Mapping[str, int]]:
+        """Maps each intermediate topic to its source topics, each with its longest delay."""
+        found = defaultdict[str, dict[str, int]](dict)
+        for topic in sorted(self._topics - self._origins.keys()):
+            for processor in self._processors[Access.SENDS, topic]:
+                table = self._tables.get(processor.removeprefix(CALLBACK), TableFacts())
+                for source in self.get_inputs(processor):
+                    found[topic][source] = max(table.delay_ms, found[topic].get(source, 0))
+        return dict(found)
+
+    @cached_property
+    def _acyclic_sources(self) -> Mapping[str, UpstreamTopicSources]:
+        found: dict[str, UpstreamTopicSources] = {}
+        for topic, senders in self._senders.items():
+            delays_ms = {
+                source: delay_ms
+                for source, delay_ms in senders.items()
+                if not self._closes_cycle(source, topic)
+            }
+            if delays_ms:
+                found[topic] = UpstreamTopicSources(frozenset(delays_ms), max(delays_ms.values()))
+        return found
+
+    def _closes_cycle(self, source: str, topic: str) -> bool:
+        """Return whether the step from ``source`` to ``topic`` is the last one of a cycle.
+
+        The watermarks of a cycle would wait for each other, so one step must not count. That is the
+        step that records took last: it leads back to where they entered the cycle.
+        """
+        times_ms = self._step_times_ms
+        earlier = {
+            target: [each for each in sources if times_ms[each, target] <= times_ms[source, topic]]
+            for target, sources in self._senders.items()
+        }
+        return topic in find_transitive_closure({source}, earlier, self._origins)
+
+    @cached_property
+    def _step_times_ms(self) -> Mapping[tuple[str, str], float]:
+        found = defaultdict[tuple[str, str], float](lambda: math.inf)
+        for (processor, _, topic), at_ms in self._observed_ms.items():
+            for source in self.get_inputs(processor):
+                found[source, topic] = min(at_ms, found[source, topic])
+        return found
+
+    @property
+    def feedback_topics(self) -> frozenset[str]:
+        """The topics to which the application sends only in the last step of a cycle."""
+        return frozenset(self._senders.keys() - self._acyclic_sources.keys())
+
+    @cached_property
+    def _timed_tables(self) -> list[str]:
+        return [name for name, table in self._tables.items() if table.has_event_time]
+
+    @cached_property
+    def sources(self) -> Mapping[str, UpstreamTopicSources]:
+        """Maps the intermediate topics whose watermarks wait for their senders to the sources."""
+        feeding = {*self._awaited}.union(*map(self.get_feeds, self._timed_tables))
+        needed = find_transitive_closure(feeding, self._senders, self._origins)
+        return {topic: each for topic, each in self._acyclic_sources.items() if topic in needed}
+
+    def find_upstream_topics(self, topics: Iterable[str]) -> set[str]:
+        """Return ``topics``, plus all topics that their watermarks wait for."""
+        sources = {topic: each.topics for topic, each in self.sources.items()}
+        return find_transitive_closure(topics, sources, self._origins)
+
+    @cached_property
+    def links(self) -> frozenset[WatermarkLink]:
+        """Everything that event-time tables wait for, other than through repartitions."""
+        found: set[WatermarkLink] = set()
+        for table in self._timed_tables:
+            feeds = self._known_feeds[table]
+            found.update(WatermarkLink(table, topic) for topic in feeds)
+            for topic in self.find_upstream_topics(feeds) & self.sources.keys():
+                found.update(WatermarkLink(table, e, topic) for e in self.sources[topic].topics)
+        return frozenset(found)
+
+    def _find_result_topics(self, table: str) -> set[str]:
+        """Return the topics that receive a table's results, also through other tables."""
+        used = {name: self._targets[CALLBACK + name, Access.USES] for name in self._tables}
+        return {
+            topic
+            for name in find_transitive_closure({table}, used)
+            for topic in self._tables[name].results | self._targets[CALLBACK + name, Access.SENDS]
+        }
+
+    @cached_property
+    def result_topics(self) -> frozenset[str]:
+        """The topics written by the callbacks of windows, sessions and event-time timers."""
+        tables = [name for name in self._timed_tables if not self._tables[name].results]
+        return frozenset[str]().union(*map(self._find_result_topics, tables))
+
+    def find_downstream_topics(self, table: str) -> set[str]:
+        """Return the topics that a table's results reach, even indirectly."""
+        targets = defaultdict[str, set[str]](set)
+        for topic, sources in (*self._senders.items(), *self._origins.items()):
+            for source in sources:
+                targets[source].add(topic)
+        for name in self._tables:
+            for source in self.get_feeds(name):
+                targets[source] |= self._find_result_topics(name)
+        return find_transitive_closure(self._find_result_topics(table), targets)
+
+    @cached_property
+    def tables_using_others(self) -> frozenset[str]:
+        """The event-time tables whose callbacks use another table."""
+        return frozenset(
+            name for name in self._timed_tables if self._targets[CALLBACK + name, Access.USES]
+        )
+
+    @cached_property
+    def shared_tables(self) -> frozenset[str]:
+        """The event-time tables that are used by two agents that read the same topic."""
+        readers = Counter(
+            (table, topic)
+            for table in self._timed_tables
+            for processor in self._processors[Access.USES, table]
+            for topic in self._targets[processor, Access.READS]
+        )
+        return frozenset(table for (table, _), count in readers.items() if count > 1)
+
+    def has_same_callback_order(self, other: Dataflow) -> bool:
+        """Return whether both graphs run a task's callbacks between the same records."""
+        return (
+            self.tables_using_others == other.tables_using_others
+            and self.shared_tables == other.shared_tables
+            and all(self.get_feeds(name) == other.get_feeds(name) for name in self._timed_tables)
+        )
+
+
+def describe_processor(processor: str) -> str:
+    """Return a processor's name for messages, such as "the callback of table sales"."""
+    kind, _, name = processor.partition(":")
+    labels = {AGENT: "agent", CALLBACK: "the callback of table", STREAM: "a stream of topic"}
+    return f"{labels[kind + ':']} {name}"
+
+
+def find_transitive_closure(
+    starts: Iterable[str], *graphs: Mapping[str, Iterable[str]]
+) -> set[str]:
+    """Return ``starts``, plus all nodes that they reach. Each graph maps nodes to neighbours."""
+    found, waiting = set[str](), {*starts}
+    while waiting:
+        found |= waiting
+        waiting = {name for each in waiting for of in graphs for name in of.get(each, ())} - found
+    return found

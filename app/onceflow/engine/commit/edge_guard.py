@@ -1,0 +1,347 @@
+"""Prevents the commit of an effect over an edge that event time has not accounted for.
+
+Most edges are known from the start. Any other edge is observed when a record first uses it:
+
+1. If the edge changes what the open epoch should have done, the epoch is aborted and repeated.
+2. The next epoch stores the *horizon* of each new `WatermarkLink`: the time that the table may have
+   reached without waiting for that link. Usually there is none, because the first record reveals
+   the edge. Each task stores its own horizons, so they survive a change of owner.
+3. A record behind a horizon may belong to a window that was closed too early, or may have had to
+   cancel a timer that has fired. The worker then stops, and names the ``uses=`` to add.
+
+Workers read each other's edges about once a second, but records over a new edge can arrive sooner.
+That matters in two cases, in which a worker reads the manifest before it commits: the records give
+their partition its first watermark, or they are behind the watermark of a table.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+from onceflow.decisions.compatibility import KeptBehavior
+from onceflow.decisions.dataflow import (
+    AGENT,
+    CALLBACK,
+    STREAM,
+    Access,
+    Dataflow,
+    Edge,
+    WatermarkLink,
+    describe_processor,
+)
+from onceflow.engine.clients.offset_backup import OffsetBackup, encode_backup_record
+from onceflow.engine.clients.upgrade_metadata import (
+    build_json_record,
+    get_horizon_key,
+    read_json_record,
+)
+from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS
+from onceflow.engine.event_time.punctuation import DueCallbackPunctuator, has_timers_or_ttl
+from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
+from onceflow.engine.execution.callback_requests import is_in_flight
+from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
+from onceflow.engine.stores.table_base import StoredTable
+from onceflow.environment import env
+from onceflow.errors import OnceflowError, StaleAttempt, TopologyError
+from onceflow.ids import Partition
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+    from onceflow.engine.execution.record_event import RecordEvent
+    from onceflow.engine.stores.task import Task
+    from onceflow.engine.tasks.task_manager import TaskManager
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
+    from onceflow.engine.topology.edge_observer import EdgeObserver
+
+log = EventLogger(__name__)
+
+_REPEATED: Final = (
+    "A table or topic was used in a new way, which affects event time. The transaction is repeated "
+    "once. No action is needed."
+)
+
+
+@dataclass(eq=False, kw_only=True)
+class EdgeGuard:
+    """Applies new edges to a worker's event time, and checks each epoch before its commit."""
+
+    context: WorkerContext
+    clients: KafkaClients
+    offset_backup: OffsetBackup
+    graph: DataflowGraph
+    observer: EdgeObserver
+    gate: RecordDeliveryGate
+    tasks: TaskManager
+    punctuator: DueCallbackPunctuator
+
+    def __post_init__(self) -> None:
+        self._watermarks = self.tasks.watermarks
+        self._applied: Dataflow | None = None
+        """The graph with which the current epoch began."""
+        self._unexpected: list[WatermarkLink] = []
+        self._horizons_ms: dict[tuple[WatermarkLink, int], int] = {}
+        self._times_ms: dict[Partition, list[list[int]]] = {}
+        """The event times of the records that the epoch commits."""
+        self._has_all_partitions = False
+        self._warned: set[str] = set()
+
+    # -- new edges --
+
+    def on_first_access(self, record: RecordEvent, access: Access, target: str) -> None:
+        """Add the edge over which ``record`` is about to access a table or topic."""
+        if self.gate.is_committing or not is_in_flight(self.gate, record):
+            return
+        channel, before = record.channel, self.graph.flow
+        if isinstance(record.batch, CallbackBatch):
+            processor = CALLBACK + record.batch.table.name
+        else:
+            owner = channel.cursor.owner if channel.is_read else ""
+            processor = AGENT + owner if owner else STREAM + record.batch.partition.topic
+            for topic in sorted(before.get_targets(processor, Access.READS).union(channel.topics)):
+                self.observer.observe(Edge(processor, Access.READS, topic))
+        self.observer.observe(Edge(processor, access, target))
+        (channel.output_topics if access is Access.SENDS else channel.used_tables).add(target)
+        if access is Access.WRITES:
+            channel.written_tables.add(target)
+        self._repeat_epoch_if_affected(before)
+
+    def _repeat_epoch_if_affected(self, before: Dataflow) -> None:
+        after = self.graph.flow
+        if after is before:
+            return
+        self.punctuator.on_graph_changed()
+        # A new send does not matter yet, because nobody reads its records before the commit.
+        is_affected = not after.has_same_callback_order(before)
+        if self._watermarks.closing is not None and after.links != before.links:
+            self._watermarks.closing, is_affected = None, True
+        if is_affected:
+            env.reach("edge_repeats_epoch")
+            mark_attempt_uncommittable(self.gate, StaleAttempt(_REPEATED))
+
+    def on_epoch_opened(self) -> None:
+        """Apply the edges that this and other workers have observed since the last epoch."""
+        self.context.tables_with_late_records.clear()
+        before = self.graph.flow
+        self.observer.load()
+        self._repeat_epoch_if_affected(before)
+        previous, flow = self._applied, self.graph.flow
+        if flow is not previous:
+            self._applied, self._unexpected = flow, sorted(self.graph.find_unexpected_links())
+            self.punctuator.on_graph_changed()
+        for link, task, table in self._iter_links(self._unexpected):
+            if (link, task.id.number) not in self._horizons_ms:
+                self._horizons_ms[link, task.id.number] = self._load_horizon_ms(link, task, table)
+        if previous not in (None, flow) and (new := flow.links - previous.links):
+            self._recompute_watermarks(sorted(new))
+
+    def _recompute_watermarks(self, links: list[WatermarkLink]) -> None:
+        """Derive the watermarks of some tables from their inputs again, as a restart does."""
+        outdated: set[str] = set()
+        for _, task, table in self._iter_links(links):
+            feeds = self._watermarks.feeding_topics(table, task)
+            kept = {k: v for k, v in task.watermarks.table_watermarks.items() if k != feeds}
+            task.watermarks = replace(task.watermarks, table_watermarks=kept)
+            outdated.update(
+                each.name
+                for each, _ in self._watermarks.event_time_tables(task)
+                if self._watermarks.feeding_topics(each, task) == feeds
+            )
+        self.tasks.reopen_tables(outdated)
+        self._watermarks.opened()
+
+    def _iter_links(
+        self, links: Iterable[WatermarkLink]
+    ) -> Iterator[tuple[WatermarkLink, Task, Any]]:
+        """Yield each link with its table, once for each of this worker's tasks that has it."""
+        for link in links:
+            for task in self._watermarks.tasks_with_watermarks():
+                for table, _ in self._watermarks.event_time_tables(task):
+                    if table.name == link.table:
+                        yield link, task, table
+
+    def _load_horizon_ms(self, link: WatermarkLink, task: Task, table: Any) -> int:
+        key = get_horizon_key(link, task.id.number)
+        if (stored_ms := read_json_record(self.offset_backup.cached_records, key, int)) is not None:
+            return stored_ms
+        feeds = self._watermarks.feeding_topics(table, task)
+        ahead = self._find_entry_topics(link) if link.target else feeds - {link.source}
+        inputs = task.watermarks.inputs.items()
+        times_ms = [at.watermark_ms for p, at in inputs if p.topic in ahead and at.watermark_ms]
+        if times_ms and not _accepts_old_records(table):  # A bounded run overtakes the inputs.
+            times_ms += task.watermarks.table_watermarks.values()
+        horizon_ms = max(times_ms, default=UNKNOWN_MS)
+        self.offset_backup.edge_records |= {
+            encode_backup_record(*build_json_record(key, horizon_ms))
+        }
+        return horizon_ms
+
+    def _find_entry_topics(self, link: WatermarkLink) -> set[str]:
+        """Return the inputs of the link's table on which the link's records arrive."""
+        flow = self.graph.flow
+        if not link.target:
+            return {link.source}
+        return {
+            e for e in flow.get_feeds(link.table) if link.target in flow.find_upstream_topics({e})
+        }
+
+    # -- the check of an epoch --
+
+    def on_drained(self, offsets: Mapping[Partition, int]) -> None:
+        """Note the event times of the records below ``offsets``, which the epoch commits."""
+        self._has_all_partitions = len(offsets) == sum(self.context.partition_counts.values())
+        self._times_ms = {
+            at.partition: [
+                times_ms if count == len(times_ms) else times_ms[:count]
+                for run, times_ms in at.event_times.runs
+                if (count := bisect_left(run, offsets.get(at.partition, 0)))
+            ]
+            for at in self._watermarks.progress.inputs.busy
+        }
+
+    async def check_epoch(self) -> None:
+        """Check that the epoch has accounted for all edges over which it got records.
+
+        Raises:
+            StaleAttempt: The epoch must be repeated.
+            TopologyError: An edge was observed too late.
+        """
+        if not self.context.has_event_time:
+            return
+        if self.offset_backup.is_enabled and not self._has_all_partitions and self._needs_edges():
+            await self._read_manifest()
+        before = self.graph.flow
+        self.observer.load()
+        self._repeat_epoch_if_affected(before)
+        is_outdated = self.graph.flow.sources != before.sources
+        has_new_links = self._applied is not None and self.graph.flow.links != self._applied.links
+        if is_outdated or self.gate.rejected or (has_new_links and self._has_old_records()):
+            self._abort(_REPEATED)
+        for link, task, table in self._iter_links(self._unexpected):
+            if self._has_record_behind_horizon(link, task, table):
+                self._report_late_edge(link)
+
+    def _abort(self, reason: str) -> NoReturn:
+        error = StaleAttempt(reason)
+        mark_attempt_uncommittable(self.gate, error)
+        raise error
+
+    def _needs_edges(self) -> bool:
+        """Return whether an edge that only another worker knows could make this epoch wrong."""
+        return self._has_old_records() or any(
+            at.watermark_ms is not None and task.watermarks.inputs[partition].watermark_ms is None
+            for task in self.tasks.open.values()
+            if task.pending is not None
+            for partition, at in task.pending.inputs.items()
+            if partition.topic not in self.graph.origins
+        )
+
+    def _has_old_records(self) -> bool:
+        """Return whether a record was late, or may have missed an entry that was due."""
+        for task in self._watermarks.tasks_with_watermarks():
+            for table, _ in self._watermarks.event_time_tables(task):
+                if not _accepts_old_records(table):
+                    continue
+                feeds = self._watermarks.feeding_topics(table, task)
+                due_ms = (task.watermarks.table_watermark_ms(feeds) or 0) - _get_grace_ms(table)
+                runs = [
+                    r for e in feeds for r in self._times_ms.get(Partition(e, task.id.number), ())
+                ]
+                if any(min(times_ms) < due_ms for times_ms in runs):
+                    return True
+        return bool(self.context.tables_with_late_records)
+
+    async def _read_manifest(self) -> None:
+        backup, partition = self.offset_backup, Partition(self.offset_backup.topic, 0)
+        try:
+            end = (await self.clients.admin.fetch_end_offsets([partition]))[partition]
+            if backup.end_offset < end:
+                await backup.read_stable_metadata()
+        except OnceflowError as error:
+            self.context.transient_errors.record_or_raise(error)
+            self._abort(f"The manifest is unavailable, so the transaction is repeated. {error}")
+        if backup.end_offset < end:
+            self._abort(
+                f"Another worker's open transaction blocks {backup.topic}, which may have new "
+                "edges. This transaction is repeated until that one ends. No action is needed."
+            )
+
+    def _has_record_behind_horizon(self, link: WatermarkLink, task: Task, table: Any) -> bool:
+        horizon_ms = self._horizons_ms.get((link, task.id.number), UNKNOWN_MS)
+        is_late = table.name in self.context.tables_with_late_records
+        if horizon_ms == UNKNOWN_MS or not (
+            is_late or _accepts_old_records(table) or self._is_read_only(link)
+        ):
+            return False
+        grace_ms, topics, flow = (
+            _get_grace_ms(table),
+            self._find_entry_topics(link),
+            self.graph.flow,
+        )
+        users = flow.get_processors(Access.USES, table.name)
+        for partition, at in task.watermarks.inputs.items():
+            # Behind a new send, the partition's own watermark may itself be too far ahead.
+            own_ms = 0 if link.target else at.watermark_ms or 0
+            if partition.topic not in topics or own_ms >= horizon_ms:
+                continue
+            if is_late and users.isdisjoint(flow.get_processors(Access.READS, partition.topic)):
+                return True  # A callback was late, not a record.
+            runs = self._times_ms.get(partition, ())
+            if any(own_ms <= at_ms + grace_ms < horizon_ms for run in runs for at_ms in run):
+                return True
+        return False
+
+    def _is_read_only(self, link: WatermarkLink) -> bool:
+        """Return whether the link's records only read the table, which never makes them late."""
+        writers = [
+            e.edge.processor for e in self.graph.stored if e.edge[1:] == (Access.WRITES, link.table)
+        ]
+        return not (
+            link.target or any(link.source in self.graph.flow.get_inputs(e) for e in writers)
+        )
+
+    def _report_late_edge(self, link: WatermarkLink) -> None:
+        flow = self.graph.flow
+        upstream = flow.find_upstream_topics(flow.get_feeds(link.table))
+        processors = {each.processor for each in self.graph.find_unexpected_edges()}
+        additions = ", and ".join(
+            f"uses={sorted(flow.get_targets(e, Access.USES) | flow.get_targets(e, Access.SENDS))} "
+            f"to {describe_processor(e)}"
+            for e in sorted(processors)
+            if flow.get_inputs(e) & upstream and not e.startswith(STREAM)
+        )
+        problem = (
+            f"Records of {link.source} reach table {link.table}, but that was observed only after "
+            "the table's watermark had passed them, so windows may have closed or timers fired "
+            "too early."
+        )
+        advice = (
+            f"Add {additions or 'an agent with uses= in place of the stream'}. The table's policy "
+            "for late records then applies; to count them, reprocess the input with 'onceflow "
+            "reset'. See app/docs/topology.md."
+        )
+        if additions and KeptBehavior.LATE_EDGES_ACCEPTED not in self.context.compatibility.kept:
+            raise TopologyError(f"{problem} The current transaction was not committed. {advice}")
+        if problem not in self._warned:
+            self._warned.add(problem)
+            log.warning(LogEvent.EDGE_OBSERVED_LATE, meaning=problem, action=advice)
+
+
+def _accepts_old_records(table: Any) -> bool:
+    """Return whether a record can miss an entry that was due, without being late.
+
+    For example, it can start a second session instead of extending one that has closed.
+    """
+    if not isinstance(table, StoredTable):
+        return table.spec.gap_ms is not None
+    return table.fed_by is None and (has_timers_or_ttl(table) or bool(table.kind.window_type.name))
+
+
+def _get_grace_ms(table: Any) -> int:
+    return table.callback_delay_ms if isinstance(table, StoredTable) else table.spec.grace_ms
