@@ -8,7 +8,13 @@ import pytest
 from harness.tiers import revision
 from simulation.workers import coverage, mutations
 from simulation.workers.shrink import Shrinker
-from simulation.workers.sweep import Outcome, run_requests, run_seeds, upgrade_seeds
+from simulation.workers.sweep import (
+    REFACTORING_TARGET,
+    Outcome,
+    run_requests,
+    run_seeds,
+    upgrade_seeds,
+)
 
 SEEDS = (
     *(50070, 50086, 50090, 50140, 50199, 50214, 50224, 50235, 50263, 50270, 50280, 50291),
@@ -42,6 +48,14 @@ def test_generated_programs_give_exact_results_under_faults(outcomes):
 def test_the_new_seeds_of_this_commit_give_exact_results():
     first = int(revision()[:7], 16)
     check_passed(run_seeds(range(first, first + NEW_SEEDS)))
+
+
+@pytest.mark.parametrize(
+    "seeds", [6, pytest.param(300, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
+)
+def test_neither_hints_nor_an_unrelated_agent_change_results(seeds):
+    outcomes = run_requests([{"seed": seed} for seed in range(seeds)], REFACTORING_TARGET)
+    assert {each.seed: each.problems for each in outcomes} == {seed: [] for seed in range(seeds)}
 
 
 def test_a_seed_repeats_exactly_in_another_process_and_in_another_order(outcomes):

@@ -24,7 +24,13 @@ from simulation.workers.line_coverage import LineCoverage
 from simulation.workers.mutations import generated
 from simulation.workers.plan import describe, draw_plan
 from simulation.workers.shrink import SHRINK_S, Shrinker
-from simulation.workers.sweep import Outcome, run_requests, run_seeds, upgrade_seeds
+from simulation.workers.sweep import (
+    REFACTORING_TARGET,
+    Outcome,
+    run_requests,
+    run_seeds,
+    upgrade_seeds,
+)
 
 RESULTS = Path(".cache/sim-workers.jsonl")
 RESULT_FIELDS = ("seed", "digest", "cpu_s", "problems", "hits")
@@ -39,6 +45,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     add("--seeds", type=int, default=coverage.SEEDS_FOR_PAIRS, help="the number of seeds")
     add("--upgrades", action="store_true", help="run only seeds that upgrade their program")
     add("--feature", choices=FEATURES, metavar="NAME", help="run only the seeds of: %(choices)s")
+    add("--refactorings", action="store_true", help="compare spellings; see refactoring.py")
     add("--coverage", action="store_true", help="measure the executed lines and branches")
     add("--mutants", type=int, help="try so many random faults on the last measured sweep's seeds")
     add("--mutant-s", type=float, default=60, help="the CPU time for each of them")
@@ -125,6 +132,24 @@ def sweep(options: argparse.Namespace, engine: dict) -> bool:
     return not failures and not gaps
 
 
+def sweep_refactorings(options: argparse.Namespace) -> bool:
+    """Run the seeds of `refactoring`, and return whether all passed."""
+    seeds, totals = range(options.first, options.first + options.seeds), Counter()
+    requests = [{"seed": seed, "is_verbose": options.log} for seed in seeds[: options.log or None]]
+    for outcome in run_requests(requests, REFACTORING_TARGET, jobs=options.jobs):
+        print_problems(outcome)
+        totals.update(outcome.paths, seeds=1, failed=bool(outcome.problems), cpu_s=outcome.cpu_s)
+        if totals["seeds"] % 50 == 0 or totals["seeds"] == len(requests):
+            print(
+                f"{totals['seeds']} seeds, {totals['failed']:d} failed, "
+                f"{totals['cpu_s']:.0f} CPU-s; "
+                f"asked for uses=: {totals['stopped with hints True']} runs with hints, "
+                f"{totals['stopped with hints False']} without",
+                flush=True,
+            )
+    return not totals["failed"]
+
+
 def measure(options: argparse.Namespace) -> bool:
     """Sweep, and report the lines and branches that the seeds executed."""
     has_passed = sweep(options, {"target": f"{__package__}.probed:run_request"})
@@ -137,6 +162,8 @@ def measure(options: argparse.Namespace) -> bool:
 
 def main(arguments: list[str]) -> int:
     options, engine = parse(arguments), {}
+    if options.refactorings:
+        return int(not sweep_refactorings(options))
     if options.coverage:
         return int(not measure(options))
     if options.mutants:
