@@ -1,0 +1,1 @@
+"""An application of several modules, which bills usage by the hour."""
