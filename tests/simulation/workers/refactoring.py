@@ -137,7 +137,7 @@ class Run:
                     self.append(sale)
                 simulation.sleep(rng.choice((0, 0, 0, 0.05, 0.3, 1.5)))
             if faults and not span_s[0]:
-                # After a takeover, a topic that the application sends to needs a further record.
+                # After a crash, a topic that the application sends to needs a further record.
                 injector.join()
                 simulation.wait_until(lambda: self.has_stopped or self.is_balanced(), RECOVERY_S)
             else:

@@ -85,7 +85,7 @@ if design.callback == "total":
 for topic, route in design.routes.items():
     app.agent(globals()[topic], name=topic)(getattr(shop, route))
 if "send" in design.routes.values():
-    app.agent(rated, name="rated")(shop.direct)
+    app.agent(rated, name="rated")(shop.group_by if design.regroups_rated else shop.direct)
 if design.callback == "chain":
     chained = windows("chained", shop.emit_chained, 0)
     app.agent(closed, name="closed")(shop.add_closed)
@@ -107,6 +107,7 @@ class Design:
         routes: How the records of each input topic get to the windows.
         callback: What the windows' callback does besides emitting.
         has_rare_branch: Whether the records of topic b count only from the second stage on.
+        regroups_rated: Whether the records that were sent on also pass a ``group_by``.
     """
 
     spelling: str
@@ -115,6 +116,7 @@ class Design:
     callback: str
     has_timers: bool
     has_rare_branch: bool
+    regroups_rated: bool
 
     @property
     def reads_totals(self) -> bool:
@@ -151,4 +153,5 @@ def draw_design(rng: Random) -> Design:
         callback=rng.choice(("emit", "total", "chain")),
         has_timers=rng.random() < 0.4,
         has_rare_branch=may_be_rare and rng.random() < 0.4,
+        regroups_rated=rng.random() < 0.3,
     )

@@ -370,6 +370,8 @@ class OffsetBackupRecord:
             records that it missed.
         delay_ms: how far the partition's event times usually lag behind the wall clock, or
             None if unknown. See `decisions.event_time.watermarks`.
+        held_ms: the highest event time so far, if the watermark is lower because it waits for the
+            application's own senders.
     """
 
     topic_id: str
@@ -378,6 +380,7 @@ class OffsetBackupRecord:
     is_last: bool
     tables: tuple[str, ...] | None = None
     delay_ms: int | None = None
+    held_ms: int | None = None
 
 
 def restore_offsets_from_backup(

@@ -134,6 +134,8 @@ def encode_backup_record(partition: Partition, position: OffsetBackupRecord) -> 
         value["tables"] = position.tables
     if position.delay_ms is not None:
         value["delay_ms"] = position.delay_ms
+    if position.held_ms is not None:
+        value["held_ms"] = position.held_ms
     return BackupRecord(orjson.dumps([partition.topic, partition.number]), orjson.dumps(value))
 
 
@@ -158,6 +160,7 @@ def apply_backup_records(positions: dict[Partition, OffsetBackupRecord], run: Re
             at["is_last"],
             tables,
             at.get("delay_ms"),
+            at.get("held_ms"),
         )
 
 
@@ -447,6 +450,7 @@ class OffsetBackup:
         offsets: Mapping[Partition, PositionToCommit],
         tables_of: Callable[[Partition], tuple[str, ...]],
         delay_of: Callable[[Partition], int | None],
+        held_of: Callable[[Partition], int | None],
     ) -> Iterator[BackupRecord]:
         """Yield the backup records to write in the transaction that commits ``offsets``.
 
@@ -456,6 +460,7 @@ class OffsetBackup:
                 received all of a partition's records so far.
             delay_of: A function that returns how far a partition's event times lag behind the wall
                 clock.
+            held_of: A function that returns the event time that a watermark has yet to reach.
         """
         self._renewed_s = env.monotonic()
         if not self.is_enabled:
@@ -472,6 +477,7 @@ class OffsetBackup:
                     at.backup.is_last,
                     tables_of(partition),
                     delay_of(partition),
+                    held_of(partition),
                 )
                 yield encode_backup_record(partition, position)
                 if self.first_offsets.get(partition) == at.offset:

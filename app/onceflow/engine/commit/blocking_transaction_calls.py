@@ -265,6 +265,7 @@ class KafkaTransactionRunner:
                 effect.offsets,
                 tasks.list_tables_needing_no_backfill,
                 tasks.watermarks.measured_delay_ms,
+                tasks.watermarks.get_held_time_ms,
             )
         ]
         pending = self.inbox.machine.pending_transaction

@@ -16,6 +16,7 @@ their partition its first watermark, or they are behind the watermark of a table
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -136,8 +137,12 @@ class EdgeGuard:
             self._applied, self._unexpected = flow, sorted(self.graph.find_unexpected_links())
             self.punctuator.on_graph_changed()
         for link, task, table in self._iter_links(self._unexpected):
-            if (link, task.id.number) not in self._horizons_ms:
-                self._horizons_ms[link, task.id.number] = self._load_horizon_ms(link, task, table)
+            if self._find_horizon_ms(link, task.id.number) is None:
+                self._store_horizon(
+                    link, task.id.number, self._compute_horizon_ms(link, task, table)
+                )
+        for link in filter(self._is_indirect, self._unexpected):
+            self._store_topic_horizons(link._replace(table=""))
         if previous not in (None, flow) and (new := flow.links - previous.links):
             self._recompute_watermarks(sorted(new))
 
@@ -166,21 +171,46 @@ class EdgeGuard:
                     if table.name == link.table:
                         yield link, task, table
 
-    def _load_horizon_ms(self, link: WatermarkLink, task: Task, table: Any) -> int:
-        key = get_horizon_key(link, task.id.number)
-        if (stored_ms := read_json_record(self.offset_backup.cached_records, key, int)) is not None:
-            return stored_ms
+    def _find_horizon_ms(self, link: WatermarkLink, number: int) -> int | None:
+        if (link, number) not in self._horizons_ms:
+            key = get_horizon_key(link, number)
+            if (stored_ms := read_json_record(self.offset_backup.cached_records, key, int)) is None:
+                return None
+            self._horizons_ms[link, number] = stored_ms
+        return self._horizons_ms[link, number]
+
+    def _store_horizon(self, link: WatermarkLink, number: int, horizon_ms: int) -> None:
+        self._horizons_ms[link, number] = horizon_ms
+        record = build_json_record(get_horizon_key(link, number), horizon_ms)
+        self.offset_backup.edge_records |= {encode_backup_record(*record)}
+
+    def _is_indirect(self, link: WatermarkLink) -> bool:
+        """Return whether further topics lie between the link's target and its table."""
+        return bool(link.target and self._find_entry_topics(link) - {link.target})
+
+    def _store_topic_horizons(self, link: WatermarkLink) -> None:
+        """Store the watermarks of the link's target, which may not have reached the table yet."""
+        for task in self._watermarks.tasks_with_watermarks():
+            at = task.watermarks.inputs.get(Partition(link.target, task.id.number))
+            if at is not None and self._find_horizon_ms(link, task.id.number) is None:
+                self._store_horizon(link, task.id.number, at.watermark_ms or UNKNOWN_MS)
+
+    def _get_table_horizon_ms(self, link: WatermarkLink, number: int) -> float:
+        own_ms = self._find_horizon_ms(link, number) or UNKNOWN_MS
+        if not self._is_indirect(link):
+            return own_ms
+        numbers = range(self.context.partition_counts[link.target])
+        upstream_ms = [self._find_horizon_ms(link._replace(table=""), each) for each in numbers]
+        return max(own_ms, max(filter(None, upstream_ms), default=math.inf))
+
+    def _compute_horizon_ms(self, link: WatermarkLink, task: Task, table: Any) -> int:
         feeds = self._watermarks.feeding_topics(table, task)
         ahead = self._find_entry_topics(link) if link.target else feeds - {link.source}
         inputs = task.watermarks.inputs.items()
         times_ms = [at.watermark_ms for p, at in inputs if p.topic in ahead and at.watermark_ms]
         if times_ms and not _accepts_old_records(table):  # A bounded run overtakes the inputs.
             times_ms += task.watermarks.table_watermarks.values()
-        horizon_ms = max(times_ms, default=UNKNOWN_MS)
-        self.offset_backup.edge_records |= {
-            encode_backup_record(*build_json_record(key, horizon_ms))
-        }
-        return horizon_ms
+        return max(times_ms, default=UNKNOWN_MS)
 
     def _find_entry_topics(self, link: WatermarkLink) -> set[str]:
         """Return the inputs of the link's table on which the link's records arrive."""
@@ -273,7 +303,7 @@ class EdgeGuard:
             )
 
     def _has_record_behind_horizon(self, link: WatermarkLink, task: Task, table: Any) -> bool:
-        horizon_ms = self._horizons_ms.get((link, task.id.number), UNKNOWN_MS)
+        horizon_ms = self._get_table_horizon_ms(link, task.id.number)
         is_late = table.name in self.context.tables_with_late_records
         if horizon_ms == UNKNOWN_MS or not (
             is_late or _accepts_old_records(table) or self._is_read_only(link)

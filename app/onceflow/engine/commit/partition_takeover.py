@@ -199,8 +199,7 @@ class PartitionTakeoverDriver:
                 starts = self._discount_recorded_exits(starts)
                 self.context.crash_if_configured(CrashPoint.BEFORE_CLAIM)
                 self.membership.failures.policy.on_partitions_taken_over(starts)
-                delays_ms = {each: at.delay_ms for each, at in backups.items()}
-                self.tasks.watermarks.restore_watermarks(starts, delays_ms)
+                self.tasks.watermarks.restore_watermarks(starts, backups)
                 self.offset_backup.first_offsets |= {
                     each: at.offset if at.is_first else None for each, at in starts.items()
                 }
@@ -348,7 +347,7 @@ class PartitionTakeoverDriver:
             if partition.topic in self.state_registry.materialized_topics
             or start.is_new
             or start.attempts >= PROBATION_ATTEMPTS  # for the recorded exits
-            or (self.context.has_event_time and start.watermark is not None)
+            or (self.context.has_event_time and not start.is_first)
         )
         # The first takeover always reads the topic, for its topic ids and partition counts.
         while partitions or not self.offset_backup.has_read_topic:

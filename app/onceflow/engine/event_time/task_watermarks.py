@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
-from onceflow.decisions.commit.offset_metadata_codec import MarkerWatermark
+from onceflow.decisions.commit.offset_metadata_codec import MarkerWatermark, OffsetBackupRecord
 from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
 from onceflow.decisions.event_time.end_of_input import DueTimeRange, WindowClosingTargetWatermark
 from onceflow.decisions.event_time.watermarks import (
@@ -25,6 +25,7 @@ from onceflow.decisions.event_time.watermarks import (
     PartitionIdleTimeout,
     Progress,
     WatermarkState,
+    max_ignoring_none,
     min_watermark,
 )
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress
@@ -322,18 +323,24 @@ class TaskWatermarks(EpochListener):
         watermark = None if task is None else task.watermarks.inputs.get(partition)
         return watermark.delay_ms if watermark is not None and watermark.ages_ms else None
 
+    def get_held_time_ms(self, partition: Partition) -> int | None:
+        """Return a partition's highest event time, if its watermark is held back below that."""
+        task = self._find_task(partition)
+        at = None if task is None else (task.pending or task.watermarks).inputs.get(partition)
+        return at.base_ms if at and (at.base_ms or 0) > (at.watermark_ms or 0) else None
+
     def _event_time_age_ms(self, at_ms: int) -> int:
         return max(0, self.wall_ms() - at_ms)
 
     def restore_watermarks(
         self,
         starts: Mapping[Partition, PartitionStartPosition],
-        delays_ms: Mapping[Partition, int | None],
+        backups: Mapping[Partition, OffsetBackupRecord],
     ) -> None:
         """Restore the watermarks of newly assigned partitions from their committed offsets.
 
         ``starts`` has each partition's watermark, taken from the metadata of its committed offset.
-        ``delays_ms`` says how far each partition's event times usually lag behind the wall clock.
+        ``backups`` adds the values for which that metadata has no room.
         """
         if not self._context.has_event_time:
             return
@@ -342,15 +349,20 @@ class TaskWatermarks(EpochListener):
             if partition.topic.endswith(LEADER_SUFFIX):
                 continue  # no agent reads it
             at_ms = None if start.watermark is None else start.watermark.clock_ms
-            age_ms, delay_ms = 0, delays_ms.get(partition)
-            if at_ms is not None:
-                age_ms = self.age_ms(at_ms)
+            base_ms, delay_ms = at_ms, None
+            if (backup := backups.get(partition)) is not None:
+                held_ms = backup.held_ms if backup.offset <= start.offset else None
+                base_ms = max_ignoring_none(at_ms, held_ms)
+                delay_ms = None if base_ms is None else backup.delay_ms
+            age_ms = 0 if base_ms is None else self.age_ms(base_ms)
             task = self._find_task(partition)
             if task is not None:
                 task.has_marked_due |= start.watermark is not None and start.watermark.has_due_left
                 if task.is_running:
                     self._context.joined_topics.add(partition.topic)
-                restored = InputWatermark.from_takeover(at_ms, age_ms, delay_ms)
+                restored = replace(
+                    InputWatermark.from_takeover(at_ms, age_ms, delay_ms), base_ms=base_ms
+                )
                 inputs = {**task.watermarks.inputs, partition: restored}
                 task.watermarks = replace(task.watermarks, inputs=inputs)
         self._graph.refresh()  # before anything is sent

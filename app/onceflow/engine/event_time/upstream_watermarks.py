@@ -32,6 +32,7 @@ from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.kafka.consumer_lag_stats import RESPONSE_AGE_S_MAX
 
 if TYPE_CHECKING:
+    from onceflow.decisions.dataflow import UpstreamTopicSources
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.execution.input_partition import InputPartitions
@@ -62,6 +63,17 @@ class UpstreamWatermarks:
         An intermediate topic is a topic that the app both writes and reads.
         """
         self._poll_lock = asyncio.Lock()
+        self._senders: Mapping[str, UpstreamTopicSources] = {}
+
+    def _refresh_senders(self) -> Mapping[str, UpstreamTopicSources]:
+        """Return the sources of each topic, and forget what was polled from other sources."""
+        before, self._senders = self._senders, self._graph.find_internal_topic_sources()
+        if before is not self._senders:
+            changed = {topic for topic in before if before[topic] != self._senders.get(topic)}
+            self._sources = {k: known for k, known in self._sources.items() if k not in changed}
+            for partition, at in self._inputs.items():
+                at.marks = None if partition.topic in changed else at.marks
+        return self._senders
 
     async def poll_sources(
         self,
@@ -108,9 +120,10 @@ class UpstreamWatermarks:
     async def _fetch_source_state(
         self, own: Mapping[Partition, int | None], now_ms: int, age_ms: Callable[[int], int]
     ) -> None:
+        origins, causes = self._graph.origins, self._refresh_senders()
+        own = {p: at_ms for p, at_ms in own.items() if p.topic in origins or p.topic in causes}
         # A partition that is revoked and reassigned meanwhile gets new pending watermarks.
         pending = {partition: self._get_pending_watermarks(partition) for partition in own}
-        origins, causes = self._graph.origins, self._graph.find_internal_topic_sources()
         topics = {each.topic for each in own}
         upstream_topics = self._graph.find_origin_topics(
             topics.union(*[each.topics for each in causes.values()])
@@ -134,6 +147,8 @@ class UpstreamWatermarks:
                 )
             }
         )
+        if self._refresh_senders() != causes:
+            return
         idle_timeout = PartitionIdleTimeout(self._context.settings.idle_after_ms)
         for topic, partitions in sources.items():
             if partitions:
@@ -229,7 +244,7 @@ class UpstreamWatermarks:
             The limit, or None if there is no limit. It is 0 while the upstream watermark is
             unknown.
         """
-        causes = self._graph.find_internal_topic_sources().get(partition.topic)
+        causes = self._refresh_senders().get(partition.topic)
         if causes is None:
             return None
         pending, sources = self._inputs[partition].marks, self._sources.get(partition.topic)

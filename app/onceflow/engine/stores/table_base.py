@@ -606,7 +606,7 @@ class StoredTable(TableMapping[K, V]):
                 "app/docs/repartitioning.md."
             )
         self._async_read_guard.check_write(topic)
-        if topic not in context.placement_checked:
+        if topic not in context.placement_checked and record.channel.is_read:
             context.placement_checked.add(topic)
             if topic not in context.repartition_topics:  # there we choose the partitions
                 warn_if_keys_in_wrong_partition(record.batch.run, source_count)

@@ -136,6 +136,25 @@ async def test_a_retry_by_name_does_not_change_the_times_of_an_existing_applicat
         assert await finish(driver) == [[0, 1], [60, 1]]
 
 
+async def test_a_watermark_that_was_polled_before_a_new_sender_does_not_overtake_it(tmp_path):
+    shop = Shop()
+    shop.count("rated", shop.windows())
+
+    async def rate(stream):
+        async for value in stream.filter(bool):
+            await shop.app.send("rated", key="ann", value=value)
+
+    for name in ("calls", "texts"):
+        shop.app.agent(shop.topic(name), name=name)(rate)
+    async with TopologyDriver(shop.app, tmp_path) as driver:
+        await feed(driver, "calls", 10)
+        await feed(driver, "calls", 200, value=0)
+        await feed(driver, "texts", 20)
+        await feed(driver, "calls", 210)
+        await feed(driver, "texts", 30)
+        assert await finish(driver) == [[0, 3], [180, 1]]
+
+
 async def test_a_callback_runs_between_records_once_it_reads_another_table(tmp_path):
     shop = Shop()
     seen = hide(shop.app.Table("seen", default=int))
