@@ -180,7 +180,7 @@ class BytecodeSummary(NamedTuple):
     imports: list[str]
 
 
-@lru_cache(maxsize=_FUNCTIONS_MAX)
+@lru_cache(maxsize=20 * _FUNCTIONS_MAX)
 def scan_bytecode(code: CodeType) -> BytecodeSummary:
     """Return the names that a code object loads, and the modules that it imports.
 

@@ -45,6 +45,9 @@ from onceflow.engine.topology.agent_inspection import (
 _OBJECTS_MAX: Final = 100_000
 """The number of objects after which a search ends. Code may refer to a large cache."""
 
+_GUESSED_OBJECTS_MAX: Final = 300
+"""How many more objects are searched for ``getattr`` calls, which could lead anywhere."""
+
 _ITEMS_MAX: Final = 10_000
 """The number of items that are searched in one collection."""
 
@@ -118,16 +121,16 @@ class _Search:
             ]
             for name in matching or [e for e in self._unnamed if not str(e).startswith("__")]:
                 self._waiting += self._unnamed.pop(name)
-            found += self._drain()
+            found += self._drain(len(self._seen) + _GUESSED_OBJECTS_MAX)
         has_app = any(issubclass(type(each), AppT) for each in self._seen.values())
         if self._has_lookup or (has_app and "tables" in self.names):
             named = [each for each in self._tables.values() if each.name in self._strings]
             found += named or self._tables.values()
         return found
 
-    def _drain(self) -> list[Any]:
+    def _drain(self, objects_max: int = _OBJECTS_MAX) -> list[Any]:
         found, seen = list[Any](), self._seen
-        while self._waiting and len(seen) < _OBJECTS_MAX:
+        while self._waiting and len(seen) < objects_max:
             value = self._waiting.popleft()
             if id(value) not in seen and type(value) not in _PLAIN_TYPES:
                 seen[id(value)] = value
@@ -192,7 +195,7 @@ class _Search:
         bound = dict.fromkeys(own.co_varnames[: min(1, own.co_argcount)], receiver)
         self._waiting += [function.__defaults__, function.__kwdefaults__]
         for code in iter_code_objects(own):
-            self._visit_code(code, vars(builtins) | scope | bound, bound)
+            self._visit_code(code, ChainMap(bound, scope, vars(builtins)), bound)
             self._add_imports(code, function.__module__)
         for name in sorted(self.names & self._unnamed.keys()):
             self._waiting += self._unnamed.pop(name)

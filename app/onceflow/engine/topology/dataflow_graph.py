@@ -86,6 +86,7 @@ class DataflowGraph:
         self._expected: ExpectedEdges | None = None
         self._flow: Dataflow | None = None
         self._sizes = (0, 0)
+        self._repartitions: dict[str, bool] = {}
 
     @property
     def _agents(self) -> Mapping[str, Any]:
@@ -159,6 +160,10 @@ class DataflowGraph:
 
         The result may choose the partition count of a new changelog, but proves no mismatch.
         """
+
+        def get_direct_inputs(agent: str) -> list[str]:
+            return get_topic_names(self._agents[agent.removeprefix(AGENT)].channel)
+
         found, flow = self.map_tables_to_input_topics(), self.flow
         users = {
             CALLBACK + each.name: flow.get_processors(Access.USES, each.name)
@@ -166,11 +171,17 @@ class DataflowGraph:
         }
         for name in sorted({each.removeprefix(CALLBACK) for each in users} - found.keys()):
             processors = find_transitive_closure({CALLBACK + name}, users)
-            agents = [agent for each, agent in self._agents.items() if AGENT + each in processors]
-            topics = {topic for agent in agents for topic in get_topic_names(agent.channel)}
-            if topics and not any(may_call(each.fun, "group_by", "through") for each in agents):
+            agents = [each for each in processors if each.startswith(AGENT)]
+            topics = set[str]().union(*map(get_direct_inputs, agents))
+            if topics and not any(map(self._may_repartition, agents)):
                 found[name] = topics
         return found
+
+    def _may_repartition(self, agent: str) -> bool:
+        if agent not in self._repartitions:
+            function = self._agents[agent.removeprefix(AGENT)].fun
+            self._repartitions[agent] = may_call(function, "group_by", "through")
+        return self._repartitions[agent]
 
     # -- edges --
 
