@@ -195,7 +195,7 @@ class _Search:
         bound = dict.fromkeys(own.co_varnames[: min(1, own.co_argcount)], receiver)
         self._waiting += [function.__defaults__, function.__kwdefaults__]
         for code in iter_code_objects(own):
-            self._visit_code(code, ChainMap(bound, scope, vars(builtins)), bound)
+            self._visit_code(code, ChainMap(bound, scope, builtins.__dict__), bound)
             self._add_imports(code, function.__module__)
         for name in sorted(self.names & self._unnamed.keys()):
             self._waiting += self._unnamed.pop(name)
