@@ -132,7 +132,9 @@ def test_members_that_the_reference_mentions_are_documented():
 @pytest.mark.parametrize("name", EXAMPLES)
 async def test_an_example_runs_on_its_own(name, tmp_path):
     namespace = {"__name__": "example"}
-    exec(compile(EXAMPLES[name], name, "exec"), namespace)
+    source = tmp_path / "example.py"  # Stream.deduplicate() reads it.
+    source.write_text(EXAMPLES[name], "utf-8")
+    exec(compile(EXAMPLES[name], source, "exec"), namespace)
     for test in [each for name, each in namespace.items() if name.startswith("test_")]:
         await test(tmp_path)
     if isinstance(namespace.get("app"), onceflow.App):
