@@ -164,7 +164,11 @@ def test_a_record_without_a_partition_to_go_to_fails_the_commit(broker, expected
     topic = broker.topic() if expected == "_UNKNOWN_PARTITION" else f"{broker.group}-missing"
     producer = broker.producer(settings={"topic.metadata.propagation.max.ms": 100})
     reports = []
-    producer.produce(topic, b"a", None, 1, lambda error, _: reports.append(error.name()))
+    # The first record of a topic triggers a metadata request. If the response overtakes the call,
+    # the client rejects the record at once, as in the previous test. Only a new client can retry.
+    report = lambda error, _: reports.append(error.name())  # noqa: E731
+    while failure(producer.produce, topic, b"a", None, 1, report) == "_UNKNOWN_PARTITION":
+        producer = broker.producer(settings={"topic.metadata.propagation.max.ms": 100})
     producer.flush(TIMEOUT_S)
 
     assert reports == [expected]
