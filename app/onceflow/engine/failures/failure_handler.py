@@ -366,7 +366,9 @@ class FailureHandler(EpochListener):
             for partition in cursor.done:
                 start, stop = committed[partition], cursor.get_position(partition) or 0
                 if start < stop:
-                    culprits = FailureOffsetRange(partition, start, stop, max(2, stop - start))
+                    is_alone = self.isolation.is_isolating_one_record(partition)
+                    span = (stop - 1, stop, 1) if is_alone else (start, stop, max(2, stop - start))
+                    culprits = FailureOffsetRange(partition, *span)
                     self._report_and_abort(
                         SuspectedFailureRecords(cursor.owner, self.gate.attempt_id, culprits),
                         error,

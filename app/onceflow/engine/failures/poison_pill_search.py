@@ -156,6 +156,14 @@ class PoisonPillIsolator:
         """
         return self.plan is not None or bool(self.policy.partitions_with_failing_records)
 
+    def is_isolating_one_record(self, partition: Partition) -> bool:
+        """Return whether the current epoch processes nothing but one record of ``partition``."""
+        match self.plan:
+            case ProcessRecordsInOwnEpoch(isolated, 1):
+                return isolated == partition and not self.gate.awaited_topics
+            case _:
+                return False
+
     def plan_epoch(self, next_offsets: Mapping[Partition, Offset]) -> None:
         """Decide which records the new transaction may read.
 
