@@ -65,6 +65,7 @@ nav:
       - Develop:
           - project-layout.md
           - topology.md
+          - record-order.md
           - table-values.md
           - event-time.md
           - joins.md

@@ -6,6 +6,12 @@ constants are defined in the module that uses them. Limits that users may change
 
 from __future__ import annotations
 
+ORDER_AHEAD_MS_MAX = 5_000
+"""How long a timestamp in the future can delay its record in a merge or a sort."""
+
+SORTED_MARKER_BYTES_MAX = 4_096
+"""The limit for a commit marker with a sort state: Kafka's default offset.metadata.max.bytes."""
+
 MARKER_BYTES_MAX = 256
 """Maximum size of the commit marker, the metadata that onceflow commits with an offset.
 

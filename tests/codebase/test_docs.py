@@ -72,7 +72,7 @@ def test_a_variable_that_nobody_reads_is_recognised():
 
 def test_headers_of_dead_letters_are_those_of_the_guide():
     text = guide("error-handling.md").partition("| Header | Content |")[2].partition("\n#")[0]
-    assert set(re.findall(r"`(onceflow-[a-z]+)`", text)) == set(HEADERS)
+    assert set(re.findall(r"`(onceflow-[a-z-]+)`", text)) == set(HEADERS)
 
 
 def test_public_names_in_documents_exist():

@@ -231,4 +231,24 @@ INTENDED = [
         {"count_by_ambiguous_key.private-field": _OTHER_COUNTS},
         (DOWNGRADE,),
     ),
+    Difference(
+        "A record could cancel a timer that was due before it, because the watermark was still at "
+        "the previous record. A timer for the past is indexed at the watermark.",
+        ("0.1.3", "0.2.0"),
+        {"callback_asks_own_agent": "shop-timers-changelog:key"},
+    ),
+    Difference(
+        "deduplicate() dropped a record that was far older than another with its id, because it "
+        "stored only one time for each id.",
+        ("0.2.0",),
+        {
+            f"deduplicate_{name}": f"shop-{table}-changelog:count table-{table}:count"
+            for name, table in (
+                ("by_record_key", "pass-on-deduplicate"),
+                ("within_a_key", "pass-on-deduplicate"),
+                ("across_keys.field", "ids-deduplicate"),
+                ("across_keys.function", "ids-deduplicate"),
+            )
+        },
+    ),
 ]

@@ -269,3 +269,29 @@ def test_the_command_exits_with_2_for_a_line_without_the_key(capfd):
     code, _, messages = command(capfd, "billing:app", "orders.jsonl", "--key", "client")
     assert code == 2
     assert "orders.jsonl: Line 1 has no field 'client'. Nothing was simulated." in messages
+
+
+RUNNING_TOTAL = """\
+import onceflow
+
+app = onceflow.App("shop", topic_partitions=4)
+orders = app.topic("orders", key_type=str, value_serializer="json")
+totals = app.topic("totals", value_serializer="json")
+total = app.Table("total", default=int)
+
+
+@app.agent(orders, order=%r)
+async def add(stream):
+    async for order in stream.group_by(lambda _: "all", name="all"):
+        total["all"] += order["cents"]
+        await totals.send(value=total["all"])
+"""
+
+
+@pytest.mark.parametrize(
+    ("order", "kinds"),
+    [("arrival", [FindingKind.BACKLOG]), pytest.param("time", [], marks=pytest.mark.long)],
+)
+def test_results_that_differ_in_a_backlog_are_reported(order, kinds):
+    Path("billing.py").write_text(RUNNING_TOTAL % order)
+    assert [each.kind for each in simulate().findings] == kinds

@@ -9,6 +9,7 @@ from harness.tiers import revision
 from simulation.workers import coverage, mutations
 from simulation.workers.shrink import Shrinker
 from simulation.workers.sweep import (
+    OUTAGE_TARGET,
     REFACTORING_TARGET,
     Outcome,
     run_requests,
@@ -54,8 +55,25 @@ def test_the_new_seeds_of_this_commit_give_exact_results():
     "seeds", [6, pytest.param(300, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
 )
 def test_neither_hints_nor_an_unrelated_agent_change_results(seeds):
-    outcomes = run_requests([{"seed": seed} for seed in range(seeds)], REFACTORING_TARGET)
-    assert {each.seed: each.problems for each in outcomes} == {seed: [] for seed in range(seeds)}
+    # In the last seed, a worker reads another's sends in the epoch that observes its own.
+    expected = {seed: [] for seed in (*range(seeds - 1), 11642)}
+    outcomes = run_requests([{"seed": seed} for seed in expected], REFACTORING_TARGET)
+    assert {each.seed: each.problems for each in outcomes} == expected
+
+
+@pytest.mark.parametrize(
+    "seeds", [12, pytest.param(500, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
+)
+def test_an_outage_changes_no_result(seeds):
+    # 290 and 1576 pause a worker with idle partitions. In 1207, a slow reader delays a timer.
+    expected = {seed: [] for seed in (*range(seeds - 3), 290, 1207, 1576)}
+    outcomes = run_requests([{"seed": seed} for seed in expected], OUTAGE_TARGET)
+    assert {each.seed: each.problems for each in outcomes} == expected
+
+
+def test_an_outage_changes_results_in_arrival_order():
+    [outcome] = run_requests([{"seed": 9, "order": "arrival"}], OUTAGE_TARGET)
+    assert "wrong result" in str(outcome.problems)
 
 
 def test_a_seed_repeats_exactly_in_another_process_and_in_another_order(outcomes):

@@ -189,8 +189,8 @@ def format_late_record_warnings(late: LateRedriveReport) -> Iterator[str]:
             continue
         if outcome is LateRecordOutcome.EXPIRES_AT_ONCE:
             yield (
-                f"{records} older than the TTL of the table {table}: an entry that such a record "
-                "creates expires immediately"
+                f"{records} older than the TTL of the table {table}: the entry of that time has "
+                "expired, and such a record updates the current one"
             )
             continue
         goes = (

@@ -38,6 +38,7 @@ class KeptBehavior(StrEnum):
     SENDS_GET_CURRENT_TIME = "sends_get_current_time"
     LATE_EDGES_ACCEPTED = "late_edges_accepted"
     REPARTITION_NAMES_WITHOUT_ID = "repartition_names_without_id"
+    ARRIVAL_ORDER = "arrival_order"
 
 
 class Difference(NamedTuple):
@@ -126,6 +127,9 @@ DIFFERENCES: Final[Mapping[KeptBehavior, Difference]] = {
     ),
     KeptBehavior.REPARTITION_NAMES_WITHOUT_ID: Difference(
         "0.1.0", "0.2.0", "new repartition topics of stream.group_by() lack the application id"
+    ),
+    KeptBehavior.ARRIVAL_ORDER: Difference(
+        "0.1.0", "0.2.0", 'repartition topics are sorted only for agents with order="time"'
     ),
 }
 

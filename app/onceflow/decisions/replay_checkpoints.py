@@ -15,10 +15,12 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import orjson
 
+from onceflow.decisions.order.sort_state import SortState
 from onceflow.errors import DataAtRisk
 from onceflow.ids import Partition, TaskId
 
@@ -58,6 +60,7 @@ class ReplayCheckpoint(NamedTuple):
         reached: The watermarks of the worker's tables.
         steps: How the offsets and watermarks advanced since the worker's previous checkpoint, with
             one step per transaction.
+        sorts: The sort states that belong to these offsets, by partition and offset.
     """
 
     at_ms: int
@@ -67,6 +70,7 @@ class ReplayCheckpoint(NamedTuple):
     tables: Mapping[Partition, int]
     reached: WatermarksByTask
     steps: Sequence[ReplayStep] = ()
+    sorts: Mapping[tuple[Partition, int], SortState] = MappingProxyType({})
 
 
 def encode_checkpoint(checkpoint: ReplayCheckpoint) -> bytes:
@@ -99,7 +103,8 @@ def encode_checkpoint(checkpoint: ReplayCheckpoint) -> bytes:
             for step in checkpoint.steps
         ],
     }
-    return zlib.compress(orjson.dumps(document), 1)
+    sorts = [[*partition, state.encode()] for (partition, _), state in checkpoint.sorts.items()]
+    return zlib.compress(orjson.dumps({**document, "sorts": sorts} if sorts else document), 1)
 
 
 def decode_checkpoint(value: bytes) -> ReplayCheckpoint:
@@ -144,6 +149,11 @@ def decode_checkpoint(value: bytes) -> ReplayCheckpoint:
             )
             for ago_ms, moved, moved_watermarks in document["steps"]
         ],
+        {
+            (Partition(topic, number), state.position): state
+            for topic, number, text in document.get("sorts", ())
+            for state in [SortState.decode(text)]
+        },
     )
 
 
@@ -323,8 +333,8 @@ def oldest_checkpointed_offsets(checkpoints: Iterable[ReplayCheckpoint]) -> dict
     A point-in-time replay may need every record from that offset on.
     """
     found: dict[Partition, int] = {}
-    for partition, offset in chain.from_iterable(
-        checkpoint.offsets.items() for checkpoint in checkpoints
-    ):
-        found[partition] = min(offset, found.get(partition, offset))
+    for checkpoint in checkpoints:
+        starts = [(partition, each.start) for (partition, _), each in checkpoint.sorts.items()]
+        for partition, offset in chain(checkpoint.offsets.items(), starts):
+            found[partition] = min(offset, found.get(partition, offset))
     return found

@@ -110,6 +110,7 @@ from onceflow.kafka.group_membership import (
     from_topic_partitions,
 )
 from onceflow.kafka.poll_thread_commands import PollCommand, PollCommandQueue
+from onceflow.kafka.position_watch import Positions, PositionWatch
 from onceflow.kafka.records import RecordRun, build_record_runs, split_by_partition
 from onceflow.observe.logs import with_current_log_keys
 
@@ -280,6 +281,8 @@ class PollThread:
         # Present fetch generation of each started partition; set on the loop's side.
         self._generation: dict[Partition, int] = {}
         self._generations = count(1)
+        self._watch: PositionWatch | None = None
+        self._room_requested_s = float("-inf")
         # From here on only the thread uses these.
         self.flow = BackpressureState.OPEN
         self.held_back: frozenset[Partition] = frozenset()
@@ -401,6 +404,24 @@ class PollThread:
         if self.flow is not BackpressureState.OPEN and self.flight.is_below_resume_threshold():
             self._commands.wake.set()
 
+    def request_room(self) -> None:
+        """Say that the records in flight wait for unfetched ones, so polling must go on."""
+        self._room_requested_s = env.monotonic()
+        if self.flow is BackpressureState.HELD:
+            self._commands.wake.set()
+
+    def watch_positions(
+        self, topics: frozenset[str], report: Callable[[Partition, int], None]
+    ) -> None:
+        """Call ``report`` with each new position in these topics, after the records before it."""
+        if topics and (self._watch is None or self._watch.topics != topics):
+            self._watch = PositionWatch(topics, report)
+
+    def _report_positions(self, positions: Positions) -> None:
+        for partition, (offset, generation) in positions.items():
+            if self._watch is not None and self._generation.get(partition) == generation:
+                self._watch.report(partition, offset)
+
     def post_after_records(self, call: Callable[..., object], argument: object) -> None:
         """Schedule ``call(argument)`` on the event loop, after all records polled so far.
 
@@ -476,6 +497,7 @@ class PollThread:
                 while not self._stopping:
                     with self._rejoin_on_error("consume"):
                         self._run_iteration(consumer)
+                        self._post_positions(consumer)
                     if self._needs_new_client or self._has_lost_all_brokers(consumer):
                         consumer = self._rejoin_with_new_client(consumer)
         except KafkaException as error:
@@ -599,6 +621,10 @@ class PollThread:
                 elif drained := self.flight.find_drained_partitions(self.held_back):
                     self._resume_congested_partitions(consumer, drained)
 
+    def _post_positions(self, consumer: Consumer) -> None:
+        if self._watch and (changed := self._watch.find_changes(consumer, self._position)):
+            self._post_to_loop(self._report_positions, changed)
+
     def _wait_under_backpressure(self, consumer: Consumer) -> None:
         woken = self._commands.wake.wait(min(HOLD_POLL_INTERVAL_S, self._limits.hold_s / 4))
         self._commands.wake.clear()
@@ -621,7 +647,9 @@ class PollThread:
         held_s = env.monotonic() - self._held_since
         if held_s > self._limits.hold_s:
             return True
-        is_for_others = held_s > self._limits.hold_others_s
+        is_for_others = (
+            held_s > self._limits.hold_others_s or self._room_requested_s > self._held_since
+        )
         return is_for_others and len(self._find_congested_partitions(self._position)) < len(
             self._position
         )

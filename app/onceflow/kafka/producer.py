@@ -299,10 +299,9 @@ class TransactionalProducer:
         keys: Sequence[bytes | None],
         values: Sequence[bytes | None],
         timestamps_ms: Sequence[int] | None = None,
+        headers: Sequence[Headers] | None = None,
     ) -> int:
         """Add many records to the transaction in order, much faster than `produce` would.
-
-        The records cannot have headers.
 
         Args:
             topic: The topic, which must already exist.
@@ -311,6 +310,7 @@ class TransactionalProducer:
             values: The record values.
             timestamps_ms: The record timestamps. None or a negative timestamp means the current
                 time.
+            headers: The headers of each record.
 
         Returns:
             The number of records that were added. If the producer's queue fills up, only the first
@@ -335,6 +335,7 @@ class TransactionalProducer:
             repeat(None),
             # librdkafka treats 0 as the current time.
             repeat(0) if timestamps_ms is None else [0 if t < 0 else t or 1 for t in timestamps_ms],
+            *([] if headers is None else [headers]),
         )
         try:
             deque(added, maxlen=0)
@@ -457,7 +458,12 @@ class TransactionalProducer:
                 offset=offset,
             )
             invariant(
-                len(metadata.encode()) <= limits.MARKER_BYTES_MAX,
+                len(metadata.encode())
+                <= (
+                    limits.SORTED_MARKER_BYTES_MAX
+                    if metadata.startswith("of2:")
+                    else limits.MARKER_BYTES_MAX
+                ),
                 "INV-EPOCH-1: a commit marker must fit its size limit",
                 partition=partition,
                 size_bytes=len(metadata.encode()),

@@ -46,6 +46,10 @@ class RecordRun:
             the list ``kafka_timestamps``, unless event times are extracted from values or headers.
         untimed: the records whose event time could not be extracted, as a map from offset to
             error. Slices of a batch share the map, so it may list offsets outside this batch.
+        arrived_s: the monotonic time at which the records were queued.
+        merge_times: the times by which the records are merged with other inputs, once computed.
+        sort_keys, log_offsets: each record's sort key and its offset in Kafka, if the partition is
+            sorted. ``offsets`` then has the records' positions in the sorted order.
     """
 
     partition: Partition
@@ -60,11 +64,19 @@ class RecordRun:
     untimed: Mapping[int, Exception] = field(init=False)
     topic: str = field(init=False)
     number: int = field(init=False)
+    arrived_s: float = field(init=False, default=0.0)
+    merge_times: list[int] | None = field(init=False, default=None)
+    sort_keys: list[bytes] | None = field(init=False, default=None)
+    log_offsets: list[int] | None = field(init=False, default=None)
 
     def __post_init__(self) -> None:
         """Set the derived fields: topic name, partition number and default event times."""
         self.topic, self.number = self.partition
         self.event_times, self.untimed = self.kafka_timestamps, _ALL_TIMED
+
+    def get_log_offset(self, index: int) -> int:
+        """Return the offset that a record has in Kafka, which never changes."""
+        return (self.log_offsets or self.offsets)[index]
 
     def __len__(self) -> int:
         return len(self.offsets)

@@ -208,6 +208,20 @@ class LogEvent(StrEnum):
     Action: Add the ``uses=`` that the message names.
     """
 
+    RECORDS_REORDERED = "records_reordered"
+    """warning: Records of ``topic``, which the application writes, reached an order-sensitive
+    agent ``lag_s`` out of time order. Results can differ between live processing and a backlog.
+
+    Action: Give the agent ``order="time"``, or ``order="arrival"`` if the order does not matter.
+    """
+
+    TTL_TIME_AHEAD = "ttl_time_ahead"
+    """warning: The event time of ``table`` is ``ahead_s`` ahead of the wall clock or of a record.
+    Its entries may have expired early.
+
+    Action: Look for a producer with a wrong clock, or one that delivers records after an outage.
+    """
+
     REPARTITION_TOPIC_SHARED = "repartition_topic_shared"
     """warning: The application ``other`` has committed offsets on a repartition ``topic`` of this
     application. If both run, each also processes the records of the other.

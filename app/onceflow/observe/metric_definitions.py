@@ -255,7 +255,8 @@ JOIN_UPDATES_PENDING = define_metric(
 )
 RECORDS_WAITING = define_metric(
     "onceflow_records_waiting{topic}",
-    "Fetched records that wait for a table to catch up with their timestamp (after= of an agent).",
+    "Fetched records that wait for older records: of a table (after= of an agent), of another "
+    "input that they are merged with, or of the sources of a sorted repartition topic.",
 )
 TABLE_WAITS_EXPIRED = define_metric(
     "onceflow_waits_given_up_total{topic}",

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, Literal, Self, TypeVar, cast
 
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.decisions.commit.offset_metadata_codec import parse_marker
+from onceflow.decisions.commit.offset_metadata_codec import WATERMARK_MS_MAX, parse_marker
 from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.decisions.event_time.watermarks import WatermarkState
 from onceflow.engine.adapter.joins import find_declared_topic
@@ -151,7 +151,7 @@ class TopologyDriver:
         self._log = MemoryLog()
         self._runtime = get_runtime(app)
         self._failure: WorkerFailed | None = None
-        self._pending_advance_ms = 0
+        self._pending_advance_ms = self._fed_ms = 0
 
     # -- lifecycle --
 
@@ -197,6 +197,7 @@ class TopologyDriver:
         runtime.intake.progress.is_at_end = poll.is_at_end
         runtime.intake.progress.has_ended_since = lambda partition, _: poll.is_at_end(partition)
         runtime.intake.waits.process_ms = lambda: self._log.ahead_ms
+        self._order_records_by_test_time()
         # The test's broker uses the test's time for its timestamps and limits.
         ahead_ms = runtime.topic_creator.timestamp_ahead_ms
         runtime.topic_creator.timestamp_ahead_ms = lambda name: ahead_ms(name) + self._log.ahead_ms
@@ -219,6 +220,16 @@ class TopologyDriver:
             await self.settle()
             on_failure.pop_all()
         return self
+
+    def _order_records_by_test_time(self) -> None:
+        """Let merges and sorters wait only for the records that the test has fed."""
+        intake, context = self._runtime.intake, self._runtime.context
+        intake.sorted.waits_for_producers = False
+        intake.sorted.poller.interval_s = intake.merged.poller.interval_s = _STEP_S
+        context.get_order_limits_ms = lambda: (
+            WATERMARK_MS_MAX,
+            self._log.now_ms() + context.settings.clock_ahead_ms,
+        )
 
     async def _start_app(self) -> None:
         """Start the app, and raise if the worker fails during startup.
@@ -300,7 +311,7 @@ class TopologyDriver:
             timestamp: Seconds since the Unix epoch. None uses the current time.
             headers: A dict of header names and bytes, or a list of such pairs.
         """
-        options = (partition, timestamp, headers)
+        options = (partition, self._next_timestamp() if timestamp is None else timestamp, headers)
         self._log.add([await self._encode_input_record(topic, key, value, *options)], {})
 
     async def feed_many(self, topic: str | Topic, rows: Iterable[tuple[Any, Any]]) -> None:
@@ -310,9 +321,20 @@ class TopologyDriver:
             topic: A topic or a topic name. A missing topic is created.
             rows: The records as `(key, value)` pairs, in order.
         """
-        self._log.add(
-            [await self._encode_input_record(topic, key, value) for key, value in rows], {}
-        )
+        timestamp = self._next_timestamp()
+        records = [
+            await self._encode_input_record(topic, key, value, None, timestamp)
+            for key, value in rows
+        ]
+        self._log.add(records, {})
+
+    def _next_timestamp(self) -> float | None:
+        """Return a time after the previous record's, if ties could change the order of feeding."""
+        order = self._runtime.graph.order
+        if not (order.merges or order.sorted_topics):
+            return None
+        self._fed_ms = max(self._fed_ms + 1, self._log.now_ms())
+        return self._fed_ms / 1000
 
     async def _encode_input_record(
         self,

@@ -458,12 +458,14 @@ class MemoryTransactionalProducer:
         keys: Sequence[bytes | None],
         values: Sequence[bytes | None],
         timestamps_ms: Sequence[int] | None = None,
+        headers: Sequence[Headers] | None = None,
     ) -> int:
         """Add several records to the open transaction, and return their number."""
         times_ms = [-1] * len(keys) if timestamps_ms is None else timestamps_ms
-        for key, value, at_ms in zip(keys, values, times_ms, strict=True):
+        listed = headers or [None] * len(keys)
+        for key, value, at_ms, own in zip(keys, values, times_ms, listed, strict=True):
             self._entries.append(
-                PendingRecord(topic, key, value, partition, at_ms if at_ms >= 0 else None)
+                PendingRecord(topic, key, value, partition, at_ms if at_ms >= 0 else None, own)
             )
         return len(keys)
 
@@ -708,6 +710,12 @@ class MemoryConsumer:
         """
         for partition in partitions:
             self._started.pop(partition, None)
+
+    def request_room(self) -> None:
+        """Do nothing: a partition without records in flight is always read."""
+
+    def watch_positions(self, topics: object, on_positions: object) -> None:
+        """Do nothing: the log has no transaction markers, so its records show every position."""
 
     def is_current(self, run: RecordRun) -> bool:
         """Return whether fetched records are still valid.

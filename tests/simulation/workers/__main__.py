@@ -25,6 +25,7 @@ from simulation.workers.mutations import generated
 from simulation.workers.plan import describe, draw_plan
 from simulation.workers.shrink import SHRINK_S, Shrinker
 from simulation.workers.sweep import (
+    OUTAGE_TARGET,
     REFACTORING_TARGET,
     Outcome,
     run_requests,
@@ -46,6 +47,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     add("--upgrades", action="store_true", help="run only seeds that upgrade their program")
     add("--feature", choices=FEATURES, metavar="NAME", help="run only the seeds of: %(choices)s")
     add("--refactorings", action="store_true", help="compare spellings; see refactoring.py")
+    add("--outages", action="store_true", help="compare live and backlog; see outages.py")
     add("--coverage", action="store_true", help="measure the executed lines and branches")
     add("--mutants", type=int, help="try so many random faults on the last measured sweep's seeds")
     add("--mutant-s", type=float, default=60, help="the CPU time for each of them")
@@ -132,21 +134,17 @@ def sweep(options: argparse.Namespace, engine: dict) -> bool:
     return not failures and not gaps
 
 
-def sweep_refactorings(options: argparse.Namespace) -> bool:
-    """Run the seeds of `refactoring`, and return whether all passed."""
+def sweep_property(options: argparse.Namespace, target: str) -> bool:
+    """Run the seeds of `refactoring` or `outages`, and return whether all passed."""
     seeds, totals = range(options.first, options.first + options.seeds), Counter()
     requests = [{"seed": seed, "is_verbose": options.log} for seed in seeds[: options.log or None]]
-    for outcome in run_requests(requests, REFACTORING_TARGET, jobs=options.jobs):
+    for outcome in run_requests(requests, target, jobs=options.jobs):
         print_problems(outcome)
         totals.update(outcome.paths, seeds=1, failed=bool(outcome.problems), cpu_s=outcome.cpu_s)
         if totals["seeds"] % 50 == 0 or totals["seeds"] == len(requests):
-            print(
-                f"{totals['seeds']} seeds, {totals['failed']:d} failed, "
-                f"{totals['cpu_s']:.0f} CPU-s; "
-                f"asked for uses=: {totals['stopped with hints True']} runs with hints, "
-                f"{totals['stopped with hints False']} without",
-                flush=True,
-            )
+            stops = {name: n for name, n in totals.items() if name.startswith("stopped with")}
+            summary = f"{totals['seeds']} seeds, {totals['failed']:d} failed"
+            print(f"{summary}, {totals['cpu_s']:.0f} CPU-s", stops or "", flush=True)
     return not totals["failed"]
 
 
@@ -162,8 +160,9 @@ def measure(options: argparse.Namespace) -> bool:
 
 def main(arguments: list[str]) -> int:
     options, engine = parse(arguments), {}
-    if options.refactorings:
-        return int(not sweep_refactorings(options))
+    if options.refactorings or options.outages:
+        target = OUTAGE_TARGET if options.outages else REFACTORING_TARGET
+        return int(not sweep_property(options, target))
     if options.coverage:
         return int(not measure(options))
     if options.mutants:

@@ -8,8 +8,11 @@ import re
 from collections import defaultdict
 from typing import Any, NamedTuple
 
+from onceflow.decisions.commit.offset_metadata_codec import parse_marker
+from onceflow.decisions.order.sort_state import SORT_HEADER, SortState
 from onceflow.engine.failures import dead_letters
 from onceflow.ids import Partition
+from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import StructuredLogMessage
 from onceflow.simulation.kafka import CommittedTransaction, StoredRecord
@@ -44,7 +47,7 @@ class Output(NamedTuple):
     Attributes:
         fields: the elements of its value after the kind.
         wall_s: when it was committed.
-        stream_times_ms: the largest event time below each committed offset at that moment.
+        stream_times_ms: the `Ledger.stream_times_ms` at that moment.
         version: the version that sent it.
     """
 
@@ -74,6 +77,11 @@ def delivery_of(record: StoredRecord) -> Delivery:
     return Delivery(name, key, record.timestamp_ms, position)
 
 
+def _get_sort_state(committed: OffsetAndMetadata) -> SortState | None:
+    state = parse_marker(committed.metadata).sort if committed.metadata.startswith("of2") else None
+    return state if state and state.position == committed.offset else None
+
+
 class Ledger:
     """The committed input and output of a program, as if one application had made them.
 
@@ -86,7 +94,8 @@ class Ledger:
         outputs: per kind the records of the topic "out", in commit order.
         skipped: the errors with which each agent has logged that it skips a record.
         edits: per table and key what ``state set`` has added to the value.
-        stream_times_ms: the largest event time below each committed offset.
+        stream_times_ms: the largest event time below each committed offset, or the time just
+            before the next record.
     """
 
     def __init__(self, plan: Plan, simulation: Simulation) -> None:
@@ -110,6 +119,7 @@ class Ledger:
         self.edits: dict[tuple[str, str], int] = {}
         self.offsets: dict[Partition, int] = {}
         self.stream_times_ms: dict[Partition, int] = {}
+        self._sorts: dict[Partition, SortState | None] = {}
         self._topics: defaultdict[str, list[StoredRecord]] = defaultdict(list)
         tables = [table for step in PLAIN_TABLES for table in plan.tables_of(step)]
         tables += plan.ttl_tables
@@ -148,6 +158,7 @@ class Ledger:
         self.active = version
         committed = self._simulation.kafka.committed(app_id(version.number))
         self.offsets |= {partition: at.offset or 0 for partition, at in committed.items()}
+        self._sorts |= {partition: _get_sort_state(at) for partition, at in committed.items()}
 
     def add_log(self, record: logging.LogRecord) -> None:
         if (
@@ -192,23 +203,40 @@ class Ledger:
         has_advanced, kafka = False, self._simulation.kafka
         for partition, committed in kafka.committed(app_id(self.active.number)).items():
             start, end = self.offsets.get(partition, 0), committed.offset or 0
-            if end == start or "onceflow" in partition.topic or partition.topic.startswith("__"):
+            if "onceflow" in partition.topic or partition.topic.startswith("__"):
                 continue
             if end < start:
                 self._simulation.report_problem(
                     "committed offset moved back", f"{partition}: {end}"
                 )
                 continue
-            has_advanced, self.offsets[partition] = True, end
-            # Transactions that share a partition can commit in another order than their offsets.
-            for record in sorted(kafka.records(partition.topic), key=lambda each: each.offset):
-                if record.partition == partition.number and start <= record.offset < end:
-                    self._consume(partition, delivery_of(record))
+            has_advanced, self.offsets[partition] = has_advanced or end > start, end
+            if end > start or partition.topic in DIRECT_SOURCES:
+                self._consume_range(partition, range(start, end), _get_sort_state(committed))
         return has_advanced
 
+    def _consume_range(self, partition: Partition, offsets: range, sort: SortState | None) -> None:
+        """Take the records that a commit has processed. Sorted ones get their positions."""
+        before = self._sorts.get(partition) or SortState(offsets.start, offsets.start, ())
+        after, self._sorts[partition] = sort or SortState(offsets.stop, offsets.stop, ()), sort
+        # Transactions that share a partition can commit in another order than their offsets.
+        records = sorted(self._simulation.kafka.records(partition.topic), key=lambda e: e.offset)
+        records = [each for each in records if each.partition == partition.number]
+        keyed = [(dict(e.headers or ()).get(SORT_HEADER, b""), e.offset, e) for e in records]
+        done = [e for e in keyed if after.is_done(*e[:2]) and not before.is_done(*e[:2])]
+        done.sort(key=lambda each: (each[1] != before.next_offset, each[:2]))
+        positions = [each.offset for each in records if each.offset in offsets]
+        for (_, _, record), position in zip(done, positions, strict=True):
+            self._consume(partition, delivery_of(record._replace(offset=position)))
+        for record in [each for each in records if each.offset >= offsets.stop][:1]:
+            self._advance_stream_time(partition, delivery_of(record).time_ms - 1)
+
+    def _advance_stream_time(self, partition: Partition, time_ms: int) -> None:
+        if time_ms > self.stream_times_ms.get(partition, 0):
+            self.stream_times_ms = self.stream_times_ms | {partition: time_ms}
+
     def _consume(self, partition: Partition, delivery: Delivery) -> None:
-        if delivery.time_ms > self.stream_times_ms.get(partition, 0):
-            self.stream_times_ms = self.stream_times_ms | {partition: delivery.time_ms}
+        self._advance_stream_time(partition, delivery.time_ms)
         record = self.records.get(delivery.id)
         # A misrouted record counts when its forwarded copy is read.
         is_forwarded = record and record.is_misrouted

@@ -77,10 +77,11 @@ def _check_verdicts(
     yield from compare("deduplicate: passed and late records", [*passed, *late], kept)
     within_ms = call.within_s * 1000
     grace_ms = within_ms if call.grace_s is None else call.grace_s * 1000
-    first_times_ms: dict[tuple[str, ...], int] = {}
+    passed_ms: dict[tuple[str, ...], list[int]] = {}
     for record in (ledger.records[each.id] for each in checked):
         now, own_ms = _get_stream_time(ledger, call, record), record.time_ms
-        first_ms = first_times_ms.get(_get_id(call, record), -inf)
+        others_ms = passed_ms.setdefault(_get_id(call, record), [])
+        first_ms = max([e for e in others_ms if abs(own_ms - e) < within_ms], default=-inf)
         is_duplicate, expiry_ms = own_ms - first_ms < within_ms, first_ms + within_ms + grace_ms
         # Without a late topic, a duplicate passes once the entry of its id has expired.
         may_pass_unchecked = expiry_ms <= now.max_ms and not call.has_late_topic
@@ -99,7 +100,7 @@ def _check_verdicts(
         for kind in filter(problems.get, problems):
             yield GuaranteeViolation(f"deduplicate: {kind}", f"{record} after {first_ms} at {now}")
         if record.id in passed:
-            first_times_ms[_get_id(call, record)] = max(own_ms, first_ms)
+            others_ms.append(own_ms)
 
 
 def _get_id(call: Deduplication, record: Record) -> tuple[str, ...]:

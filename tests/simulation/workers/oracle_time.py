@@ -345,6 +345,6 @@ def _watermarks_ms(ledger: Ledger, agent: Agent, deliveries: list[Delivery]) -> 
     watermarks_ms, latest_ms = {}, Counter[int]()
     for each in deliveries:
         number = each.position.partition
-        watermarks_ms[tag_of(agent, each)] = latest_ms[number]
+        watermarks_ms[tag_of(agent, each)] = max(latest_ms[number], each.time_ms - 1)
         latest_ms[number] = max(latest_ms[number], each.time_ms)
     return watermarks_ms

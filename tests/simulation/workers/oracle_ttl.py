@@ -145,6 +145,14 @@ class _TableModel:
             del self._entries[key]
         elif action == "append":
             written = self._get_write_time(delivery, wall_s) if ttl_ms else UNKNOWN
+            if (
+                ttl_ms
+                and self._step not in WALL_TTL_STEPS
+                and written.min_ms + ttl_ms <= now.max_ms
+            ):
+                # A write that would be expired at once starts its TTL at the reader's time.
+                is_certain = written.min_ms + ttl_ms <= now.min_ms
+                written = Bounds(now.min_ms if is_certain else written.min_ms, now.max_ms)
             if entry and seen and ttl_ms:
                 written = Bounds(*map(max, written, entry.written))
                 written = UNKNOWN if entry.written == UNKNOWN else written
@@ -214,8 +222,8 @@ class _TableModel:
             return wall_s * 1000 + WALL_ERROR_MS + self._skew_ms
         if plan.idle_after_s or plan.is_bounded:
             return inf
-        if source in DIRECT_SOURCES:
-            return stream_times_ms.get(Partition(source, partition_of(plan, key)), 0)
+        if source in DIRECT_SOURCES:  # An entry expires before a record at its expiry time.
+            return stream_times_ms.get(Partition(source, partition_of(plan, key)), 0) + 1
         return max(stream_times_ms.values(), default=0)
 
     def _violation(self, kind: str, detail: object) -> GuaranteeViolation:

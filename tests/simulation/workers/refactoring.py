@@ -77,6 +77,10 @@ def expect(design: Design, sales: list[Sale], now_s: int) -> Counter:
     for number in range(design.partitions):
         watermark_s, timer = 0, None
         for sale in [e for e in sales if e[:2] == ("a", number)]:
+            watermark_s = max(watermark_s, sale.second - 0.001)
+            if timer is not None and timer <= watermark_s:
+                found["timer", sale.key, timer, 1] += design.has_timers
+                timer = None
             if design.reads_totals:
                 due = [at for at in closed if at[1] + WINDOW_S + GRACE_S <= watermark_s]
                 total = sum(closed[at] for at in due if at[0] == sale.key)

@@ -31,10 +31,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, NamedTuple
 
+from onceflow.decisions.order.sort_state import SortState
 from onceflow.errors import DataAtRisk, invariant
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition, is_same_topic
 from onceflow.limits import MARKER_BYTES_MAX
@@ -44,6 +46,9 @@ _VERSION: Final = "of1"
 
 An older onceflow refuses to start if it finds a newer format.
 """
+
+_SORTED_VERSION: Final = "of2"
+"""The version of a marker that begins with a `SortState`, without which the offset is misread."""
 
 PROBATION_ATTEMPTS: Final = 2
 """After this many crashes at the same offset, the worker processes that record alone.
@@ -145,6 +150,8 @@ class CommitMarker:
     """
     clock: MarkerWatermark | None = None
     """The partition's watermark; None if it is not known or not needed."""
+    sort: SortState | None = None
+    """The records that the offset stands for, while a sorted partition has unprocessed ones."""
 
     def is_written_by(self, incarnation: Incarnation, commit_epoch: CommitEpoch) -> bool:
         """Return whether the given worker instance and transaction committed this metadata.
@@ -180,7 +187,7 @@ class CommitMarker:
         return timed * _EPOCH_MODULUS + self.commit_epoch % _EPOCH_MODULUS
 
     def encode(self) -> str:
-        """Return the offset metadata for Kafka: ASCII, at most 256 bytes."""
+        """Return the offset metadata for Kafka: ASCII, at most 256 bytes besides ``sort``."""
         fields = (
             f"{self.incarnation}:{self._packed_epoch}:{self.with_participants}"
             f":{self.released.value}:{self.attempts}"
@@ -194,7 +201,7 @@ class CommitMarker:
             "INV-MARKER: a commit marker must fit its size limit and decode to what was encoded",
             marker=text,
         )
-        return text
+        return text if self.sort is None else f"{_SORTED_VERSION}:{self.sort.encode()}:{fields}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,6 +231,11 @@ def parse_marker(metadata: str | None) -> CommitMarker | None:
     if not metadata:
         return None
     version, _, rest = metadata.partition(":")
+    sort = None
+    if version == _SORTED_VERSION:
+        encoded, _, fields = rest.partition(":")
+        with suppress(ValueError):
+            sort, version, rest = SortState.decode(encoded), _VERSION, fields
     if version != _VERSION:
         raise DataAtRisk(
             "the committed offset has metadata that this version of onceflow does not understand: "
@@ -253,6 +265,7 @@ def parse_marker(metadata: str | None) -> CommitMarker | None:
         attempts=int(found["attempts"]),
         participants=tuple(names.split(",")) if names else (),
         clock=watermark,
+        sort=sort,
     )
 
 

@@ -161,6 +161,8 @@ class Progress(NamedTuple):
         upstream: the watermark of the upstream partitions, which is used instead of the
             timestamps in this partition. It is set only if the application is this
             partition's only producer.
+        unconfirmed_ms: the time since the broker last showed that the partition is caught up.
+            Records may have arrived since, so this time does not advance the watermark.
     """
 
     latest_ms: int | None = None
@@ -169,6 +171,7 @@ class Progress(NamedTuple):
     latest_age_ms: int | None = None
     limit_ms: int | None = None
     upstream: UpstreamWatermarkProgress | None = None
+    unconfirmed_ms: int = 0
 
 
 class UpstreamWatermarkProgress(NamedTuple):
@@ -304,7 +307,7 @@ class InputWatermark:
                 follows_upstream=True,
             )
         if progress.latest_ms is None and progress.is_caught_up and self.idle_since_ms is not None:
-            reached_ms = self._idle_watermark_ms(now_ms, idle_timeout)
+            reached_ms = self._idle_watermark_ms(now_ms - progress.unconfirmed_ms, idle_timeout)
             return replace(self, watermark_ms=self._cap_watermark_at_limit(reached_ms, progress))
         after = (
             self

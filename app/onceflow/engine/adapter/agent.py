@@ -26,6 +26,7 @@ from mode.utils.logging import CompositeLogger
 from mode.utils.times import want_seconds
 from mode.utils.types.trees import NodeT
 
+from onceflow.decisions.order.order_plan import RecordOrder
 from onceflow.engine.adapter.deduplication import declare_state
 from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.adapter.topic import Topic
@@ -134,6 +135,15 @@ class _LazyDebugLogger(CompositeLogger):
             super().debug(message, *args, **options)
 
 
+def _parse_order(order: str | None) -> RecordOrder | None:
+    if order not in (None, *RecordOrder):
+        raise ConfigError(
+            f"Unknown order={order!r}. No records were processed. Use 'time' or 'arrival'. See "
+            "app/docs/record-order.md."
+        )
+    return None if order is None else RecordOrder(order)
+
+
 class Agent(faust.Agent):
     """A stream processing function with its input and sinks. `@app.agent` creates it.
 
@@ -159,7 +169,7 @@ class Agent(faust.Agent):
     deduplication: Any = None
     _cancelled: frozenset[ActorRef] = frozenset()
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the arguments of `App.agent`
         self,
         fun: Any,
         *,
@@ -170,6 +180,7 @@ class Agent(faust.Agent):
         wait: Any = 0,
         ahead: AsyncCallSpec | None = None,
         uses: Any = None,
+        order: str | None = None,
         **options: Any,
     ) -> None:
         """Create the agent. ``error_policy`` is the ``on_error`` argument of `App.agent`."""
@@ -206,6 +217,9 @@ class Agent(faust.Agent):
         for sink in sinks:
             if isinstance(sink, _EXACTLY_ONCE_SINKS):
                 self.add_sink(sink)
+        self.order = _parse_order(order)
+        if self.order is RecordOrder.TIME:  # Sorting needs the watermarks of the sources.
+            get_runtime(self.app).context.has_event_time = True
         self._subscriptions: dict[str, Any] = {}
         # Aborts and rebalances replace actors in different tasks.
         self._changing_actors = asyncio.Lock()

@@ -301,6 +301,7 @@ class App(faust.App):
         retries_max: int | None = None,
         retry_backoff_ms: int | None = None,
         uses: Iterable[object] | None = None,
+        order: Literal["time", "arrival"] | None = None,
         after: Any = (),
         wait: Duration = 5,
         ahead: Any = None,
@@ -329,6 +330,9 @@ class App(faust.App):
             uses: The tables that the agent reads or writes and the topics that it sends to, as
                 objects or names. Workers find these themselves, so declare them only if a worker
                 asks for it, or to replace what workers have observed with earlier code.
+            order: `"time"` sorts the agent's repartitioned input by event time. `"arrival"` neither
+                sorts it nor merges it with other inputs. None merges inputs that share a table,
+                and sorts for timers, TTL, sliding windows and deduplication.
             after: For a stream-table join, a table that is materialized with `Table.follow`, or a
                 list of such tables. Each record waits until these tables have read their topics up
                 to the record's event time, or to the end.
@@ -379,6 +383,7 @@ class App(faust.App):
             *(channel,),
             error_policy=on_error,
             uses=uses,
+            order=order,
             after=after,
             wait=wait,
             ahead=ahead,
@@ -843,6 +848,7 @@ class App(faust.App):
         grace: Duration | None = None,
         scope: Literal["topic", "key"] = "topic",
         late: SubscribedTopic | str | None = None,
+        order: Literal["time", "arrival"] | None = None,
     ) -> Topic[K, V]:
         """Return an internal topic that has the records of a topic without their duplicates.
 
@@ -860,6 +866,7 @@ class App(faust.App):
             scope: `"topic"` looks for duplicates in all partitions. `"key"` compares only records
                 with the same record key.
             late: The topic for late records. With None, they are counted and passed on.
+            order: Whether the repartitioned records are sorted; see `App.agent`.
 
         Example:
             ```python
@@ -877,7 +884,7 @@ class App(faust.App):
             ```
         """
         options = DeduplicateOptions(key, within, grace, scope, late, name)
-        return declare_deduplication(self, topic, options)
+        return declare_deduplication(self, topic, options, order)
 
     @property
     def is_silent(self) -> bool:

@@ -85,6 +85,7 @@ class AgentOptions(FaustAgentOptions, total=False):
     retries_max: int | None
     retry_backoff_ms: int | None
     uses: Iterable[object] | None
+    order: Literal["time", "arrival"] | None
     after: object
     wait: Duration
     at_once: int

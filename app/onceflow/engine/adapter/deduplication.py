@@ -11,12 +11,13 @@ writes. So if the agent fails on the record, the id is removed again.
 
 If duplicates can have different keys, each record passes through two repartition topics. The first
 topic is partitioned by id, and the check runs there. The second topic returns the record to its
-original key and partition.
+original key and partition. Both are sorted by the same keys, which restores the order.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from inspect import isawaitable
@@ -64,6 +65,9 @@ ORIGIN_HEADER: Final = "onceflow-origin"
 The value is the partition number, a space, and the original key. Without a key, it is only the
 number.
 """
+
+_TOMBSTONE_ID: Final = b'"onceflow tombstone '
+"""The start of the unique id under which a tombstone without an id is repartitioned."""
 
 _GUIDE: Final = "See app/docs/deduplication.md."
 
@@ -132,6 +136,7 @@ def _declare_topics(table: DeduplicationTable, source: Any) -> DeduplicationTopi
     )
     clear_declared_partition_counts(app, by_id.topics, like=source.topics[0])
     table.context.repartition_topics.update(by_id.topics)
+    get_dataflow_graph(app).sortable.update(by_id.topics)
     return DeduplicationTopics(by_id, _declare_unique_topic(table, source))
 
 
@@ -141,10 +146,13 @@ def _declare_unique_topic(table: DeduplicationTable, source: Any) -> Any:
     unique = source.derive(topics=[name], internal=True, config=REPARTITION_CONFIG)
     clear_declared_partition_counts(source.app, [name], like=source.topics[0])
     table.context.repartition_topics.add(name)
+    get_dataflow_graph(source.app).sortable.add(name)
     return unique
 
 
-def declare_deduplication(app: Any, source: Any, options: DeduplicateOptions) -> Any:
+def declare_deduplication(
+    app: Any, source: Any, options: DeduplicateOptions, order: str | None
+) -> Any:
     """Declare the state, topics and agent of `App.deduplicate`, and return its result."""
     topic, name = (
         app.topic(source) if isinstance(source, str) else source,
@@ -167,7 +175,7 @@ def declare_deduplication(app: Any, source: Any, options: DeduplicateOptions) ->
         async for _ in stream:
             pass
 
-    agent = app.agent(topic, name=name)(deduplicate)
+    agent = app.agent(topic, name=name, order=order)(deduplicate)
     is_repartitioned = options.key is not None and options.scope == "topic"
     declare_state(agent, DeduplicateCall(options.name, is_repartitioned, options.late))
     table, interval = _find_table(agent, options), _parse_interval(name, options)
@@ -328,6 +336,12 @@ class _DeduplicationSteps:
             found = get_full_key_structure(found)
         return encode_canonical_key(found)
 
+    async def _encode_tombstone_id(self, value: Any) -> bytes | None:
+        """Return the id that ``key=`` gives a tombstone, or None if it gives none."""
+        with suppress(AttributeError, TypeError, SerializationError):
+            return self.get_id and await self._encode_id(self.get_id, value)
+        return None
+
     async def check_in_place(self, value: Any) -> Any:
         """Return ``value``, or raise `Skip` if the current record is a duplicate.
 
@@ -335,6 +349,8 @@ class _DeduplicationSteps:
         """
         event = _get_current_record()
         key = event.batch.run.keys[event.index]
+        if _is_tombstone(event) and await self._encode_tombstone_id(value) is None:
+            return value
         if key is None:
             raise _build_record_error(
                 "has no key",
@@ -365,7 +381,11 @@ class _DeduplicationSteps:
         and key, so that both can be restored after the check for duplicates.
         """
         event, topics = _get_current_record(), self._get_topics()
-        id_json = await self._encode_id(self.get_id, value)
+        if _is_tombstone(event):  # It takes the same way as the others, so as not to overtake them.
+            own_id = b'%b%b"' % (_TOMBSTONE_ID, event.idempotency_key().encode())
+            id_json = await self._encode_tombstone_id(value) or own_id
+        else:
+            id_json = await self._encode_id(self.get_id, value)
         key, number = event.batch.run.keys[event.index], event.batch.number
         origin = b"%d" % number if key is None else b"%d %b" % (number, key)
         headers = _readdress_key_header(event, str(topics.unique))
@@ -381,7 +401,9 @@ class _DeduplicationSteps:
         not sent. A late record goes to the topic for late records instead, if there is one.
         """
         event = _get_current_record()
-        verdict = self.table.check_record(event, b"", self.interval)
+        verdict, id_json = Verdict.FIRST, event.batch.run.keys[event.index] or b""
+        if not (_is_tombstone(event) and id_json.startswith(_TOMBSTONE_ID)):
+            verdict = self.table.check_record(event, b"", self.interval)
         if verdict is Verdict.DUPLICATE:
             return value
         headers = _get_headers(event)
@@ -435,6 +457,10 @@ def check_value_unchanged(value: Any) -> Any:
 
 def _get_current_record() -> RecordEvent:
     return cast("RecordEvent", current_record())
+
+
+def _is_tombstone(event: RecordEvent) -> bool:
+    return event.batch.run.values[event.index] is None
 
 
 def _get_headers(event: RecordEvent) -> list[Any]:

@@ -74,12 +74,14 @@ class RekeyedRecords(NamedTuple):
         stop: The index in the input batch after the last record that was handled.
         keys, values, times_ms: The new keys, the encoded values and the event times of the records
             to forward.
+        headers: Their sort keys, if the target is sorted.
     """
 
     stop: int
     keys: list[bytes | None]
     values: list[bytes | None]
     times_ms: list[int]
+    headers: list[Any] | None
 
 
 class _EncodedKeyCache(dict[str, Any]):
@@ -247,8 +249,8 @@ class Repartitioner:
             and target.accepts_encoded_records
         )
 
-    def rekey_records(self, batch: InFlightBatch, start: int) -> RekeyedRecords:
-        """Compute the new keys of a batch's records from index ``start`` on, for bulk forwarding.
+    def rekey_records(self, batch: InFlightBatch, start: int, stop: int) -> RekeyedRecords:
+        """Compute the new keys of a batch's records from ``start`` to ``stop``, for a bulk send.
 
         The method stops before a record that cannot be forwarded in bulk. The caller must process
         that record alone.
@@ -259,7 +261,7 @@ class Repartitioner:
         stream, make_key, run = self._stream, self._key, batch.run
         source = cast("Topic", stream.channel)
         decode, (encode, known) = source.read_only_decoder, self._create_key_encoders()
-        stop = min(start + _RECORDS_PER_TURN, len(run.values))
+        stop = min(start + _RECORDS_PER_TURN, stop)
         keys: list[bytes | None] = []
         for index in range(start, stop):
             # The key function may read the current event.
@@ -287,14 +289,17 @@ class Repartitioner:
             keys.append(key)
         stop = start + len(keys)
         values, times_ms = run.values[start:stop], run.event_times[start:stop]
+        writer, name = self.target.sender.sort_keys, self.target.get_topic_name()
+        headers = writer.build_headers(name, run, start, stop) if name in writer.topics else None
         if _SKIPPED not in keys:
-            return RekeyedRecords(stop, keys, values, times_ms)
+            return RekeyedRecords(stop, keys, values, times_ms, headers)
         is_forwarded = [key is not _SKIPPED for key in keys]
         return RekeyedRecords(
             stop,
             [*compress(keys, is_forwarded)],
             [*compress(values, is_forwarded)],
             [*compress(times_ms, is_forwarded)],
+            headers and [*compress(headers, is_forwarded)],
         )
 
     def _create_key_encoders(self) -> tuple[Callable[[Any], Any], _EncodedKeyCache]:
@@ -402,6 +407,7 @@ def _derive_prefixed_topic(source: Any, name: str, partitions: int | None, prefi
     if not partitions:  # the topic may keep any partition count that it has
         clear_declared_partition_counts(app, derived.topics)
     get_runtime(app).context.repartition_topics.update(derived.topics)
+    get_runtime(app).graph.sortable.update(derived.topics)
     return derived
 
 

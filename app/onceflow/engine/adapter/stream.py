@@ -230,7 +230,7 @@ class Stream(faust.Stream[V_co]):
         )
         return DeliveredRecords(event.batch, culprits, event.acked, event)
 
-    async def _start_reading(self) -> bool:
+    async def _start_reading(self, *, is_ordered: bool) -> bool:
         self._finalized = True
         reference = current_event_ref.get(None)
         if type(reference) is AgentContextMarker:
@@ -242,6 +242,9 @@ class Stream(faust.Stream[V_co]):
             self.channel.cursor.owner = self.reader.agent
             get_runtime(self.app).context.pending_repartitions.discard(self.reader.agent)
             self.channel.cursor.readers.append(self.reader)
+            self.channel.cursor.is_ordered = is_ordered and self.concurrency_index is None
+            if get_runtime(self.app).inbox.is_running:
+                get_runtime(self.app).intake.merged.reset()
             if not self.reader.is_restarted:
                 self.app.topics.add(self.channel)
         return bool(await self.maybe_start())
@@ -269,16 +272,13 @@ class Stream(faust.Stream[V_co]):
 
     async def _iterate_records(self, channel: Topic) -> AsyncGenerator[Any, None]:  # noqa: C901, PLR0912, PLR0915
         # Hot loop: one function, because a call per record would cost more than its work.
-        cursor = channel.cursor
-        gate, app = cursor.gate, self.app
+        cursor, gate, app = channel.cursor, channel.cursor.gate, self.app
         decode, values_of = channel.reading()
-        processors = self._processors
-        set_current = current_event_ref.set
+        processors, set_current = self._processors, current_event_ref.set
         event: RecordEvent | None = None
         hooks = SensorHooks.for_stream(app, self)
-        punctuator = get_punctuator(app)
-        task = asyncio.current_task()
-        started_here = await self._start_reading()
+        punctuator, task = get_punctuator(app), asyncio.current_task()
+        started_here = await self._start_reading(is_ordered=self.enable_acks)
         try:
             while not self.should_stop:
                 batch = await cursor.next_batch()
@@ -286,11 +286,14 @@ class Stream(faust.Stream[V_co]):
                 if repartitioner and await self._repartition_in_bulk(repartitioner, batch):
                     continue
                 values = values_of(batch.run)
-                count = len(values)
+                count, merge = len(values), cursor.merge
                 while cursor.batch is batch:
                     if gate.closed and not await gate.wait_until_record_allowed(cursor, batch):
                         continue
                     index = cursor.index
+                    if merge and index >= merge.free_until and (turn := merge.wait(batch, index)):
+                        await turn
+                        continue
                     if punctuator is not None and punctuator.must_pause(cursor, batch, index):
                         await punctuator.fire_callbacks_or_wait(batch.partition)
                         continue
@@ -418,7 +421,8 @@ class Stream(faust.Stream[V_co]):
         event: RecordEvent | None = None
         hooks = SensorHooks.for_stream(self.app, self)
         task = asyncio.current_task()
-        started_here = await self._start_reading()
+        is_ordered = get_runtime(self.app).graph.order.splits_batches(self.reader.agent)
+        started_here = await self._start_reading(is_ordered=is_ordered)
         try:
             while not self.should_stop:
                 sliced = await self._next_record_slice(channel.cursor)
@@ -480,6 +484,9 @@ class Stream(faust.Stream[V_co]):
             if not await cursor.gate.wait_until_record_allowed(cursor, batch):
                 return None
             stop = cursor.gate.find_batch_read_limit(batch)
+        if cursor.merge is not None and (stop := cursor.find_turn_end(batch, stop)) == start:
+            await cursor.merge.give_way(batch)
+            return None
         punctuator = get_punctuator(self.app)
         if punctuator is not None and punctuator.must_pause(cursor, batch, start):
             await punctuator.fire_callbacks_or_wait(batch.partition)
@@ -619,7 +626,7 @@ class Stream(faust.Stream[V_co]):
         within_s = want_seconds(within) if within else None
         buffer = TakeBuffer(self, self.reader, self.processed, channel, max_size, within_s)
         task = asyncio.current_task()
-        started_here = await self._start_reading()
+        started_here = await self._start_reading(is_ordered=False)
         handed_out: list[RecordEvent] = []
         hooks = SensorHooks.for_stream(self.app, self)
         try:
@@ -763,9 +770,9 @@ class Stream(faust.Stream[V_co]):
         """Return a stream that drops each record whose id has already occurred.
 
         The first record with an id is passed on. Its timestamp starts an interval of length
-        `within`. Further records with that id are dropped if their timestamp is before the end of
-        the interval. This includes timestamps that are earlier than the first record's. Dropped
-        records do not extend the interval.
+        `within`. Further records with that id are dropped if their timestamp is in the interval, or
+        less than `within` before it. Dropped records do not extend the interval. Tombstones are
+        passed on, unless `key` gives them an id.
 
         Call this method once per agent, in the agent's function, and before any `group_by`.
 
@@ -777,8 +784,8 @@ class Stream(faust.Stream[V_co]):
                 lags further is late, unless it is recognized as a duplicate.
             scope: Where to look for duplicates of the id that `key` selects. `"topic"` looks in
                 all partitions, by repartitioning the records by id and back. The records keep
-                their keys and partitions, but not their order. `"key"` compares only records with
-                the same record key, and keeps the order.
+                their keys, partitions and order. `"key"` compares only records with the same record
+                key, and needs no repartitioning.
             late: The topic for late records. With None, they are counted and passed on.
             name: The base name of the state and of the internal topics. None uses the agent's
                 name.
@@ -847,11 +854,13 @@ class Stream(faust.Stream[V_co]):
         ):
             return False
         cursor, punctuator = channel.cursor, get_punctuator(self.app)
-        start = cursor.index
+        start, stop = cursor.index, cursor.find_turn_end(batch, len(batch.run))
+        if stop == start:
+            return False
         if punctuator is not None and punctuator.must_pause(cursor, batch, start):
             await punctuator.fire_callbacks_or_wait(batch.partition)
             return True
-        stop, keys, values, times_ms = repartitioner.rekey_records(batch, start)
+        stop, keys, values, times_ms, headers = repartitioner.rekey_records(batch, start, stop)
         if stop == start:
             return False
         event = self.current_event = RecordEvent(channel, batch, start, None)
@@ -865,7 +874,12 @@ class Stream(faust.Stream[V_co]):
         while done < len(keys):
             some = slice(done, None)
             done += sender.send_batch(
-                name, keys[some], values[some], times_ms[some], time_class=InheritedEventTime
+                name,
+                keys[some],
+                values[some],
+                times_ms[some],
+                time_class=InheritedEventTime,
+                headers=headers and headers[some],
             )
             await asyncio.sleep(0)
         self.events_total += done

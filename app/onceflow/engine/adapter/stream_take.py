@@ -151,6 +151,9 @@ class TakeBuffer:
             self.gate.mark_reader_idle(self.cursor)
             await self._wait_for_records()
             return
+        if self.cursor.find_turn_end(batch, self.cursor.index + 1) == self.cursor.index:
+            self.cursor.set_batch_aside()
+            return
         collected = self.held.get(batch.partition)
         if collected is None:
             due_s = asyncio.get_running_loop().time() + (self.within_s or 0.0)
@@ -158,6 +161,7 @@ class TakeBuffer:
             self.cursor.collected.append(collected)
         capacity = max(self.max_size - len(collected.records), 1)
         stop = min(len(batch.run.offsets), self.cursor.index + capacity)
+        stop = self.cursor.find_turn_end(batch, stop)
         collected.records.extend((batch, index) for index in range(self.cursor.index, stop))
         self.cursor.index = stop
         if stop == len(batch.run.offsets):

@@ -82,6 +82,16 @@ def find_stored_edges(metadata: MetadataRecords) -> tuple[StoredEdge, ...]:
     return tuple(msgspec.json.decode(metadata[key].metadata, type=StoredEdge) for key in keys)
 
 
+def get_initial_load_key(partition: Partition) -> Partition:
+    """Return the key of the end offset that a followed partition had at its first start."""
+    return Partition(f"manifest load {partition.topic}", partition.number)
+
+
+def get_other_keys_key(table: str) -> Partition:
+    """Return the key that says that a table's timers or entries are not keyed like its records."""
+    return Partition(f"manifest other keys {table}", 0)
+
+
 def get_horizon_key(link: WatermarkLink, number: int) -> Partition:
     """Return the key of a link's horizon in one partition; see `engine.commit.edge_guard`."""
     return Partition(_HORIZON + " ".join(link), number)

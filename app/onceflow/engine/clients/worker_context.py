@@ -27,6 +27,7 @@ from onceflow.errors import (
     Unreachable,
 )
 from onceflow.ids import POSITIONS_SUFFIX, Incarnation, Partition
+from onceflow.limits import ORDER_AHEAD_MS_MAX
 from onceflow.observe import metric_definitions
 from onceflow.observe.health import WorkerHealth, WorkerState
 from onceflow.observe.log_events import LogEvent
@@ -239,6 +240,11 @@ class WorkerContext:
         self.changed_in_transit: set[tuple[str, str]] = set()
         self.unpublished: dict[str, set[str]] = {}
         self.has_event_time = False
+        self.get_order_limits_ms: Callable[[], tuple[int, int]] = lambda: (
+            wall_ms() + ORDER_AHEAD_MS_MAX,
+            wall_ms() + self.settings.clock_ahead_ms,
+        )
+        """Returns the latest time by which a record is ordered, and the latest that counts."""
         self.upgrade = UpgradeState(self.repartition_topics)
         self.rescale: RescaleState | None = None
         self.is_bounded = False

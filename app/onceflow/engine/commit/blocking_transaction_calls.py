@@ -22,6 +22,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
+from msgspec import structs
+
 from onceflow.decisions.commit import state_machine_effects as fx
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.crash_points import CrashPoint
@@ -165,6 +167,9 @@ class KafkaTransactionRunner:
         before, after = _get_handover_crash_points(self.inbox.machine.pending_transaction)
         if before is not None:
             self.context.crash_if_configured(before)
+        if (sorted_inputs := self.membership.intake.sorted).sorters:
+            offsets = sorted_inputs.add_states_to_markers(effect.offsets)
+            effect = structs.replace(effect, offsets=offsets)
         calls = KafkaCommitCallState(effect.commit_epoch, self.clients.transaction)
         try:
             event = await self._commit_on_thread(calls, effect)

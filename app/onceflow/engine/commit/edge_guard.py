@@ -86,12 +86,17 @@ class EdgeGuard:
         self._watermarks = self.tasks.watermarks
         self._applied: Dataflow | None = None
         """The graph with which the current epoch began."""
+        self._merges: object = None
         self._unexpected: list[WatermarkLink] = []
         self._horizons_ms: dict[tuple[WatermarkLink, int], int] = {}
         self._times_ms: dict[Partition, list[list[int]]] = {}
         """The event times of the records that the epoch commits."""
-        self._has_all_partitions = False
         self._warned: set[str] = set()
+
+    @property
+    def _has_all_partitions(self) -> bool:
+        owned = sum([len(each.partitions) for each in self.tasks.open.values()])
+        return owned == sum(self.context.partition_counts.values())
 
     # -- new edges --
 
@@ -99,7 +104,7 @@ class EdgeGuard:
         """Add the edge over which ``record`` is about to access a table or topic."""
         if self.gate.is_committing or not is_in_flight(self.gate, record):
             return
-        channel, before = record.channel, self.graph.flow
+        channel, before, merges = record.channel, self.graph.flow, self.graph.order.merges
         if isinstance(record.batch, CallbackBatch):
             processor = CALLBACK + record.batch.table.name
         else:
@@ -112,14 +117,33 @@ class EdgeGuard:
         if access is Access.WRITES:
             channel.written_tables.add(target)
         self._repeat_epoch_if_affected(before)
+        if self.graph.order.merges != merges:
+            self._warn_if_merged_late(record, processor, target)
+
+    def _warn_if_merged_late(self, record: RecordEvent, processor: str, table: str) -> None:
+        """Warn if a topic that now shares ``table`` has committed records after ``record``."""
+        run, inputs = record.batch.run, self._watermarks.progress.inputs
+        for topic in sorted({e.topic for e in self.graph.order.merges.get(run.topic, ())}):
+            at = inputs.get(Partition(topic, run.number))
+            if at and (at.unfinished.committed_ms or 0) > run.event_times[record.index]:
+                log.warning(
+                    LogEvent.EDGE_OBSERVED_LATE,
+                    meaning=f"Records of {run.topic} reach table {table}, but that was observed "
+                    f"only after newer records of {topic} had been processed.",
+                    action=f"They are merged from now on. Give {describe_processor(processor)} "
+                    "a uses= with that table before you reprocess the input.",
+                )
 
     def _repeat_epoch_if_affected(self, before: Dataflow) -> None:
         after = self.graph.flow
         if after is before:
             return
         self.punctuator.on_graph_changed()
-        # A new send does not matter yet, because nobody reads its records before the commit.
-        is_affected = not after.has_same_callback_order(before)
+        is_affected = not after.has_same_callback_order(before) or (
+            self._merges is not None and self._merges != self.graph.order.merges
+        )
+        # Nobody reads a new send before the commit, but another worker may have committed one.
+        is_affected |= after.sources != before.sources and not self._has_all_partitions
         if self._watermarks.closing is not None and after.links != before.links:
             self._watermarks.closing, is_affected = None, True
         if is_affected:
@@ -129,9 +153,10 @@ class EdgeGuard:
     def on_epoch_opened(self) -> None:
         """Apply the edges that this and other workers have observed since the last epoch."""
         self.context.tables_with_late_records.clear()
-        before = self.graph.flow
+        before, self._merges = self.graph.flow, None
         self.observer.load()
         self._repeat_epoch_if_affected(before)
+        self._merges = self.graph.order.merges
         previous, flow = self._applied, self.graph.flow
         if flow is not previous:
             self._applied, self._unexpected = flow, sorted(self.graph.find_unexpected_links())
@@ -225,7 +250,6 @@ class EdgeGuard:
 
     def on_drained(self, offsets: Mapping[Partition, int]) -> None:
         """Note the event times of the records below ``offsets``, which the epoch commits."""
-        self._has_all_partitions = len(offsets) == sum(self.context.partition_counts.values())
         self._times_ms = {
             at.partition: [
                 times_ms if count == len(times_ms) else times_ms[:count]

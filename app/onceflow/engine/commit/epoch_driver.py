@@ -395,6 +395,7 @@ class EpochDriver:
             or self.intake.records
             or self.sender.has_effects
             or self.context.is_bounded
+            or self.intake.sorted.publish_progress({**self.machine.committed_offsets})
             or not self.upgrade_listener.is_idle(self.machine.committed_offsets)
             or any(each.parts for each in get_wall_clock_timers(self.context, self.state_registry))
             or self.work.has_due_work()
@@ -495,10 +496,12 @@ class EpochDriver:
                 self.intake.check_read_up_to(partition, position)
             offsets[partition] = max(offsets[partition], position)  # pyright: ignore[reportArgumentType]
         offset_backup = self.transactions.offset_backup
+        has_sort_progress = self.intake.sorted.publish_progress(offsets)
         self.work.edges.on_drained(offsets)
         self.upgrade_listener.on_drained(offsets)
         has_effects = (
             self.work.has_effects()
+            or has_sort_progress
             or offset_backup.is_offset_recommit_due()
             or self.transactions.outbox_sinks.is_checkpoint_due()
             or self.transactions.sink_losses.baselines.is_commit_due()
@@ -610,6 +613,7 @@ class EpochDriver:
         ):
             self.intake.start_fetching(self.work.rewind_cursors(resumed, self.paused.partitions))
         self.intake.deliver_waiting_records(
+            DeliveryWaitReason.ORDER,
             DeliveryWaitReason.SUSPECTS,
             DeliveryWaitReason.READERS,
             DeliveryWaitReason.OTHER_VERSION,

@@ -191,6 +191,9 @@ class PartitionTakeoverDriver:
                     return
                 await self.branch_resolver.losses.take_over(starts, self._markers)
                 await self._backfill_tables(starts, backups)
+                intake, followed = self.membership.intake, self.state_registry.materialized_topics
+                await intake.merged.take_over(starts, followed, self.offset_backup)
+                intake.sorted.take_over({each: self._markers[each] for each in starts})
                 restart_stale_backfills(
                     self.state_registry.table_joins, self.context.partition_counts, starts
                 )

@@ -22,6 +22,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from onceflow.decisions.order.sort_state import SortState
 from onceflow.decisions.replay_checkpoints import (
     ReplayCheckpoint,
     ReplayStep,
@@ -169,6 +170,9 @@ class ReplayCheckpointer(EpochListener):
         self._topic_creator = topic_creator
         self._offset_backup = offset_backup
         self._tasks = tasks
+        self.sort_states: Mapping[Partition, SortState] = {}
+        self._sorts: dict[tuple[Partition, int], SortState] = {}
+        """The committed sort states since the last checkpoint."""
         self._has_begun = self._is_enabled = False
         self._raised_s = 0.0
         self._source_hash = self._lag_problem = ""
@@ -283,8 +287,10 @@ class ReplayCheckpointer(EpochListener):
             return
         if self._taken is not None:
             del self._steps[: self._taken]
+            self._sorts = {}
             self._last_checkpoint, self._moves, self._taken = self._last_commit, 0, None
         self._last_commit = wall_ms(), ended.offsets
+        self._sorts |= {(each, at.position): at for each, at in self.sort_states.items()}
         self._add_epoch_steps(self._last_commit[0], ended)
 
     def on_abort(self, ended: EpochEnded) -> None:
@@ -343,7 +349,7 @@ class ReplayCheckpointer(EpochListener):
         reached = {task.id: task.checkpointed for task in tasks}
         return encode_checkpoint(
             ReplayCheckpoint(
-                at_ms, self._source_hash, topics, offsets, tables, reached, self._steps
+                at_ms, self._source_hash, topics, offsets, tables, reached, self._steps, self._sorts
             )
         )
 

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from onceflow.decisions.commit.offset_metadata_codec import WATERMARK_MS_MAX
 from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
 
 if TYPE_CHECKING:
@@ -34,8 +35,8 @@ The value is so low that no timer or window is due at this time.
 class ReaderWatermark:
     """The event time that one stream has reached in one partition.
 
-    A record advances this time only after the stream's agent has finished processing the
-    record.
+    A record advances this time to just before its timestamp when it is the next one, and to its
+    timestamp when it is finished. So it cannot cancel a timer that was due before it.
 
     Fields:
         latest: Scans the finished records for their highest event time. None if the
@@ -43,6 +44,7 @@ class ReaderWatermark:
             topic.
         is_idle: Whether the partition was idle when the transaction began. An idle partition
             can be left out of a table's watermark; see `min_reader_watermark_ms`.
+        limit_ms: The watermark of the sources, if the partition is sorted.
     """
 
     input: InputPartition
@@ -50,11 +52,18 @@ class ReaderWatermark:
     latest: MaxEventTimeScanner | None
     time_ms: int
     is_idle: bool
+    limit_ms: int = WATERMARK_MS_MAX
 
-    def advance(self, position: int | None) -> None:
-        """Advance the watermark to the highest event time before the offset ``position``."""
+    def advance(self, position: int | None, now_ms: int) -> None:
+        """Advance the watermark up to the record at the offset ``position``.
+
+        ``now_ms`` is the time of the task's next record, which may come from another input.
+        """
         if position is not None and self.latest is not None:
-            self.time_ms = self.latest.advance(position, self.time_ms)
+            time_ms = self.latest.advance(position, self.time_ms)
+            if now_ms - 1 > time_ms:
+                time_ms = max(time_ms, min(self.latest.next_ms, now_ms) - 1)
+            self.time_ms = time_ms if time_ms < self.limit_ms else max(self.time_ms, self.limit_ms)
 
     @property
     def limits_table_watermark(self) -> bool:

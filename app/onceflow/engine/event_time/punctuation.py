@@ -23,6 +23,8 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.engine.event_time.overdue_entries import OverdueEntryFinder
 from onceflow.engine.event_time.per_record_watermarks import (
     UNKNOWN_MS,
     ReaderWatermark,
@@ -36,6 +38,7 @@ from onceflow.engine.event_time.ttl_partition import TtlCallbackPartition
 from onceflow.engine.event_time.window_and_timer_callbacks import (
     FailedCallbackTracker,
     WindowAndTimerCallbackRunner,
+    WindowOrTimerCallbackArgs,
 )
 from onceflow.engine.execution.reader_lockstep import let_other_readers_catch_up
 from onceflow.engine.execution.record_event import current_record
@@ -45,6 +48,7 @@ from onceflow.engine.stores.table_base import StoredTable
 from onceflow.environment import env
 from onceflow.errors import ProcessingError, StaleAttempt
 from onceflow.ids import Partition, TaskId
+from onceflow.kafka.records import RecordRun
 from onceflow.observe import metric_definitions
 
 if TYPE_CHECKING:
@@ -90,6 +94,7 @@ class _TableCallbackSchedule:
         queue: The timers or windows, ordered by due time. None if the table has no user callback.
         readers: The streams whose progress advances the watermark. Empty if the watermark advances
             only at commits.
+        overdue: Finds the entries that fire before a record, ahead of the watermark.
     """
 
     table: StoredTable
@@ -97,6 +102,7 @@ class _TableCallbackSchedule:
     queue: DueTimeQueue | None
     readers: Sequence[ReaderWatermark]
     watermark_ms: int
+    overdue: OverdueEntryFinder | None = None
 
     def set_watermark(self, watermark_ms: int) -> None:
         self.part.set_watermark(None if watermark_ms == UNKNOWN_MS else watermark_ms)
@@ -114,15 +120,31 @@ class _TaskCallbackSchedule:
     task: Task
     tables: Sequence[_TableCallbackSchedule]
     readers: Sequence[ReaderWatermark]
+    limit_ms: int
+    """The latest plausible event time."""
+    overdue: tuple[int, int, bytes, int] | None = None
+    """An overdue entry's due time, table index and store key, and the waiting record's time."""
 
-    def find_first_due_entry(self) -> tuple[int, int] | None:
-        """Find the timer or window that fires next.
+    def find_overdue_entry(
+        self, cursor: SubscriptionCursor, run: RecordRun, index: int, record_ms: int
+    ) -> bool:
+        """Set ``overdue`` to what must fire before a record, and return whether there is any."""
+        self.overdue = None
+        for rank, each in enumerate(self.tables):
+            found = each.overdue and each.overdue.find(cursor, run, index, record_ms)
+            if found and (self.overdue is None or found[0] < self.overdue[0]):
+                self.overdue = found[0], rank, found[1], record_ms
+        return self.overdue is not None
+
+    def find_first_due_entry(self, ahead_ms: int = 0) -> tuple[int, int] | None:
+        """Find the timer or window that fires next, if the watermark advances by ``ahead_ms``.
 
         Return its due time and the index of its table, or None if nothing is due.
         """
         first = None
         for rank, each in enumerate(self.tables):
-            due_ms = None if each.queue is None else each.queue.first_due_ms(each.watermark_ms)
+            limit_ms = each.watermark_ms + ahead_ms
+            due_ms = None if each.queue is None else each.queue.first_due_ms(limit_ms)
             if due_ms is not None and (first is None or due_ms < first[0]):
                 first = due_ms, rank
         return first
@@ -172,6 +194,7 @@ class DueCallbackPunctuator:
     failures: FailureHandler
     graph: DataflowGraph
     watermarks: TaskWatermarks
+    backup: OffsetBackup
     cursors: Callable[[Partition], list[SubscriptionCursor]]
 
     def __post_init__(self) -> None:
@@ -257,16 +280,14 @@ class DueCallbackPunctuator:
         is_due = (
             self._due is not None
             or (self._priority is not None and self._should_yield_to_priority_readers(cursor))
-            or self._is_callback_due_before_record(
-                cursor, batch.partition, batch.run.offsets[index], index
-            )
+            or self._is_callback_due_before_record(cursor, batch.run, index)
         )
         return is_due and not self._must_skip_pause(batch)
 
     def _is_callback_due_before_record(
-        self, cursor: SubscriptionCursor, partition: Partition, offset: int, index: int
+        self, cursor: SubscriptionCursor, run: RecordRun, index: int
     ) -> bool:
-        """Return whether a stream must pause for a callback before the record at ``offset``.
+        """Return whether a stream must pause for a callback before the record at ``index``.
 
         The watermarks are first advanced up to that record. The result is True in two cases:
 
@@ -277,17 +298,29 @@ class DueCallbackPunctuator:
         While the agent is processing other records concurrently, the check runs only once per
         `_CONCURRENT_EVERY` records.
         """
+        partition = run.partition
         schedule = self._get_task_schedule(partition)
         if schedule is None or (cursor.in_progress and index % _CONCURRENT_EVERY):
             return False
-        self._advance_watermarks(schedule, cursor, partition, offset)
-        if schedule.find_first_due_entry() is not None:
-            self._due, self._paused = schedule, (partition, env.monotonic())
-            return True
-        if len(schedule.readers) > 1 and schedule.waits_for_other_reader(cursor, partition):
-            let_other_readers_catch_up(cursor, partition, self.cursors(partition))
-            return True
-        return False
+        record_ms = run.event_times[index]
+        if record_ms > schedule.limit_ms or (
+            run.values[index] is None and run.event_times is not run.kafka_timestamps
+        ):
+            record_ms = UNKNOWN_MS
+        if schedule.find_first_due_entry(ahead_ms=1) is not None:
+            # What the previous record has made due fires at its watermark, as it would at a commit.
+            self._advance_watermarks(schedule, cursor, partition, run.offsets[index], UNKNOWN_MS)
+            record_ms = UNKNOWN_MS if schedule.find_first_due_entry() else record_ms
+        self._advance_watermarks(schedule, cursor, partition, run.offsets[index], record_ms)
+        if schedule.find_first_due_entry() is None:
+            # This comes first, because the callback that waits may precede an overdue entry.
+            if len(schedule.readers) > 1 and schedule.waits_for_other_reader(cursor, partition):
+                let_other_readers_catch_up(cursor, partition, self.cursors(partition))
+                return True
+            if not schedule.find_overdue_entry(cursor, run, index, record_ms):
+                return False
+        self._due, self._paused = schedule, (partition, env.monotonic())
+        return True
 
     async def fire_callbacks_or_wait(self, partition: Partition) -> None:
         """Run the due timer and window callbacks if possible, or else wait briefly.
@@ -360,17 +393,20 @@ class DueCallbackPunctuator:
         cursor: SubscriptionCursor,
         partition: Partition,
         offset: int,
+        record_ms: int,
     ) -> None:
         """Advance the watermarks of a task's tables before a record is delivered.
 
-        ``cursor`` is about to deliver the record at ``offset`` of ``partition``. That record
-        does not count toward the watermarks yet. ``schedule`` lists the task's tables.
+        ``cursor`` is about to deliver the record at ``offset`` of ``partition``, whose time is
+        ``record_ms``. ``schedule`` lists the task's tables.
         """
         is_simple = not (cursor.in_progress or cursor.collected)
         for reader in schedule.readers:
             own = reader.input.partition
             is_here = is_simple and reader.cursor is cursor and own == partition
-            reader.advance(offset if is_here else get_finished_offset(reader.cursor, own))
+            reader.advance(
+                offset if is_here else get_finished_offset(reader.cursor, own), record_ms
+            )
         for each in schedule.tables:
             if (
                 each.readers
@@ -394,6 +430,7 @@ class DueCallbackPunctuator:
         gate.is_punctuating, self._paused = True, None
         env.reach("punctuation")
         try:
+            await self._fire_overdue_entry(schedule)
             while (
                 first := schedule.find_first_due_entry()
             ) is not None and env.monotonic() < now_s + _TURN_S:
@@ -413,6 +450,20 @@ class DueCallbackPunctuator:
             self._due = None
         else:
             await asyncio.sleep(0)
+
+    async def _fire_overdue_entry(self, schedule: _TaskCallbackSchedule) -> None:
+        if schedule.overdue is None:
+            return
+        (due_ms, rank, store_key, record_ms), schedule.overdue = schedule.overdue, None
+        due = schedule.tables[rank]
+        if due.queue is None or due.queue.get_due_ms(store_key) != due_ms:
+            return
+        env.reach("overdue_entry_fired")
+        for each in schedule.tables:  # A timer that is set in the past waits for the record.
+            if each.overdue and isinstance(each.part, TimerOrSessionPartition):
+                each.part.watermark_ms, each.part.closing_ms = due_ms - (each is not due), record_ms
+        await self._run_callback(due, due.queue.delete_entry(store_key), due_ms)
+        self._end_epoch_if_callback_skipped()
 
     async def _fire_first_due_callback(
         self, schedule: _TaskCallbackSchedule, due_ms: int, rank: int
@@ -438,20 +489,25 @@ class DueCallbackPunctuator:
             other.set_watermark(min(due_ms - (other_rank > rank), other.watermark_ms))
             if isinstance(other.part, TimerOrSessionPartition):
                 other.part.closing_ms = other.watermark_ms
-        due, context = schedule.tables[rank], self.context
-        if due.queue is None:
-            return
-        if self._callbacks is None:
-            self._callbacks = WindowAndTimerCallbackRunner(
-                context, self.state, self.sender, self.watermarks.tasks, self.skipped
-            )
+        due = schedule.tables[rank]
         if replaced:
-            await self._callbacks.expire_overwritten_entries()
-            return
-        arguments = due.queue.pop()
-        due.part.record_closed(due_ms)
-        context.metrics.update(metric_definitions.WINDOWS_CLOSED, 1, due.table.name)
-        await self._callbacks.run_callback(
+            await self._get_callback_runner().expire_overwritten_entries()
+        elif due.queue is not None:
+            arguments = due.queue.pop()
+            due.part.record_closed(due_ms)
+            await self._run_callback(due, arguments, due_ms)
+
+    def _get_callback_runner(self) -> WindowAndTimerCallbackRunner:
+        self._callbacks = self._callbacks or WindowAndTimerCallbackRunner(
+            self.context, self.state, self.sender, self.watermarks.tasks, self.skipped
+        )
+        return self._callbacks
+
+    async def _run_callback(
+        self, due: _TableCallbackSchedule, arguments: WindowOrTimerCallbackArgs, due_ms: int
+    ) -> None:
+        self.context.metrics.update(metric_definitions.WINDOWS_CLOSED, 1, due.table.name)
+        await self._get_callback_runner().run_callback(
             due.table, due.part, arguments, arguments.timestamp_ms, due_ms
         )
 
@@ -542,6 +598,11 @@ class DueCallbackPunctuator:
             )
             start_ms = UNKNOWN_MS if start_ms is None else start_ms
             made = ReaderWatermark(at, cursor, latest, start_ms, is_idle=True)
+            position = self.failures.inbox.machine.committed_offsets.get(partition, 0)
+            sorted_ms = watermarks.upstream.get_sorted_limit_ms(partition, position)
+            if sorted_ms and not context.is_event_time_frozen:
+                made.latest = MaxEventTimeScanner(at.event_times, limit_ms)
+                made.limit_ms = sorted_ms
             reader = times.setdefault((partition, cursor), made)
             reader.is_idle &= partition not in holding
             return reader
@@ -571,7 +632,35 @@ class DueCallbackPunctuator:
             queue = _create_due_queue(part) if _has_event_time_callback(table) else None
             start_ms = UNKNOWN_MS if start_ms is None else start_ms
             tables.append(_TableCallbackSchedule(table, part, queue, readers, start_ms))
-        return _TaskCallbackSchedule(task, tables, [*times.values()])
+            if queue is not None and readers:
+                tables[-1].overdue = self._create_overdue_finder(table, queue)
+        return _TaskCallbackSchedule(task, tables, [*times.values()], limit_ms)
+
+    def _create_overdue_finder(
+        self, table: StoredTable, queue: DueTimeQueue
+    ) -> OverdueEntryFinder | None:
+        order, context = self.graph.order, self.context
+        inputs = order.ordered_inputs.get(table.name, frozenset())
+        topics = sorted({each.topic for each in inputs})
+        cursors = [
+            cursor
+            for topic in topics
+            for cursor in self.cursors(Partition(topic, queue.part.number))
+            if (topic, cursor.owner) in inputs
+        ]
+        is_direct = len(topics) == 1 and topics[0] not in self.graph.origins
+        if (
+            not (cursors and has_timers_or_ttl(table) and all(e.is_ordered for e in cursors))
+            or (is_direct and table.kind.ttl_ms is None)  # The watermark is at the record.
+            or context.is_event_time_frozen
+            or table.name in context.upgrade.frozen
+        ):
+            return None
+        uses_others = table.name in self.graph.flow.tables_using_others
+        finder = OverdueEntryFinder(table, queue, cursors, self.backup, is_direct, uses_others)
+        if order.is_merge_strict(inputs):
+            finder.watch_keys()
+        return finder
 
     @cached_property
     def _shared_table_names(self) -> frozenset[str]:

@@ -124,7 +124,7 @@ class TaskWatermarks(EpochListener):
         self._context = context
         self._state = state
         self._graph = graph
-        self._upstream = upstream
+        self.upstream = upstream
         self._late_warner = LateRecordWarner(context, state)
         self._is_pending = self._is_due = False
         self._has_moved = False
@@ -329,6 +329,12 @@ class TaskWatermarks(EpochListener):
         at = None if task is None else (task.pending or task.watermarks).inputs.get(partition)
         return at.base_ms if at and (at.base_ms or 0) > (at.watermark_ms or 0) else None
 
+    def get_highest_time_ms(self, partition: Partition) -> int:
+        """Return the highest time that a partition had reached before this epoch, or 0."""
+        task = self._find_task(partition)
+        at = None if task is None else task.watermarks.inputs.get(partition)
+        return 0 if at is None else max(at.watermark_ms or 0, at.base_ms or 0)
+
     def _event_time_age_ms(self, at_ms: int) -> int:
         return max(0, self.wall_ms() - at_ms)
 
@@ -405,6 +411,7 @@ class TaskWatermarks(EpochListener):
                     p: self._compute_partition_progress(p, at, offsets[p], limit_ms)
                     for p, at in watermarks.inputs.items()
                 }
+                self._hold_idle_inputs_for_merges(watermarks, progress)
                 feeds = {
                     self.feeding_topics(table, task) for table, _ in self.event_time_tables(task)
                 }
@@ -436,6 +443,25 @@ class TaskWatermarks(EpochListener):
         self._is_due = (
             self._has_due_entries() or is_marked or self._is_idle_commit_due(now_ms, limit_ms)
         )
+
+    def _hold_idle_inputs_for_merges(
+        self, watermarks: WatermarkState, progress: dict[Partition, Progress]
+    ) -> None:
+        """Keep an idle input's watermark from passing the backlog of one that it is merged with.
+
+        The other input may read what a callback writes, without feeding the callback's table.
+        """
+        merges, inputs = self._graph.order.merges, watermarks.inputs
+        for partition, own in [*progress.items()] if merges else ():
+            peers = {Partition(e.topic, partition.number) for e in merges.get(partition.topic, ())}
+            behind_ms = [
+                inputs[each].watermark_ms or 0
+                for each in peers & inputs.keys()
+                if each.topic not in self._graph.origins and not progress[each].is_caught_up
+            ]
+            if behind_ms and own.is_caught_up and own.latest_ms is own.limit_ms is None:
+                limit_ms = max(min(behind_ms), inputs[partition].base_ms or 0)
+                progress[partition] = own._replace(limit_ms=limit_ms)
 
     def adopt_watermarks(self, watermarks: Mapping[Partition, tuple[int, int | None]]) -> bool:
         """Advance the standby's watermarks to those of the active version (blue/green upgrade).
@@ -546,7 +572,7 @@ class TaskWatermarks(EpochListener):
             position, limit_ms
         )
         if partition.topic in self._graph.origins:
-            return self._upstream.compute_event_time_progress(partition, position, self.age_ms)
+            return self.upstream.compute_event_time_progress(partition, position, self.age_ms)
         if future_count:
             self._context.metrics.update(
                 metric_definitions.RECORDS_AHEAD, future_count, partition.topic
@@ -562,9 +588,12 @@ class TaskWatermarks(EpochListener):
             self.progress.is_caught_up(at, position),
             None if first_ms is None else self.age_ms(first_ms),
             None if latest_ms is None else self.age_ms(latest_ms),
-            self._upstream.watermark_limit_ms(
+            self.upstream.watermark_limit_ms(
                 partition, position, self._get_idle_timeout(partition.topic), watermark.delay_ms
             ),
+            unconfirmed_ms=round(max(0, env.monotonic() - at.confirmed_s) * 1000)
+            if at.at_end_s > 0
+            else 0,
         )
 
     def _has_due_entries(self) -> bool:
@@ -695,7 +724,7 @@ class TaskWatermarks(EpochListener):
         This method is called about once a second.
         """
         if self._context.has_event_time:
-            await self._upstream.poll_sources(
+            await self.upstream.poll_sources(
                 self._input_watermarks_ms, self.process_ms(), self.age_ms
             )
 
@@ -729,5 +758,5 @@ class TaskWatermarks(EpochListener):
             return f"agent {min(self._context.pending_repartitions)}"
         holder = watermarks.find_slowest_partition(feeds, now_ms, self._get_idle_timeout)
         if holder is not None:
-            holder = self._upstream.find_blocking_source(holder.partition.topic, holder)
+            holder = self.upstream.find_blocking_source(holder.partition.topic, holder)
         return "" if holder is None else f"{holder.partition.topic}[{holder.partition.number}]"

@@ -72,7 +72,7 @@ class DueTimeQueue(ABC):
                 at_ms, key = heap[0]
                 if at_ms > watermark_ms:
                     return None
-                if self._get_due_ms(key) == at_ms:
+                if self.get_due_ms(key) == at_ms:
                     return at_ms
                 heappop(heap)
                 self._push_at_due_time(key)
@@ -81,15 +81,20 @@ class DueTimeQueue(ABC):
             else:
                 self._load_stored_entries(watermark_ms)
 
+    @property
+    def first(self) -> tuple[int, bytes]:
+        """The due time and store key of the entry that `first_due_ms` has just found."""
+        return self._heap[0]
+
     def pop(self) -> WindowOrTimerCallbackArgs:
         """Delete the first due window or timer, and return the arguments for its callback.
 
         Call this only after `first_due_ms` has returned a time.
         """
-        return self._delete_entry(heappop(self._heap)[1])
+        return self.delete_entry(heappop(self._heap)[1])
 
     def _push_at_due_time(self, key: bytes) -> None:
-        due_ms = self._get_due_ms(key)
+        due_ms = self.get_due_ms(key)
         if due_ms is not None:
             heappush(self._heap, (due_ms, key))
 
@@ -116,11 +121,11 @@ class DueTimeQueue(ABC):
         """Push the table entries written since the last call onto the heap."""
 
     @abstractmethod
-    def _get_due_ms(self, key: bytes) -> int | None:
+    def get_due_ms(self, key: bytes) -> int | None:
         """Return an entry's due time, or None if the entry does not exist."""
 
     @abstractmethod
-    def _delete_entry(self, key: bytes) -> WindowOrTimerCallbackArgs:
+    def delete_entry(self, key: bytes) -> WindowOrTimerCallbackArgs:
         """Delete an entry, and return the arguments of its callback."""
 
 
@@ -140,10 +145,10 @@ class TimerQueue(DueTimeQueue):
         for key in self.part.take_changed_row_keys():
             self._push_at_due_time(key)
 
-    def _get_due_ms(self, key: bytes) -> int | None:
+    def get_due_ms(self, key: bytes) -> int | None:
         return self.part.get_due_ms(key)
 
-    def _delete_entry(self, key: bytes) -> WindowOrTimerCallbackArgs:
+    def delete_entry(self, key: bytes) -> WindowOrTimerCallbackArgs:
         cell = self.part.find_cache_entry_by_store_key(key)
         span = self.part.pop_first_timer_or_session(cell)
         return self.part.build_callback_arguments(self.part.codec.decode_key(key, cell.mark), span)
@@ -174,10 +179,10 @@ class WindowQueue(DueTimeQueue):
             # rewrites it.
             heappush(self._heap, self._to_heap_item(cell.store_key))
 
-    def _get_due_ms(self, key: bytes) -> int | None:
+    def get_due_ms(self, key: bytes) -> int | None:
         return self._to_heap_item(key)[0] if self.part.has_store_key(key) else None
 
-    def _delete_entry(self, key: bytes) -> WindowOrTimerCallbackArgs:
+    def delete_entry(self, key: bytes) -> WindowOrTimerCallbackArgs:
         part = self.part
         cell = cast("TableCacheEntry", part.find_cache_entry_by_store_key(key))
         value = cell.value if cell.fresh else part.decode_cell(cell)

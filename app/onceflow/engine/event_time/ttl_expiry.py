@@ -252,8 +252,8 @@ class TtlQueue(DueTimeQueue):
         for cell in created[seen:]:
             self._push_at_due_time(cell.store_key)
 
-    def _get_due_ms(self, key: bytes) -> int | None:
+    def get_due_ms(self, key: bytes) -> int | None:
         return self.part.get_due_ms(key)
 
-    def _delete_entry(self, key: bytes) -> WindowOrTimerCallbackArgs:
+    def delete_entry(self, key: bytes) -> WindowOrTimerCallbackArgs:
         return _pop_entry(self.part, key)

@@ -21,7 +21,7 @@ With ``ttl_clock="wall"``, the wall clock replaces all of these times.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
@@ -39,6 +39,9 @@ from onceflow.engine.stores.table_partition import TableCodec, TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryScanner, ExpiryTimeSource
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError, invariant
+from onceflow.limits import ORDER_AHEAD_MS_MAX
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
 from onceflow.serialization.stored_value import (
     TIME_DIGITS,
     encode_write_time,
@@ -55,6 +58,11 @@ if TYPE_CHECKING:
     from onceflow.engine.event_time.task_watermarks import TaskWatermarks
     from onceflow.engine.stores.changelog_flush import PartitionRowChanges
     from onceflow.state.task_store import TaskStore
+
+log = EventLogger(__name__)
+
+_WARNING_INTERVAL_S = 600
+"""The shortest time between two warnings about the event time of one table partition."""
 
 _NO_TIMESTAMP = -1
 """The timestamp that Kafka reports for a record without one."""
@@ -94,6 +102,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         "_channel",
         "_is_wall_clock",
         "_read_alive",
+        "_warned_s",
         "_watermarks",
         "handled_range",
         "postponed",
@@ -122,6 +131,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         self.postponed: list[bytes] = []
         self._is_wall_clock = time_source is ExpiryTimeSource.WALL
         self._watermarks = watermarks
+        self._warned_s = float("-inf")
         self._added_keys: list[bytes] = []
         self._batch: object = None
         self._batch_times_ms: list[int] = []
@@ -232,6 +242,24 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
     def set_watermark(self, watermark_ms: int | None) -> None:
         """Set the table's watermark. Entries that expire by then are hidden from all reads."""
         self.watermark_ms = watermark_ms
+        if watermark_ms is not None and self._watermarks.closing is None:
+            ahead_ms = watermark_ms - self._watermarks.wall_ms()
+            if ahead_ms > max(ORDER_AHEAD_MS_MAX, self.ttl_ms // 10):
+                self._warn_of_time_ahead(ahead_ms, "the wall clock")
+
+    def _warn_of_time_ahead(self, ahead_ms: int, reference: str) -> None:
+        if self.ttl_ms and env.monotonic() - self._warned_s >= _WARNING_INTERVAL_S:
+            self._warned_s = env.monotonic()
+            log.warning(
+                LogEvent.TTL_TIME_AHEAD,
+                table=self.codec.name,
+                partition=self.number,
+                ahead_s=ahead_ms / 1000,
+                meaning=f"the table's event time is far ahead of {reference}, so entries may have "
+                "expired early",
+                action="look for a producer with a wrong clock or an outage; a lower "
+                "clock_ahead_ms ignores future timestamps, and idle_after= waits for a producer",
+            )
 
     # -- reads --
 
@@ -284,6 +312,12 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
             and (time_ms := self._batch_times_ms[record.index]) != _NO_TIMESTAMP
         ):
             time_ms = self._get_write_time_ms(record)
+        now_ms = self.get_reader_time_ms()
+        if now_ms is not None and time_ms + self.ttl_ms <= now_ms:
+            # The entry would be expired already, and could not be read back.
+            if record.__class__ is RecordEvent and record.batch.__class__ is not CallbackBatch:
+                self._warn_of_time_ahead(now_ms - time_ms, "a record")
+            time_ms = now_ms
         self.write_at(cell, value, time_ms)
 
     def write_at(self, cell: TableCacheEntry, value: Any, time_ms: int) -> None:
@@ -436,17 +470,30 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
 class TtlCallbackPartition(TtlPartition, is_plain=True):
     """A partition of a TTL table that has an ``on_expire`` callback.
 
-    The callback runs when the watermark passes an entry's expiry time. But a record's
-    timestamp can be ahead of the watermark. So an agent may see the entry as expired, and
-    overwrite it, before the callback has run. ``overwritten`` keeps the old value for the
-    callback, which then runs in the same transaction.
+    The callback runs before a record that is later than the entry's expiry time. If the records
+    are not in time order, an agent may still overwrite an expired entry first. ``overwritten``
+    keeps the old value for the callback, which then runs in the same transaction.
     """
 
-    __slots__ = ("overwritten",)
+    __slots__ = ("on_access", "overwritten")
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.overwritten: deque[WindowOrTimerCallbackArgs] = deque()
+        self.on_access: Callable[[Any, TableCacheEntry], None] | None = None
+        """Is told of each key that is used during the epoch; see `overdue_entries`."""
+
+    def get_value(self, key: Any) -> Any:
+        """Return the value of ``key``, or ABSENT if it is missing or has expired."""
+        if self.on_access is not None:
+            self.on_access(key, self.cell_to_read(key))
+        return super().get_value(key)
+
+    def cell_to_write(self, key: Any) -> TableCacheEntry:
+        """Return the cache entry for a write of ``key``. An expired entry is deleted first."""
+        if self.on_access is not None:
+            self.on_access(key, self.cell_to_read(key))
+        return super().cell_to_write(key)
 
     def _evict_expired(self, cell: TableCacheEntry) -> None:
         env.reach("expired_entry_overwritten")
@@ -491,6 +538,7 @@ class TtlCallbackPartition(TtlPartition, is_plain=True):
         """Reset the per-transaction state, including ``overwritten``, after a commit or abort."""
         super().clear_epoch_state()
         self.overwritten.clear()
+        self.on_access = None
 
 
 def _get_event_time_ms(record: RecordEvent) -> int:

@@ -23,8 +23,10 @@ from onceflow.decisions.event_time.watermarks import (
     HOLD_MS_MAX,
     PartitionIdleTimeout,
     Progress,
+    UpstreamWatermarkProgress,
     WatermarkBlockingPartition,
 )
+from onceflow.decisions.order.sort_state import SortState, get_key_time_ms
 from onceflow.engine.clients.unread_record_detection import EndOffsetTracker
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
@@ -62,6 +64,7 @@ class UpstreamWatermarks:
 
         An intermediate topic is a topic that the app both writes and reads.
         """
+        self.get_sort_state: Callable[[Partition, int], SortState | None] = lambda *_: None
         self._poll_lock = asyncio.Lock()
         self._senders: Mapping[str, UpstreamTopicSources] = {}
 
@@ -224,11 +227,31 @@ class UpstreamWatermarks:
         pending = self._inputs[partition].marks
         if pending is None:
             return Progress()
-        found = pending.progress_at(self._ends.skip_offsets_without_records(partition, position))
+        at, sort = self._inputs[partition], self.get_sort_state(partition, position)
+        if sort is None:
+            position = max(position, at.fetched_to if at.reached <= position else 0)
+            found = pending.progress_at(
+                self._ends.skip_offsets_without_records(partition, position)
+            )
+        elif not self._graph.order.is_in_time_order(partition.topic):
+            # Behind a join, for example, a record may be much older than its key, and not late.
+            found = UpstreamWatermarkProgress(pending.progress_at(sort.start).watermark_ms)
+        else:  # The watermark stays before the first record that waits to be processed.
+            upstream_ms = pending.progress_at(sort.end).watermark_ms or 0
+            at_ms = min(upstream_ms, get_key_time_ms(sort.get_done_bound(sort.end)) - 1)
+            found = UpstreamWatermarkProgress(at_ms if at_ms > 0 else None)
         return Progress(
             upstream=found,
             latest_age_ms=None if found.watermark_ms is None else age_ms(found.watermark_ms),
         )
+
+    def get_sorted_limit_ms(self, partition: Partition, position: int) -> int | None:
+        """Return how far the records of a sorted partition may advance its watermark."""
+        pending, sort = self._inputs[partition].marks, self.get_sort_state(partition, position)
+        if pending is None or sort is None or not get_key_time_ms(sort.get_done_bound(sort.end)):
+            return None
+        is_ordered = self._graph.order.is_in_time_order(partition.topic)
+        return pending.progress_at(sort.end).watermark_ms if is_ordered else None
 
     def watermark_limit_ms(
         self, partition: Partition, position: int, idle_timeout: PartitionIdleTimeout, delay_ms: int

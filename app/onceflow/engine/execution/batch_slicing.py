@@ -41,6 +41,9 @@ def slice_record_run(
     )
     if run.kafka_timestamps is not run.event_times:
         part.event_times, part.untimed = run.event_times[start:stop], run.untimed
+    if run.sort_keys is not None and run.log_offsets is not None:
+        part.sort_keys, part.log_offsets = run.sort_keys[start:stop], run.log_offsets[start:stop]
+    part.arrived_s = run.arrived_s
     return part
 
 

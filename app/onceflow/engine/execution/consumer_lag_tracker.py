@@ -127,6 +127,8 @@ class ReadProgress:
             if lag < 0:
                 continue
             at = self.inputs[partition]
+            if measured.is_at_end:
+                at.confirmed_s = max(at.confirmed_s, at.at_end_s)
             at.end_offset, at.at_end_s = measured.last_stable_offset, float("-inf")
             if measured.is_at_end and partition not in held_back:
                 at.at_end_s = min(measured_s, measured.answered_s)

@@ -39,6 +39,8 @@ class DeliveryWaitReason(Enum):
     PAUSED = "somebody has paused an agent that reads them"
     SCHEMAS = "the registry has not sent a schema yet"
     CALLS = "a function that is called ahead of an agent has not returned"
+    AHEAD = "the records would only wait in a sorted topic for those of other sources"
+    ORDER = "another input of the task may have older records"
     SUSPECTS = "a record failed, and is to be tried alone"
     READERS = "several agents read the partition, and one has not read the piece before"
     OTHER_VERSION = "another version of the application is not as far, or takes over"
@@ -100,11 +102,18 @@ class InputPartition:
             because its records keep failing.
         unfinished: the records that have arrived and are not yet committed.
         reached: the offset after the last record that arrived.
+        fetched_to: the offset that the Kafka client has passed, if the order of records needs it.
+        polled_end: when a merge last requested the end offset, and the result.
+        delay_ms: how much older the last merged record was than its Kafka timestamp.
+        load_end: the offset up to which a followed table is loaded before the other inputs.
+        is_load_pending: whether that offset is still open, because the topic was empty.
         lag: the number of records that the Kafka client has not delivered, and the age of the
             oldest in seconds; None before the client's first statistics.
         reported_lag: the lag including uncommitted records, as last reported to the metrics.
         end_offset: the end offset from the client's last statistics.
         at_end_s: the monotonic time at which the client last had nothing to fetch.
+        confirmed_s: the time at which that was certainly true. It is one report older, because a
+            process that was paused takes an old response of the broker for a new one.
         timestamp_ms: the Kafka timestamp of the last delivered record, or None.
         event_ms: the event time of that record.
         event_times: the event times of the current transaction's records, if the app uses event
@@ -137,10 +146,16 @@ class InputPartition:
     is_held_by_sink: bool = False
     unfinished: UncommittedRecords = field(default_factory=UncommittedRecords)
     reached: int = 0
+    fetched_to: int = 0
+    polled_end: tuple[float, int] = (float("-inf"), 0)
+    delay_ms: int | None = None
+    load_end: int = 0
+    is_load_pending: bool = False
     lag: tuple[int, float] | None = None
     reported_lag: tuple[int, float] | None = None
     end_offset: int | None = None
     at_end_s: float = float("-inf")
+    confirmed_s: float = 0
     timestamp_ms: int | None = None
     event_ms: int | None = None
     event_times: UncommittedEventTimes = field(default_factory=UncommittedEventTimes)

@@ -56,7 +56,9 @@ if TYPE_CHECKING:
     from faust.types import AppT
 
     from onceflow.decisions.dataflow import Access
+    from onceflow.engine.execution.merge_protocol import MergeParticipant
     from onceflow.engine.execution.savepoints import RecordUndoLog
+    from onceflow.kafka.records import RecordRun
 
 
 _NO_LIMIT = 2**63 - 1
@@ -166,6 +168,8 @@ class SubscriptionCursor:
             has read its queued records; see `reader_lockstep.make_readers_wait_for_priority`.
         is_awaited: whether another reader is waiting for the records that ``take()`` has
             buffered.
+        is_ordered: whether the reader finishes each record before the next, as a merge needs.
+        merge: the merge in which the current or last batch takes part, if any.
     """
 
     gate: RecordDeliveryGate
@@ -188,6 +192,9 @@ class SubscriptionCursor:
     first_until_s: float = 0.0
     followers: dict[Partition, list[SubscriptionCursor]] = field(default_factory=dict[Any, Any])
     is_awaited: bool = False
+    is_ordered: bool = True
+    merge: MergeParticipant | None = None
+    decode_key: Callable[[RecordRun, int], Any] = lambda run, index: run.keys[index]
 
     def push(self, batch: InFlightBatch) -> None:
         """Append a batch and wake one reader."""
@@ -230,15 +237,23 @@ class SubscriptionCursor:
             raise self.errors.popleft()
         if self.batch is None and self.followers:
             self._resume_waiting_readers()
+        if self.batch is None:
+            self._leave_merge()
         if self.batch is None and self.batches:
             self.batch = self._pop_readable_batch()
             while self.batch is not None and self._skip_if_excluded(self.batch):
                 self.begun.pop(self.batch, None)
                 self.finish_batch(self.batch)
+                self._leave_merge()
                 self.batch = self._pop_readable_batch() if self.batches else None
             if self.batch is not None:
                 self.index = self.begun.pop(self.batch, 0)
         return self.batch
+
+    def _leave_merge(self) -> None:
+        merge, self.merge = self.merge, None
+        if merge is not None:
+            merge.on_batch_left()
 
     def _skip_if_excluded(self, batch: InFlightBatch) -> bool:
         """Return True if the batch must not be delivered to this subscription's agent.
@@ -275,12 +290,17 @@ class SubscriptionCursor:
         - Reading is restricted to other partitions (``gate.only``).
         - Processing is paused for a commit (``gate.closed``).
 
-        But if a commit is waiting for records in the batch, the batch can always be read.
+        But if a commit is waiting for records in the batch, the batch can always be read. A batch
+        of a merged input also waits for its turn.
         """
         only, closed = self.gate.only, self.gate.closed
-        if only is None and not closed and not self.paused:
+        if only is None and not closed and not self.paused and self.gate.find_merge_reader is None:
             return self.batches.popleft()
+        waiting: set[Partition] = set()
         for batch in self.batches:
+            if batch.partition in waiting:
+                continue
+            waiting.add(batch.partition)
             if batch.partition in self.paused and not self._must_read_before_commit(batch):
                 continue
             is_open = only is None or batch.partition in only
@@ -288,10 +308,28 @@ class SubscriptionCursor:
                 is_open or self._is_reply_awaited(batch) or self._must_read_before_commit(batch)
             ):
                 continue
-            if not closed or self._must_read_before_commit(batch):
+            if (not closed or self._must_read_before_commit(batch)) and self._try_turn(batch):
                 self.batches.remove(batch)
                 return batch
         return None
+
+    def _try_turn(self, batch: InFlightBatch) -> bool:
+        find, start = self.gate.find_merge_reader, self.begun.get(batch, 0)
+        if (merge := find and find(self, batch.partition)) is not None:
+            if merge.find_stop(batch, start, start + 1) == start:
+                return False
+            merge.free_until = 0
+        self.merge = merge
+        return True
+
+    def find_turn_end(self, batch: InFlightBatch, stop: int) -> int:
+        """Return the index, at most ``stop``, at which a merge interrupts the current batch."""
+        return stop if self.merge is None else self.merge.find_stop(batch, self.index, stop)
+
+    def set_batch_aside(self) -> None:
+        """Put the current batch, if any, back in the queue."""
+        if self.batch is not None:
+            self._requeue_batch(self.batch)
 
     def _is_reply_awaited(self, batch: InFlightBatch) -> bool:
         return batch.partition.topic in self.gate.awaited_topics
@@ -355,8 +393,7 @@ class SubscriptionCursor:
         ``parts`` holds these records as slices of their batch, in delivery order. The cursor
         delivers ``parts`` first, and then continues with the batch that it was reading.
         """
-        if self.batch is not None:
-            self._requeue_batch(self.batch)
+        self.set_batch_aside()
         self.batches.extendleft(reversed(parts))
         self.begun.update(dict.fromkeys(parts, 0))
 
@@ -548,6 +585,10 @@ class RecordDeliveryGate:
         self.check_oversized: Callable[[], None] = lambda: None
         self.on_first_access: Callable[[Any, Access, str], None] = lambda *_: None
         """Called with the record when a subscription first accesses a table or sends to a topic."""
+        self.find_merge_reader: (
+            Callable[[SubscriptionCursor, Partition], MergeParticipant | None] | None
+        ) = None
+        """Is None unless the application has merged inputs."""
         self.undo: RecordUndoLog | None = None
         self.on_missing_time: Callable[[InFlightBatch, str], None] = _noop_batch_callback
         self.attempt_id = attempt_id
@@ -593,7 +634,7 @@ class RecordDeliveryGate:
             if partition in partitions:
                 set_drain_limit(self, partition)
         for cursor in self.cursors:
-            if cursor.collected or cursor.paused:
+            if cursor.collected or cursor.paused or self.find_merge_reader:
                 # A `take()` that holds records must notice that the gate closes, and so must a
                 # reader that waits for another one.
                 cursor.waiters.wake_all()
@@ -625,9 +666,9 @@ class RecordDeliveryGate:
             # Wake readers and `wait_drained`, so that they see the new limits.
             self.opened.set()
             self.opened.clear()
-            for cursor in self.cursors:
-                cursor.waiters.wake_all()
             self.signal_progress()
+        for cursor in self.cursors if self.closed or self.find_merge_reader else ():
+            cursor.waiters.wake_all()
 
     def restrict_reading(self, only: frozenset[Partition] | None) -> None:
         """Allow records to be read only from the given partitions; None allows all partitions.
@@ -649,11 +690,13 @@ class RecordDeliveryGate:
         self.opened.set()
         for cursor in self.cursors:
             cursor.was_idle = False
+            if self.find_merge_reader is not None:  # The merges may have changed.
+                cursor.set_batch_aside()
             cursor.requeue_if_blocked(None)
 
     def mark_reader_idle(self, cursor: SubscriptionCursor) -> None:
         """Record that a reader has nothing left to read."""
-        cursor.was_idle = True
+        cursor.was_idle |= not (cursor.batches and self.find_merge_reader)
         self.progress.set()
         self.on_reader_idle(cursor)
 
@@ -754,6 +797,8 @@ class RecordDeliveryGate:
         if limit is not None and batch.run.offsets[cursor.index] < limit:
             return True
         self.signal_progress()
+        if cursor.merge is not None:
+            cursor.merge.on_batch_left()
         await self.opened.wait()
         return False
 

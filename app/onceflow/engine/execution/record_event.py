@@ -247,7 +247,8 @@ class RecordEvent(Event, Generic[V_co]):
             self.sequence += 1
         except AttributeError:
             self.sequence = 0
-        return f"{self.batch.format_record_id(self.offset)}-{self.sequence}"
+        offset = self.batch.run.get_log_offset(self.index)
+        return f"{self.batch.format_record_id(offset)}-{self.sequence}"
 
     def ack(self) -> bool:
         """Mark the record as processed, as streams with `noack` require.

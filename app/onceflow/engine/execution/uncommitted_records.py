@@ -19,9 +19,11 @@ class UncommittedRecords:
     transactions and compaction leave gaps.
     """
 
-    __slots__ = ("_first", "_records", "_runs")
+    __slots__ = ("_first", "_records", "_runs", "committed_ms")
 
     def __init__(self) -> None:
+        self.committed_ms: int | None = None
+        """The event time of the last record that this worker has committed."""
         self._runs: deque[RecordRun] = deque()
         self._first = 0
         """The index of the first uncommitted record in the oldest stored batch (`RecordRun`)."""
@@ -71,12 +73,13 @@ class UncommittedRecords:
         """Discard the records below a committed offset, and return their number."""
         before, runs = self._records, self._runs
         while runs and runs[0].offsets[-1] < committed:
+            self.committed_ms = runs[0].event_times[-1]
             self._records -= len(runs.popleft()) - self._first
             self._first = 0
         if runs and runs[0].offsets[self._first] < committed:
             first = bisect_left(runs[0].offsets, committed)
             self._records -= first - self._first
-            self._first = first
+            self._first, self.committed_ms = first, runs[0].event_times[first - 1]
         return before - self._records
 
 
@@ -182,6 +185,12 @@ class MaxEventTimeScanner:
             self._run, index = self._run + 1, 0
         self._index = index
         return latest_ms
+
+    @property
+    def next_ms(self) -> int:
+        """The time of the record at which the scan has stopped; -1 if it has none that counts."""
+        at_ms = self._runs[self._run][1][self._index] if self._run < len(self._runs) else -1
+        return at_ms if at_ms <= self._limit_ms else -1
 
 
 def get_watermark_times(run: RecordRun) -> list[int]:

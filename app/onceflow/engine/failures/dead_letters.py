@@ -73,13 +73,26 @@ An empty set cannot express this, because an empty set means "all agents".
 TOPIC = "onceflow-topic"
 PARTITION = "onceflow-partition"
 OFFSET = "onceflow-offset"
+LOG_OFFSET = "onceflow-log-offset"
 TIMESTAMP = "onceflow-timestamp"
 AGENT = "onceflow-agent"
 SINK = "onceflow-sink"
 ERROR = "onceflow-error"
 STACK = "onceflow-stack"
 ROWS = "onceflow-rows"
-HEADERS = (TOPIC, PARTITION, OFFSET, TIMESTAMP, AGENT, READERS, SINK, ERROR, STACK, ROWS)
+HEADERS = (
+    TOPIC,
+    PARTITION,
+    OFFSET,
+    LOG_OFFSET,
+    TIMESTAMP,
+    AGENT,
+    READERS,
+    SINK,
+    ERROR,
+    STACK,
+    ROWS,
+)
 """The headers that are added to a record when it is dead-lettered.
 
 If the record already has a header of the same name, the added header comes last.
@@ -458,6 +471,8 @@ class DeadLetterWriter(EpochListener):
         mode = [{"shadow": True}] if self.context.upgrade.is_shadow else []
         readers = READERS, orjson.dumps([run.topic, *agents, *mode]).decode()
         who = [(TIMESTAMP, str(run.kafka_timestamps[index])), (AGENT, culprit.agent), readers]
+        if run.log_offsets is not None:
+            who.insert(0, (LOG_OFFSET, str(run.log_offsets[index])))
         headers = build_dead_letter_headers(run.partition, run.offsets[index], who, error.reason)
         stack = (STACK, encode_utf8(error.stack, slice(-DEAD_LETTER_HEADER_BYTES_MAX, None)))
         original = run.headers[index] if run.headers is not None else None

@@ -184,6 +184,7 @@ class _DeliveryReportingProducer:
         keys: Sequence[bytes | None],
         values: Sequence[bytes | None],
         timestamps_ms: Sequence[int] | None = None,
+        headers: Sequence[Any] | None = None,
     ) -> int:
         """Produce several records, each with a delivery callback.
 
@@ -192,7 +193,14 @@ class _DeliveryReportingProducer:
         times_ms = timestamps_ms or repeat(-1, len(values))
         for done, (key, value, at_ms) in enumerate(zip(keys, values, times_ms, strict=True)):
             try:
-                self.produce(topic, value, key, partition, at_ms if at_ms >= 0 else None)
+                self.produce(
+                    topic,
+                    value,
+                    key,
+                    partition,
+                    at_ms if at_ms >= 0 else None,
+                    headers and headers[done],
+                )
             except ProducerFull:
                 return done
         return len(values)

@@ -248,7 +248,8 @@ class AgentAsyncCallRunner:
         first = called[0]
         argument = [*values.values()] if self.ahead.batch else next(iter(values.values()))
         batch = InFlightBatch(first.run, AttemptId(0, 0), readers=0)
-        event = AheadEvent(self._channel, batch, first.index, [*values])
+        offsets = [each.run.get_log_offset(each.index) for each in called]
+        event = AheadEvent(self._channel, batch, first.index, offsets)
         event.value = argument
         current_event_ref.set(CurrentRecordWeakRef(event))
         traces = self._manager.tracing.traces

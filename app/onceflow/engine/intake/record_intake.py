@@ -13,7 +13,7 @@ share of the limits. A partition that exceeds the share is paused, and is resume
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -41,6 +41,7 @@ from onceflow.engine.failures.dead_letters import (
     resolve_recipients,
 )
 from onceflow.engine.failures.poison_pill_search import PoisonPillIsolator
+from onceflow.engine.intake.disorder_warning import DisorderWarner
 from onceflow.engine.intake.epoch_size_limit import EpochSizeLimiter
 from onceflow.engine.intake.misrouted_records import MisroutedRecordHandler
 from onceflow.engine.intake.schema_prefetch import SchemaPrefetcher
@@ -57,6 +58,8 @@ if TYPE_CHECKING:
         SubscriptionCursor,
     )
     from onceflow.engine.intake.async_io import AsyncCallManager
+    from onceflow.engine.intake.merged_inputs import MergedInputs
+    from onceflow.engine.intake.sorted_inputs import SortedInputs
     from onceflow.engine.intake.topic_registry import TopicRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
     from onceflow.kafka.poll_thread import PollThread
@@ -83,6 +86,8 @@ _LONG_HOLDS: Final = (
         DeliveryWaitReason.TABLES,
         DeliveryWaitReason.PAUSED,
         DeliveryWaitReason.CALLS,
+        DeliveryWaitReason.AHEAD,
+        DeliveryWaitReason.ORDER,
         DeliveryWaitReason.SUSPECTS,
         DeliveryWaitReason.OTHER_VERSION,
     ),
@@ -111,6 +116,8 @@ class RecordIntake(EpochListener):
         waits: delays records until the tables that they need have caught up.
         schemas: delays records until their schemas have been fetched.
         calls: delays records until their async I/O calls have finished.
+        sorted: puts the records of repartition topics in time order before they are queued.
+        merged: makes the inputs of a task that share state take turns.
         isolation: delays records so that a suspected poison pill is processed alone.
         size_limiter: delays records so that epochs stay small after a commit has timed out.
         misrouted: forwards records that are in the wrong partition, because their producer
@@ -138,7 +145,11 @@ class RecordIntake(EpochListener):
         self.inbox = inbox
         self.held_bytes = held_bytes
         self.calls: AsyncCallManager
+        self.sorted: SortedInputs
+        self.merged: MergedInputs
+        self._graph = graph
         self.inputs = InputPartitions()
+        self._disorder = DisorderWarner(graph)
         self.progress = ReadProgress(context, inbox, self.inputs, lambda: self.poll)
         self.waits = TableWaitTracker(
             context, self.progress, self.get_cursors, self._on_table_progress
@@ -167,6 +178,8 @@ class RecordIntake(EpochListener):
                 0 if at.queue[0].lacking else len(at.queue[0].run)
             ),
             DeliveryWaitReason.CALLS: lambda at: self.calls.count_deliverable(at.queue[0].run),
+            DeliveryWaitReason.AHEAD: lambda at: self.sorted.count_deliverable(at),  # noqa: PLW0108
+            DeliveryWaitReason.ORDER: lambda at: self.merged.count_deliverable(at),  # noqa: PLW0108
             DeliveryWaitReason.SUSPECTS: lambda at: self.isolation.count_deliverable(
                 at, at.queue[0].run
             ),
@@ -219,13 +232,42 @@ class RecordIntake(EpochListener):
         if poll is None:
             return
         for run in runs:
-            if not poll.is_current(run):
+            is_current = poll.is_current(run)
+            invariant(
+                not is_current or run.offsets[0] >= self.inputs[run.partition].fetched_to,
+                "INV-EPOCH-2: no record arrives before a position that the consumer has reported",
+                partition=run.partition,
+            )
+            if is_current and not self.sorted.try_hold(run):
+                self.accept_run(run, poll)
+            else:
                 poll.mark_finished(run.partition, len(run), run.size_bytes)
-                continue
-            at = self.inputs.add_run(run)
-            self._ingest_records(at, run)
-            if self._needs_backpressure(at, poll):
-                self._pause_fetching(at, poll)
+                self.sorted.release_soon(run.partition)
+
+    def accept_run(self, run: RecordRun, poll: PollThread) -> None:
+        """Queue records that were polled or sorted."""
+        run.arrived_s = env.monotonic()
+        at = self.inputs.add_run(run)
+        self._ingest_records(at, run)
+        if self._needs_backpressure(at, poll):
+            self._pause_fetching(at, poll)
+        self.merged.on_progress(run.partition)
+
+    def watch_positions(self) -> None:
+        """Have the consumer report its position in the topics that are merged or sorted."""
+        topics = frozenset(self._graph.order.merges)
+        if self.sorted.is_in_use:
+            topics = topics.union(self._graph.sortable, self._graph.sortable_sources)
+        if self.poll is not None:
+            self.poll.watch_positions(topics, self._on_position)
+
+    def _on_position(self, partition: Partition, offset: int) -> None:
+        self.inputs[partition].fetched_to = offset
+        if (sorter := self.sorted.sorters.get(partition)) is not None:
+            sorter.advance(offset)
+            self.sorted.release_soon(partition)
+        self.merged.on_progress(partition)
+        self.gate.progress.set()
 
     def _ingest_records(self, at: InputPartition, run: RecordRun) -> None:
         """Queue records that were just polled, or that are reprocessed after an abort."""
@@ -273,6 +315,7 @@ class RecordIntake(EpochListener):
         The schemas of the records must already be known.
         """
         assign_event_times(run, self._times)
+        self._disorder.check(run, self.merged)
         self.calls.add_run(run)
 
     def _needs_backpressure(self, at: InputPartition, poll: PollThread) -> bool:
@@ -348,6 +391,24 @@ class RecordIntake(EpochListener):
         """Return the partitions whose queued records wait for any of the given reasons."""
         return [at for at in self.inputs.busy if at.held_by in reasons]
 
+    def describe_order_wait(self, at: InputPartition) -> str:
+        """Say which older records a partition waits for; "" if it waits for none."""
+        if (peer := self.merged.find_awaited_partition(at)) is not None:
+            return f"merging: waiting for older records of {peer.topic}[{peer.number}]"
+        return self.sorted.describe_wait(at)
+
+    def count_waiting_records(self) -> dict[str, int]:
+        """Return how many records of each topic wait for a table, a merge or a sorter."""
+        found = Counter(dict.fromkeys([*self.waits.waits, *self._graph.order.merges], 0))
+        for at in [*self.inputs.busy]:
+            if at.held_by is DeliveryWaitReason.TABLES:
+                found[at.partition.topic] += at.queued_records
+            elif self.merged.find_awaited_partition(at) is not None:
+                found[at.partition.topic] += at.unfinished.count_records_before(at.reached)[0]
+        for partition, sorter in self.sorted.sorters.items():
+            found[partition.topic] += sorter.held
+        return found
+
     def on_epoch_opened(self) -> None:
         """Reset the record and byte counters at the start of a transaction.
 
@@ -356,6 +417,8 @@ class RecordIntake(EpochListener):
         """
         self.records = self.size_bytes = 0
         self.size_limiter.on_epoch_opened()
+        self.merged.reset()
+        self.watch_positions()
         held = self.get_waiting_partitions(
             DeliveryWaitReason.SUSPECTS, DeliveryWaitReason.READERS, DeliveryWaitReason.EPOCH_SIZE
         )
@@ -375,7 +438,8 @@ class RecordIntake(EpochListener):
             run = at.queue.popleft().run
             skipping = self.isolation.on_records_delivered(run, self._get_excluded_agents(run))
             if len(readers := self.get_cursors(at.partition)) > 1:
-                reader_lockstep.make_readers_wait_for_priority(at.partition, readers)
+                if self.merged.find_input(at.partition) is None:
+                    reader_lockstep.make_readers_wait_for_priority(at.partition, readers)
                 if not (
                     self.isolation.is_needed
                     or self.misrouted.find_target_partition(run) is not None
@@ -556,6 +620,7 @@ class RecordIntake(EpochListener):
         """
         if self.poll is not None:
             self.poll.mark_finished(run.partition, len(run), run.size_bytes)
+        self.sorted.release_soon(run.partition)
         began_s = self._began_s.pop(id(run), None)
         if began_s is not None:
             self.context.metrics.update(
@@ -596,7 +661,9 @@ class RecordIntake(EpochListener):
             invariant(poll is not None, "INV-EPOCH-3: only a subscribed consumer is positioned")
             for partition in offsets.keys() & self.inputs.keys():
                 self.inputs[partition].unfinished.truncate(offsets[partition])
-            self.inbox.spawn(self._wait_for_seek(cast("PollThread", poll).start_at(offsets)))
+                self.inputs[partition].fetched_to = 0
+            started = cast("PollThread", poll).start_at(self.sorted.rewind(offsets))
+            self.inbox.spawn(self._wait_for_seek(started))
 
     def suspend_fetching(self, offsets: Mapping[Partition, Offset]) -> None:
         """Stop fetching the partitions in ``offsets``, each at the given offset.
@@ -679,6 +746,7 @@ class RecordIntake(EpochListener):
             self.poll.pause(partitions)
         self.drop_queues(partitions)
         self.calls.drop_partitions(partitions)
+        self.sorted.drop_partitions(partitions)
         self.suspended.difference_update(partitions)
         for partition in partitions:
             self.context.metrics.remove_gauges(topic=partition.topic, partition=partition.number)

@@ -75,6 +75,8 @@ class TableWaitTracker:
         """
         self.waits: dict[str, TableWaitRule] = {}
         self.process_ms: Callable[[], int] = _monotonic_ms
+        self.is_left_to_merge: Callable[[Partition, str, str], bool] = lambda *_: False
+        """Whether a table's next change has arrived, so that a merge with the topic decides."""
         self._context = context
         self._progress = progress
         self._cursors = cursors
@@ -173,6 +175,7 @@ class TableWaitTracker:
             for topic, agents in wait.materializers.items()
             if self._context.upgrade.should_consume_topic(topic)  # else a standby copies the table
             for agent in agents
+            if not self.is_left_to_merge(Partition(topic, run.number), agent, run.topic)
         ]
         count = count_deliverable_records(run.event_times, tables, has_waited=False)
         if count == len(run) or self.process_ms() - arrival.process_ms < wait.wait_ms:

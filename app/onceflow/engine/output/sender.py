@@ -61,6 +61,7 @@ from onceflow.engine.output.pending_sends import (
     SendThrottle,
 )
 from onceflow.engine.output.record_headers import normalize_headers
+from onceflow.engine.output.sort_key_writer import SortKeyWriter
 from onceflow.engine.output.unsendable_record_errors import (
     check_key_and_value_encoded,
 )
@@ -150,6 +151,7 @@ class OutputRecordSender(EpochListener):
             self.timestamps.inheriting_topics,
             topic_creator.safe_age_ms,
         )
+        self.sort_keys = SortKeyWriter()
         self.transaction: TransactionalProducer | None = None
         self.waiting: deque[PendingSend] = deque()
         self.queue_full_s = float("-inf")
@@ -210,6 +212,8 @@ class OutputRecordSender(EpochListener):
             return self._queue_pending_send(
                 topic, key, value, partition, timestamp_ms, headers, abort_flag
             )
+        writer = self.sort_keys
+        headers = writer.add_header(topic, event, headers) if topic in writer.topics else headers
         # The producer rejects other types.
         size_bytes = len(value or b"") if value.__class__ in _ENCODED_TYPES else 0
         size_bytes += len(key or b"") if key.__class__ in _ENCODED_TYPES else 0
@@ -347,6 +351,7 @@ class OutputRecordSender(EpochListener):
         timestamps_ms: Sequence[int] | None,
         partition: int | None = None,
         time_class: type[float] = float,
+        headers: Sequence[Any] | None = None,
     ) -> int:
         """Send several encoded records as output of the current input record.
 
@@ -369,11 +374,11 @@ class OutputRecordSender(EpochListener):
             timestamps_ms = [record.batch.run.event_times[record.index]] * len(values)
         origin = _classify_time_origin(None if given_ms is None else time_class)
         if timestamps_ms and not self._can_use_as_timestamps(topic, timestamps_ms, origin):
-            # Only single sends have headers.
+            # Only single sends put the time in a header.
             rows = zip(keys[:_SINGLE_SENDS_MAX], values, given_ms or repeat(-1), strict=False)
-            for key, value, at_ms in rows:
+            for index, (key, value, at_ms) in enumerate(rows):
                 at_s = time_class(at_ms / 1000) if at_ms >= 0 else None
-                self.send(topic, key, value, partition, at_s)
+                self.send(topic, key, value, partition, at_s, headers and headers[index])
             return min(len(keys), _SINGLE_SENDS_MAX)
         size_bytes = total_size_bytes(keys, values)
         if size_bytes > self.size_limits[topic].safe_bytes and (
@@ -384,7 +389,7 @@ class OutputRecordSender(EpochListener):
         # Counted first: even after an error the epoch may contain some of them.
         self.sent += len(values)
         try:
-            done = transaction.produce_many(topic, partition, keys, values, timestamps_ms)
+            done = transaction.produce_many(topic, partition, keys, values, timestamps_ms, headers)
             if done < len(values):
                 self._wait_for_queue_space(transaction)
         except Exception as error:

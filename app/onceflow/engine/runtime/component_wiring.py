@@ -48,7 +48,9 @@ from onceflow.engine.failures.rejected_sends import RejectedSendTracker
 from onceflow.engine.failures.store_failures import StoreFailureHandler
 from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandler
 from onceflow.engine.intake.async_io import AsyncCallManager
+from onceflow.engine.intake.merged_inputs import MergedInputs
 from onceflow.engine.intake.record_intake import RecordIntake
+from onceflow.engine.intake.sorted_inputs import SortedInputs
 from onceflow.engine.intake.topic_registry import TopicRegistry
 from onceflow.engine.output.sender import OutputRecordSender
 from onceflow.engine.runtime.app_id_conflict import AppIdConflictDetector
@@ -109,6 +111,7 @@ class EngineComponents:
         self._create_processing_components()
         self._create_input_components()
         self._create_tasks()
+        self._connect_record_order()
         self._create_sinks()
         self._create_upgrade_watcher()
         self._create_watchers()
@@ -239,6 +242,8 @@ class EngineComponents:
             dead_letters=dead_letters,
             held_bytes=lambda: self.epochs.work.estimate_memory_bytes(),  # noqa: PLW0108
         )
+        self.intake.sorted = SortedInputs(self.intake, self.graph, self.clients)
+        self.intake.merged = MergedInputs(self.intake, self.intake.sorted, self.graph, self.clients)
         self.failures = FailureHandler(
             context=context,
             gate=self.gate,
@@ -290,6 +295,7 @@ class EngineComponents:
             failures=self.failures,
             graph=self.graph,
             watermarks=self.tasks.watermarks,
+            backup=self.offset_backup,
             cursors=self.intake.get_cursors,
         )
         self.edge_observer = EdgeObserver(context, self.graph, self.offset_backup)
@@ -330,6 +336,16 @@ class EngineComponents:
             tasks=self.tasks.open,
             wake=self.gate.progress.set,
         )
+
+    def _connect_record_order(self) -> None:
+        """Connect the merges and sorters with the lower layers that depend on them."""
+        intake, writer, watermarks = self.intake, self.sender.sort_keys, self.tasks.watermarks
+        intake.waits.is_left_to_merge = intake.merged.has_record_waiting
+        writer.topics = self.graph.sorted
+        writer.get_watermark_ms = watermarks.get_highest_time_ms
+        writer.get_limits_ms = lambda: self.context.get_order_limits_ms()  # noqa: PLW0108
+        watermarks.upstream.get_sort_state = intake.sorted.get_state
+        self.replay_checkpointer.sort_states = intake.sorted.committed
 
     def _create_sinks(self) -> None:
         """Create the components that deliver rows to two-phase sinks and outbox sinks."""
@@ -528,6 +544,8 @@ class EngineComponents:
         """Create the `OpenEpoch`, which represents the work of the current transaction."""
         # At each commit and abort, the listeners are called in this order.
         listeners = (
+            self.intake.sorted,
+            self.sender.sort_keys,
             self.replay_checkpointer,  # before the watermarks lose their previous values
             self.tasks.watermarks,
             self.tasks.backfill,

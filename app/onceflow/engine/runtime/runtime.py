@@ -23,7 +23,6 @@ from onceflow.engine.clients.topic_creation import DEAD_LETTER_PLAN
 from onceflow.engine.delivery.row_dispatch import RowDispatcher
 from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
 from onceflow.engine.execution.external_call_guard import ExternalCallGuard
-from onceflow.engine.execution.input_partition import DeliveryWaitReason
 from onceflow.engine.failures.failure_handler import resolve_failure_options
 from onceflow.engine.runtime.background_tasks import BackgroundTaskController
 from onceflow.engine.runtime.component_wiring import EngineComponents
@@ -489,9 +488,7 @@ class EngineRuntime(EngineComponents):
         for watermark in self.tasks.watermarks.iter_watermark_statuses():
             if watermark.watermark_s is not None:
                 update(metric_definitions.EVENT_CLOCK, watermark.watermark_s, *watermark.partition)
-        held = self.intake.get_waiting_partitions(DeliveryWaitReason.TABLES)
-        for topic in self.intake.waits.waits:
-            records = sum([at.queued_records for at in held if at.partition.topic == topic])
+        for topic, records in self.intake.count_waiting_records().items():
             update(metric_definitions.RECORDS_WAITING, records, topic)
         self.intake.calls.update_metrics()
         self.status.measure()
@@ -514,7 +511,7 @@ class EngineRuntime(EngineComponents):
                 check = asyncio.ensure_future(warn(self.context, self.clients))
                 check.add_done_callback(_log_cleanup_failure)
         done = {
-            partition: offset
+            partition: self.intake.sorted.get_first_needed_offset(partition, offset)
             for partition, offset in self.inbox.machine.committed_offsets.items()
             if partition.topic in self.context.repartition_topics and offset > 0
         }
@@ -536,6 +533,7 @@ class EngineRuntime(EngineComponents):
             if machine.committed_offsets or machine.branch.left_unreleased:
                 await asyncio.to_thread(self.exits.record_exit)
         await self.intake.calls.stop()
+        self.intake.sorted.close()
         self.context.schemas.close()
         await self.replicas.stop()
         await self.outbox_sinks.stop()

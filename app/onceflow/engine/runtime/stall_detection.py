@@ -150,7 +150,7 @@ class WorkerStallMonitor:
             at = committed.get(partition)
             if at is None:
                 waiting[partition] = WaitingItemStatus((None, restored), reason)
-            elif intake.inputs[partition].held_by is DeliveryWaitReason.PAUSED:
+            elif self._is_held_on_purpose(partition):
                 continue
             elif self._has_pending_input(known := intake.inputs[partition], at):
                 progress = at, restored, known.moved
@@ -185,6 +185,13 @@ class WorkerStallMonitor:
                     known.moved = moved
                 # The beginning of a wait is no progress.
                 known.moved = moved if known.moved is None else known.moved
+
+    def _is_held_on_purpose(self, partition: Partition) -> bool:
+        """Return whether a partition is paused or waits for another, where a stall would show."""
+        at = self.intake.inputs[partition]
+        return at.held_by in (DeliveryWaitReason.PAUSED, DeliveryWaitReason.AHEAD) or bool(
+            self.intake.merged.find_awaited_partition(at)
+        )
 
     def _has_pending_input(self, known: InputPartition, committed: int) -> bool:
         is_behind = (known.lag or (0, 0.0))[0] > 0 or known.reached > committed

@@ -358,7 +358,7 @@ class StatusCollector(EpochListener):
                 PartitionState.TAKING_OVER,
                 "waiting for the other partitions of its task to be assigned",
             )
-        why = ""
+        why = self._runtime.intake.describe_order_wait(at)
         if at.held_by is DeliveryWaitReason.TABLES:
             awaited = self._runtime.intake.waits.get_awaited_partitions(at.partition)
             names = ", ".join([f"{each.topic}[{each.number}]" for each in awaited])

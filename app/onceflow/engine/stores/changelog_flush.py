@@ -217,8 +217,8 @@ async def produce_records_with_retry(
     """
     done = 0
     for _ in range(_QUEUE_RETRIES):
-        times_ms = () if timestamps_ms is None else (timestamps_ms[done:],)
-        done += transaction.produce_many(topic, number, keys[done:], values[done:], *times_ms)
+        times_ms = None if timestamps_ms is None else timestamps_ms[done:]
+        done += transaction.produce_many(topic, number, keys[done:], values[done:], times_ms)
         if done == len(keys):
             return
         transaction.poll()

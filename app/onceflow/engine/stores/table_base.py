@@ -58,7 +58,7 @@ from onceflow.engine.stores.store_manager import get_store_manager
 from onceflow.engine.stores.table_kind_check import is_written_by_other_table_kind
 from onceflow.engine.stores.table_partition import ResultSizeCheck, TablePartition, create_savepoint
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
-from onceflow.engine.stores.window_type import WindowType
+from onceflow.engine.stores.window_type import WindowRowFormat, WindowType
 from onceflow.engine.topology.agent_inspection import ObjectsUsedByCode, find_objects_used_by
 from onceflow.engine.topology.expected_edges import parse_uses
 from onceflow.environment import env
@@ -765,6 +765,19 @@ class StoredTable(TableMapping[K, V]):
         This is the grace period, or 0 if the table has none.
         """
         return 0 if self.grace is None else self.grace.grace_ms
+
+    @property
+    def is_merged_if_shared(self) -> bool:
+        """Whether the inputs of the agents that use this table are merged by event time."""
+        return not self.is_global and self.fed_by is None
+
+    @property
+    def is_order_sensitive(self) -> bool:
+        """Whether the table has event-time timers, an event-time TTL or sliding windows."""
+        is_sliding = self.kind.window_type.row_format is WindowRowFormat.BLOCK
+        return self.follows_clock and (
+            is_sliding or self.callback == "on_due" or self.kind.ttl_ms is not None
+        )
 
     @property
     def follows_clock(self) -> bool:

@@ -4,7 +4,9 @@ An entry's key has three parts: the record key, a tab, and the id as canonical J
 is empty if the record key itself serves as the id, as it does after repartitioning by id. A rescale
 uses the record key to find the entry's partition.
 
-An entry's value is the timestamp of the record that was passed on to the agent.
+An entry's value is the timestamp of the latest record with that id that was passed on to the agent.
+If an id recurs, each earlier record has an entry of its own. Its key ends with a space and the
+timestamp divided by ``within``, which no two of them have in common.
 
 Entries expire through the table's TTL. Normally, an entry expires at its stored write time plus
 the TTL. This table sets the TTL to zero, and stores each entry's expiry time as the write time. So
@@ -89,6 +91,21 @@ def extract_record_keys(entry_keys: Iterable[bytes]) -> list[bytes]:
     return [each.rpartition(_SEPARATOR)[0] for each in entry_keys]
 
 
+def _get_earlier_key(key: bytes, at_ms: int, interval: DeduplicationInterval) -> bytes:
+    return b"%b %d" % (key, at_ms // interval.within_ms)
+
+
+def _is_duplicate(
+    part: TtlPartition, key: bytes, at_ms: int, latest_ms: int, interval: DeduplicationInterval
+) -> bool:
+    """Return whether a record with the same id was passed on less than ``within`` away."""
+    within_ms = interval.within_ms
+    if at_ms > latest_ms - within_ms:
+        return at_ms < latest_ms + within_ms
+    keys = [_get_earlier_key(key, at_ms + each, interval) for each in (-within_ms, 0, within_ms)]
+    return any(e is not ABSENT and abs(e - at_ms) < within_ms for e in map(part.get_value, keys))
+
+
 class DeduplicationTable(Table[bytes, int]):
     """Remembers the ids of the records that ``Stream.deduplicate`` has let through.
 
@@ -133,8 +150,8 @@ class DeduplicationTable(Table[bytes, int]):
             ):
                 at_ms = round(env.time() * 1000) if now_ms is None else now_ms
             now_ms = at_ms if now_ms is None else now_ms
-            first_ms = part.get_value(key)
-            if first_ms is not ABSENT and at_ms - first_ms < interval.within_ms:
+            latest_ms = part.get_value(key)
+            if latest_ms is not ABSENT and _is_duplicate(part, key, at_ms, latest_ms, interval):
                 self._duplicate_count += event.batch.attempt_id is self.gate.attempt_id
                 return Verdict.DUPLICATE
             expiry_ms = at_ms + interval.within_ms + interval.grace_ms
@@ -144,7 +161,11 @@ class DeduplicationTable(Table[bytes, int]):
             # Without a topic for late records, a late record is passed on to the agent too.
             if not is_late or (self.late is None and expiry_ms > now_ms):
                 self.part_for_write()
-                part.write_at(part.cell_to_write(key), at_ms, expiry_ms)
+                if latest_ms is not ABSENT:
+                    earlier_ms, at_ms = sorted([at_ms, latest_ms])
+                    earlier = part.cell_to_write(_get_earlier_key(key, earlier_ms, interval))
+                    part.write_at(earlier, earlier_ms, earlier_ms + sum(interval))
+                part.write_at(part.cell_to_write(key), at_ms, at_ms + sum(interval))
         except Exception as error:
             report_engine_fault(error)
             raise

@@ -6,6 +6,7 @@ either the watermark, like windows with a grace period, or the wall clock.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Generic, NamedTuple, NoReturn, cast
 
@@ -21,7 +22,9 @@ from onceflow.engine.event_time.timer_table_partition import (
 from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
 from onceflow.engine.event_time.windowed_table import to_unix_seconds
 from onceflow.engine.execution.cross_thread_calls import callable_from_any_thread
+from onceflow.engine.stores.cache_entry import TableCacheEntry
 from onceflow.engine.stores.table_base import parse_duration_ms
+from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.window_expiry import TIME_SOURCES_BY_CLOCK
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError
@@ -45,7 +48,7 @@ class Timer(NamedTuple, Generic[V_co]):
 class TimerPartition(TimerOrSessionPartition):
     """One partition of the table that stores per-key timers."""
 
-    __slots__ = ("reach_ms",)
+    __slots__ = ("on_access", "reach_ms")
 
     index_entry_value = b"timer"
     write_hint = "Use set() and cancel() to change timers."
@@ -53,6 +56,26 @@ class TimerPartition(TimerOrSessionPartition):
     def __init__(self, reach_ms: int, codec: TimerOrSessionCodec, number: int, store: Any) -> None:
         super().__init__(codec, number, store)
         self.reach_ms = reach_ms
+        self.on_access: Callable[[Any, TableCacheEntry], None] | None = None
+        """Is told of each key that is used during the epoch; see `overdue_entries`."""
+
+    def get_timer_or_session_cell(self, key: Any) -> TableCacheEntry:
+        """Return the cache entry for setting or cancelling a key's timer."""
+        cell = TablePartition.cell_to_write(self, key)
+        if self.on_access is not None:
+            self.on_access(key, cell)
+        return cell
+
+    def get_value(self, key: Any) -> Any:
+        """Return a key's timer, or ABSENT."""
+        if self.on_access is not None:
+            self.on_access(key, self.cell_to_read(key))
+        return super().get_value(key)
+
+    def clear_epoch_state(self) -> None:
+        """Reset the state of the epoch, including ``on_access``."""
+        super().clear_epoch_state()
+        self.on_access = None
 
     def has_pending_rows(self, timestamp_ms: int) -> bool:
         """Return whether any timer is stored.

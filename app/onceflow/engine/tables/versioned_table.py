@@ -400,6 +400,11 @@ class VersionedTable(Table[K, V]):
         ```
     """
 
+    @property
+    def is_merged_if_shared(self) -> bool:
+        """False: a lookup names its time, and gains from a table that is ahead."""
+        return False
+
     def __init__(self, app: AppT, *, history: Duration, **options: Any) -> None:
         super().__init__(app, **options)
         if self.late is not None or self.closes_windows():

@@ -26,8 +26,10 @@ from onceflow.decisions.dataflow import (
     WatermarkLink,
     find_transitive_closure,
 )
+from onceflow.decisions.order.order_plan import OrderPlan
 from onceflow.decisions.upgrade.table_manifest import StoredEdge
 from onceflow.engine.clients.component_registry import get_component_registry
+from onceflow.engine.clients.topic_creation import DEDUPLICATED_SUFFIX
 from onceflow.engine.topology.agent_inspection import (
     AgentTopicsAndTables,
     find_agent_connections,
@@ -35,7 +37,7 @@ from onceflow.engine.topology.agent_inspection import (
     get_topic_names,
 )
 from onceflow.engine.topology.code_hints import may_call
-from onceflow.engine.topology.expected_edges import ExpectedEdges
+from onceflow.engine.topology.expected_edges import ExpectedEdges, is_onceflow_function
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX
 
@@ -68,6 +70,8 @@ class DataflowGraph:
             records are forwarded there.
         caused: The topics where a record that is sent without a timestamp inherits the event time
             of its input record. `OutputRecordSender` uses the same set object.
+        sortable: The internal topics of ``group_by`` and ``deduplicate``.
+        sorted: The topics whose records get sort keys. `SortKeyWriter` uses the same set object.
         stored: The edges that this or another worker has observed, also with earlier code.
         groupings: The ``(key, partitions)`` arguments of each `App.group_by` call. Each call
             declares an agent that does the repartitioning. The agent's name is the dict key.
@@ -78,6 +82,9 @@ class DataflowGraph:
     ) -> None:
         self.caused = caused
         self.origins: dict[str, set[str]] = {}
+        self.sortable: set[str] = set()
+        self.sorted: set[str] = set()
+        self._order: OrderPlan
         self.groupings: dict[str, tuple[object, int | None]] = {}
         self._context = context
         self._state = state
@@ -86,6 +93,7 @@ class DataflowGraph:
         self._expected: ExpectedEdges | None = None
         self._flow: Dataflow | None = None
         self._sizes = (0, 0)
+        self._kept: object = None
         self._repartitions: dict[str, bool] = {}
 
     @property
@@ -250,7 +258,9 @@ class DataflowGraph:
     def refresh(self) -> Dataflow:
         """Bring `flow` and ``caused`` up to date, and return the former."""
         expected, context = self.expected, self._context
-        if self._flow is None:
+        # Which release the application last ran is known only after the start has begun.
+        if self._flow is None or self._kept is not context.compatibility.kept:
+            self._kept = context.compatibility.kept
             edges = self.map_edges_to_origins()
             is_kept = KeptBehavior.SENDS_GET_CURRENT_TIME in context.compatibility.kept
             inherits_always = context.has_event_time and not is_kept
@@ -261,6 +271,9 @@ class DataflowGraph:
                 if each.access is Access.SENDS and inherits_always
             ]
             flow = self._flow = self._build_flow(edges, awaited)
+            self._order = self._build_order_plan(flow)
+            self.sorted.clear()
+            self.sorted.update(self._order.sorted_topics if self.sortable else ())
             self.caused.clear()
             self.caused.update(flow.sources)
             if inherits_always:
@@ -291,6 +304,44 @@ class DataflowGraph:
         """Return the other tables that a table's callback is known to use."""
         used = self.flow.get_targets(CALLBACK + table.name, Access.USES)
         return [each for each in self._state.list_tables() if each.name in used]
+
+    # -- the order of records --
+
+    @property
+    def order(self) -> OrderPlan:
+        """Which inputs of the current graph are merged and sorted."""
+        self.refresh()
+        return self._order
+
+    @property
+    def followed_topics(self) -> set[str]:
+        return {topic for each in self._state.list_tables() for topic in each.materialized_topics}
+
+    @property
+    def sortable_sources(self) -> set[str]:
+        return {source for each in self.sortable for source in self.origins.get(each, ())}
+
+    def _build_order_plan(self, flow: Dataflow) -> OrderPlan:
+        tables = [each for each in self._state.list_tables() if each.is_merged_if_shared]
+        agents = {n: e.order for n, e in self._agents.items() if not is_onceflow_function(e.fun)}
+        deduplicating = {n: e for n, e in self._agents.items() if e.deduplication is not None}
+        return OrderPlan(
+            flow=flow,
+            agents=agents | {name: each.order for name, each in deduplicating.items()},
+            followers={each.follower for each in tables if each.follower},
+            tables=[each.name for each in tables],
+            grace_ms={e.name: e.callback_delay_ms for e in tables if e.is_order_sensitive},
+            origins={topic: frozenset(sources) for topic, sources in self.origins.items()},
+            sortable=frozenset(self.sortable),
+            deduplicated={
+                topic: name
+                for name, agent in deduplicating.items()
+                for each in agent.deduplication.topics or [agent.channel]
+                for topic in each.topics
+            },
+            unique_topics=frozenset(e for e in self.sortable if e.endswith(DEDUPLICATED_SUFFIX)),
+            sorts_by_default=KeptBehavior.ARRIVAL_ORDER not in self._context.compatibility.kept,
+        )
 
     # -- event time --
 

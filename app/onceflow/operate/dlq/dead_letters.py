@@ -120,6 +120,8 @@ class DeadLetter:
     size_bytes: int
     is_whole: bool
     readers: str | None = None
+    log_offset: int | None = None
+    """The record's offset in Kafka, if ``origin`` has its position in a sorted topic."""
 
 
 def parse_dead_letters(run: RecordRun) -> Iterator[DeadLetter]:
@@ -142,6 +144,7 @@ def parse_dead_letters(run: RecordRun) -> Iterator[DeadLetter]:
             # Both kinds of dead letter lack these headers if the contents did not fit.
             named.STACK in own_headers or named.ROWS in own_headers,
             own_headers.get(named.READERS),
+            int(text) if (text := own_headers.get(named.LOG_OFFSET, "")).isdecimal() else None,
         )
 
 
@@ -474,7 +477,7 @@ class LateRecordOutcome(StrEnum):
     FIRES_AT_ONCE = "fires_at_once"
     """The record sets timers for a time that has passed, so they fire immediately."""
     EXPIRES_AT_ONCE = "expires_at_once"
-    """The record is older than the table's TTL, so an entry that it creates expires immediately."""
+    """The record is older than the table's TTL, so the entry of its own time has expired."""
 
 
 class LateDeadLetterSummary(NamedTuple):

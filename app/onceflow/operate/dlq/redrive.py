@@ -26,6 +26,7 @@ from typing import Any, NamedTuple
 
 import orjson
 
+from onceflow.decisions.order.sort_state import SORT_HEADER
 from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.adapter.faust_settings import resolve_replication_factor
 from onceflow.engine.clients.kafka_clients import transactional_id
@@ -207,15 +208,17 @@ def recover_original_record(config: ClientConfig, dead_letter: DeadLetter) -> Ou
             *place, dead_letter.key, dead_letter.value, origin.timestamp_ms, headers
         )
     partition = Partition(origin.topic, origin.partition)
+    offset = origin.offset if dead_letter.log_offset is None else dead_letter.log_offset
     try:
-        readings = read_to_end(config, partition, origin.offset)
+        readings = read_to_end(config, partition, offset)
         run = next((run for runs, _ in readings for run in runs), None)
     except DataAtRisk:
         # The offset is beyond the end of the topic, so the topic was deleted and created again.
         return None
-    if run is None or run.offsets[0] != origin.offset:
+    if run is None or run.offsets[0] != offset:
         return None
-    headers = list((run.headers[0] if run.headers is not None else None) or [])
+    stored = run.headers[0] if run.headers else None
+    headers = [each for each in stored or () if each[0] != SORT_HEADER]
     return OutgoingRecord(*partition, run.keys[0], run.values[0], run.kafka_timestamps[0], headers)
 
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, cast
 
 from onceflow.decisions.commit.offset_metadata_codec import CommitMarker, PartitionReleaseState
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.errors import ConfigError
 from onceflow.ids import CommitEpoch, Partition, new_worker_instance_id
 from onceflow.kafka.changelog_reader import (
@@ -87,21 +88,7 @@ class RecordedInputReader:
 def _slice_from_offset(run: RecordRun, offset: int) -> RecordRun | None:
     """Return the polled records at or after an offset, or None if there are none."""
     first = bisect_left(run.offsets, offset)
-    return slice_polled_records(run, first, len(run)) if first < len(run) else None
-
-
-def slice_polled_records(run: RecordRun, first: int, end: int) -> RecordRun:
-    """Return a copy of the polled records in the index range ``[first:end]``."""
-    return RecordRun(
-        run.partition,
-        run.offsets[first:end],
-        run.keys[first:end],
-        run.values[first:end],
-        run.kafka_timestamps[first:end],
-        None if run.headers is None else run.headers[first:end],
-        run.size_bytes * (end - first) // len(run),
-        run.fetch,
-    )
+    return slice_record_run(run, first, len(run)) if first < len(run) else None
 
 
 class BoundedChangelogReader:
@@ -243,7 +230,7 @@ class ReplayLog(MemoryLog):
         for run in self._recorded.get(partition, ()):
             first = bisect_left(run.offsets, offset)
             if first < len(run):
-                found = slice_polled_records(run, first, min(len(run), first + records_max))
+                found = slice_record_run(run, first, min(len(run), first + records_max))
                 found.fetch = fetch
                 return found
         return None

@@ -16,11 +16,10 @@ Records that were originally dead-lettered are skipped.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass
-from itertools import chain, groupby
-from operator import attrgetter
+from itertools import chain
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
@@ -32,7 +31,9 @@ from onceflow.decisions.replay_checkpoints import (
     find_replay_start,
     plan_replay_steps,
 )
+from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.external_call_guard import find_unguardable_drivers
+from onceflow.engine.execution.timestamp_extraction import assign_event_times
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
 from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
@@ -54,8 +55,8 @@ from onceflow.operate.records.in_memory_app_runner import (
 from onceflow.operate.replay.point_in_time_topics import (
     RecordedInputReader,
     ReplayLog,
-    slice_polled_records,
 )
+from onceflow.operate.replay.recorded_order import RecordedSorts, interleave_by_time
 from onceflow.operate.replay.state_history import StateHistory
 from onceflow.settings import SilentCalls
 from onceflow.testing import TopologyDriver
@@ -220,6 +221,7 @@ class ReplayRunner:
         )
         self._feeds = frozenset(chain.from_iterable(watermarks))
         self._recorded: RecordedInputReader
+        self._sorts: RecordedSorts
 
     def _select_partitions_of_key(self, start: ReplayStartPosition) -> ReplayStartPosition:
         """Restrict ``start`` to the partitions that can contain the key being replayed.
@@ -270,7 +272,12 @@ class ReplayRunner:
         recorded = {
             p: at for p, at in self.start.offsets.items() if p.topic not in recomputed_topics
         }
-        self._recorded = await asyncio.to_thread(RecordedInputReader, self._config, recorded)
+        runtime.intake.sorted.waits_for_sources = self._request.is_whole
+        states = {at: state for each in self._history.notes for at, state in each.sorts.items()}
+        self._sorts = RecordedSorts(states, recorded)
+        self._recorded = await asyncio.to_thread(
+            RecordedInputReader, self._config, self._sorts.first_offsets
+        )
         self._exit_stack.callback(self._recorded.close)
         self._exit_stack.enter_context(use_json_for_schemas())
         self._exit_stack.enter_context(runtime.background.disabled())
@@ -451,30 +458,47 @@ class ReplayRunner:
         so that the caller can determine which output the record produces. ``decoded`` is the
         display form of such a record, and None for all other records.
         """
-        partitions = sorted(step.offsets.keys() & self._recorded.partitions)
-        by_topic = groupby(partitions, key=attrgetter("topic"))
-        topics = [list(each) for _, each in by_topic]
+        topics = self._group_merged_partitions(step.offsets.keys() & self._recorded.partitions)
         for topic in reversed(topics) if self._request.is_reversed else topics:
             runs = [
-                run for p in topic for run in self._recorded.read_up_to_offset(p, step.offsets[p])
+                run
+                for p in topic
+                for run in self._sorts.read_commit(
+                    p, step.offsets[p], self._recorded.read_up_to_offset
+                )
             ]
             if not self._key_encodings:
                 yield runs, None
                 continue
             # Isolate each record with the key, so that the caller can tell which output it
             # produces.
-            for run in runs:
+            for run in self._interleave_if_merged(runs):
                 first = 0
                 for index in [i for i, key in enumerate(run.keys) if key in self._key_encodings]:
                     if first < index:
-                        yield [slice_polled_records(run, first, index)], None
+                        yield [slice_record_run(run, first, index)], None
                     yield (
-                        [slice_polled_records(run, index, index + 1)],
+                        [slice_record_run(run, index, index + 1)],
                         _describe_processed_record(run, index),
                     )
                     first = index + 1
                 if first < len(run):
-                    yield [slice_polled_records(run, first, len(run))], None
+                    yield [slice_record_run(run, first, len(run))], None
+
+    def _group_merged_partitions(self, partitions: set[Partition]) -> list[list[Partition]]:
+        """Group partitions by topic. Topics that are merged form one group."""
+        graph, groups = get_runtime(self._app).graph, dict[object, list[Partition]]()
+        for each in sorted(partitions):
+            groups.setdefault(graph.order.merges.get(each.topic, each.topic), []).append(each)
+        followed = graph.followed_topics
+        return [sorted(each, key=lambda p: p.topic not in followed) for each in groups.values()]
+
+    def _interleave_if_merged(self, runs: list[RecordRun]) -> Iterable[RecordRun]:
+        if len({run.topic for run in runs}) <= 1:
+            return runs
+        for run in runs:
+            assign_event_times(run, get_runtime(self._app).topic_registry.time_extractors)
+        return interleave_by_time(runs)
 
     def _take_new_results(
         self, *, is_of_key: bool = False

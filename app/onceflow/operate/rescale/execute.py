@@ -653,7 +653,7 @@ class _RescaleExecutor:
                 )
                 preserved[partition] = PreservedOffsetMetadata(last.metadata, last.tables)
                 marker = parse_marker(last.metadata)
-                begun = "" if marker is None else replace(marker, attempts=0).encode()
+                begun = "" if marker is None else replace(marker, attempts=0, sort=None).encode()
                 for other in range(number + grown.before, grown.count, grown.before):
                     preserved[Partition(name, other)] = PreservedOffsetMetadata(begun, last.tables)
         new = sorted(each for each in preserved if each.number >= self.plan.before)

@@ -354,6 +354,13 @@ def _choose_start_offset(
     is_kept = request.start_at is ResetStartPosition.KEPT and topic not in state.of_followers
     if partition in request.offsets:
         start = request.offsets[partition]
+        marker = _parse_marker_or_none(state.committed[partition].metadata)
+        if marker and marker.sort and not is_emptied and start not in (known, bounds.high):
+            raise ConfigError(
+                f"{topic}[{partition.number}] is processed in time order, so moving its offset "
+                "would skip some records and repeat others. Nothing was changed. To skip a record, "
+                "use the agent's on_error. See app/docs/record-order.md."
+            )
     elif topic in request.at_end or (is_internal and is_emptied and not is_kept):
         start = bounds.high
     elif is_internal and not is_emptied:

@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import Final, NamedTuple
 
+from msgspec import structs
+
 from onceflow.operate.simulation.report import Finding, FindingKind
 from onceflow.operate.simulation.sandbox_messages import (
     NondeterminismCause,
@@ -26,6 +28,9 @@ SUSPECTS_MAX: Final = 12
 
 The limit applies separately to variables, clock reads and random draws.
 """
+
+LIVE_RECORDS_MAX: Final = 200
+"""How many records are compared live and as a backlog. Live, each needs its own commits."""
 
 _STAGGERED_SEEDS: Final = (1, 2, 3)
 _RESULT_CHARACTERS_MAX: Final = 160
@@ -73,9 +78,9 @@ class ResultDifference(NamedTuple):
     expected: ObservedResult | None
     actual: ObservedResult | None
 
-    def describe(self, destination: str, circumstance: str) -> str:
+    def describe(self, destination: str, circumstance: str, usual: str = "without faults") -> str:
         return (
-            f"{destination} without faults: {_format_result(self.expected)}\n"
+            f"{destination} {usual}: {_format_result(self.expected)}\n"
             f"{destination} {circumstance}: {_format_result(self.actual)}"
         )
 
@@ -148,6 +153,17 @@ class NondeterminismCauseFinder:
         return frozenset(
             name for run in runs for name in self._compare_with_reference(self._perform(run))
         )
+
+    def compare_live_with_backlog(self) -> dict[str, ResultDifference]:
+        """Return the results of the first records that differ if they arrive as a backlog."""
+        if self._reference.is_order_independent:
+            return {}
+        workload = structs.replace(
+            self._workload, records=self._workload.records[:LIVE_RECORDS_MAX]
+        )
+        live = self._perform(Run(workload, RunSchedule.LIVE))
+        backlog = self._perform(Run(workload, RunSchedule.BACKLOG))
+        return {} if live.error or backlog.error else compare_run_outcomes(live, backlog)
 
     def find_explanations(self) -> Iterator[FindingWithAffectedOutputs]:
         """Yield a finding for each variable, clock read or random draw that affects a result."""

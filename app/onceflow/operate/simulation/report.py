@@ -16,6 +16,7 @@ class FindingKind(StrEnum):
     REPEATED_CALL = "repeated_call"
     UNSTABLE_KEY = "unstable_idempotency_key"
     DIFFERENCE = "results_differ"
+    BACKLOG = "depends_on_backlog"
     FAILURE = "worker_failed"
     BLOCKED = "blocked_operation"
 

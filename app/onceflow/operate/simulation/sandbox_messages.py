@@ -70,6 +70,10 @@ class RunSchedule(StrEnum):
     """
     STAGGERED = "staggered"
     """One worker and no faults, but partitions receive their records at different times."""
+    LIVE = "live"
+    """One worker finishes each record before the next one arrives."""
+    BACKLOG = "backlog"
+    """All records arrive while the worker is paused."""
     FAULTS = "faults"
     """Several workers, with crashes and rebalances."""
 
@@ -176,6 +180,7 @@ class SandboxTaskOutcome(Struct):
     )
     commit_times: list[float] = field(default_factory=list[float])
     is_order_independent: bool = False
+    declares_order: bool = False
     dead_letters: list[str] = field(default_factory=list[str])
     unanswered: list[str] = field(default_factory=list[str])
     faults: dict[str, int] = field(default_factory=dict[str, int])

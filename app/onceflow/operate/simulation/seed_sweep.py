@@ -276,7 +276,24 @@ class _SeedOutcomeCollector:
                 f"in seed {min(self._differences[unexplained[0]])}:\n"
                 + indent(self._describe_first_difference(unexplained[0]), "  ")
             )
-        return findings, notes
+        if (backlog := self._find_backlog_difference(explained)) is None:
+            return findings, notes
+        # Some right results depend on commits. With order=, a program states what it expects.
+        if self._reference.declares_order:
+            return [*findings, backlog], notes
+        return findings, [*notes, str(backlog)]
+
+    def _find_backlog_difference(self, explained: frozenset[str]) -> Finding | None:
+        differences = self._diagnosis.compare_live_with_backlog()
+        if not (names := sorted(differences.keys() - explained)):
+            return None
+        return Finding(
+            FindingKind.BACKLOG,
+            f"The results in {', '.join(names)} differ between live processing and a backlog.",
+            'If they depend on the order of records, give their agents order="time". See '
+            "app/docs/record-order.md.",
+            evidence=differences[names[0]].describe(names[0], "as a backlog", "live"),
+        )
 
     def _attach_first_seed_to_finding(self, explanation: FindingWithAffectedOutputs) -> Finding:
         seeds = [s for each in explanation.destinations for s in self._differences.get(each, ())]

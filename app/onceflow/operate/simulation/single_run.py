@@ -135,6 +135,9 @@ class SimulationScenario:
         self._start_workers()
         tracer = self._watch_variables()
         steps = split_into_steps(run.workload.records)
+        if run.schedule in (RunSchedule.LIVE, RunSchedule.BACKLOG):
+            self._feed_live_or_as_backlog()
+            steps = []
         faulty: Sequence[int] = ()
         if run.schedule is RunSchedule.FAULTS:
             faulty = self._random.sample(range(len(steps)), min(_FAULTS_PER_RUN, len(steps)))
@@ -150,6 +153,18 @@ class SimulationScenario:
         }
         self._outcome.suspects = {NondeterminismCause.VARIABLE: changes, **probes.reads}
         self._store_results_in_outcome()
+
+    def _feed_live_or_as_backlog(self) -> None:
+        is_live, [worker] = self._run.schedule is RunSchedule.LIVE, self._simulation.workers
+        self._runtime.intake.sorted.waits_for_producers = False  # It would only cost time.
+        if not is_live:
+            worker.pause()
+        for record in self._run.workload.records:
+            self._append_record(record)
+            if is_live:
+                self._wait_for_commits()
+        worker.resume()
+        self._wait_for_commits()
 
     def _start_workers(self) -> None:
         simulation, run = self._simulation, self._run
@@ -329,6 +344,7 @@ class SimulationScenario:
         outcome.findings += self._calls.findings.values()
         outcome.unanswered = [*self._calls.unanswered.values()]
         outcome.is_order_independent = is_order_independent(runtime)
+        outcome.declares_order = any(runtime.graph.order.agents.values())
         paths = self._simulation.scheduler.paths
         outcome.faults = {k.value: paths[f"fault.{k}"] for k in FaultKind if paths[f"fault.{k}"]}
 

@@ -59,6 +59,17 @@ class AssignableConsumer:
         self._record_assignment_call()
         self._fetcher.remove_partitions(map(_to_partition, partitions))
 
+    def position(self, partitions: Iterable[TopicPartition]) -> list[TopicPartition]:
+        """Return the offsets after the last records or markers that were consumed."""
+        self._require_open()
+        cursors = self._fetcher.cursors
+        return [
+            TopicPartition(*each, cursors[each].app_offset)
+            if each in cursors
+            else TopicPartition(*each)
+            for each in map(_to_partition, partitions)
+        ]
+
     def pause(self, partitions: Iterable[TopicPartition]) -> None:
         """Pause fetching from these partitions."""
         self._require_open()

@@ -39,7 +39,7 @@ class Transaction:
         if on_delivery is not None:
             on_delivery(None, SimpleNamespace(offset=lambda: 41))
 
-    def produce_many(self, topic, _number, _keys, values):
+    def produce_many(self, topic, _number, _keys, values, _timestamps_ms):
         self.produced += [(topic, value) for value in values]
         return len(values)
 

@@ -142,12 +142,10 @@ async def test_a_timer_waits_for_the_topic_whose_records_may_cancel_it(tmp_path)
         await feed_backlog(driver, kinds=[False])
         await driver.settle()
         for number in range(ORDERS):
-            at_s = START_S + 60 * number + 1000
+            at_s = START_S + 60 * number + (1000 if number >= 10 else 100)
             await driver.feed("payments", True, key=f"o{number}", timestamp=at_s)
         await driver.settle()
-        # Each payment but the first follows one that has moved the watermark past its timer.
-        due = [f"o{n}" for n in range(1, ORDERS) if 60 * n + 910 <= 60 * (ORDERS - 1)]
-        assert reminded(driver) == due
+        assert reminded(driver) == ALL[10:]
 
 
 async def test_timers_that_fired_in_an_aborted_attempt_fire_once(tmp_path):
@@ -397,6 +395,6 @@ async def test_each_callback_has_its_own_idempotency_keys_which_a_rerun_repeats(
         return keys
 
     first = await keys_of_a_run(tmp_path / "first")
-    records, windows, timers = 4, 4, 3  # bob's first timer is replaced before it is due
+    records, windows, timers = 4, 4, 4
     assert len({*first}) == len(first) == 2 * (records + windows + timers)
     assert await keys_of_a_run(tmp_path / "second") == first

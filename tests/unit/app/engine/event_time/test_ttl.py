@@ -160,7 +160,7 @@ def run_model(records, ttl):
         elif command in ("read", "list"):
             seen.append((key, value if command == "read" else sorted(entries)))
         elif command != "fail":
-            entries[key] = value + command, max(written, at_s)
+            entries[key] = value + command, max(written, at_s if at_s + ttl > now else now)
         expire()
     return seen, sorted(expired), {key: value for key, (value, _) in entries.items()}
 

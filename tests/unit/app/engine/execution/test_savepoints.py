@@ -161,9 +161,10 @@ async def test_agents_that_share_a_table_and_fail_at_any_step_count_each_record_
             raise OSError("away")
 
     read = topics if seed % 2 else topics[:1]
+    order = "time" if seed < 2 else "arrival"  # Merged agents never overlap.
     for number, topic in enumerate((read * 2)[:2]):
-        app.agent(topic, name=f"count-{number}", on_error="wait")(count)
-    async with TopologyDriver(app, tmp_path) as driver:
+        app.agent(topic, name=f"count-{number}", on_error="wait", order=order)(count)
+    async with TopologyDriver(app, tmp_path, settle_s=100) as driver:
         for topic in read:
             await driver.feed_many(topic, [(f"k{number % 3}", 1) for number in range(150)])
         await driver.settle()

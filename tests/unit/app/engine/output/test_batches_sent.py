@@ -22,7 +22,7 @@ PLAIN = [*TEXTS, "text", 7, 1.5, {"a": [1]}, ["b"]]
 class Narrow(MemoryTransactionalProducer):
     """Its queue has room for three records; then something has to be sent first."""
 
-    def produce_many(self, topic, partition, keys, values, timestamps_ms=None):
+    def produce_many(self, topic, partition, keys, values, timestamps_ms=None, _headers=None):
         times_ms = timestamps_ms and timestamps_ms[:3]
         return super().produce_many(topic, partition, keys[:3], values[:3], times_ms)
 

@@ -440,7 +440,7 @@ async def test_a_concurrent_writer_is_not_blamed_for_an_oversized_entry(tmp_path
     app, source = create_app()
     table, written, appended = app.Table("t", default=str), asyncio.Event(), asyncio.Event()
 
-    @app.agent(source)
+    @app.agent(source, order="arrival")
     async def append(stream):
         async for _ in stream:
             await written.wait()

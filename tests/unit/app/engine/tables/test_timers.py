@@ -154,7 +154,7 @@ async def test_a_timers_write_to_an_expired_window_is_emitted_too(tmp_path, orde
         minute[key] += 100
 
     minute = app.Table("minute", default=int, on_window_close=tell).tumbling(60, expires=0.1)
-    timers = app.Timers("timers", on_due=fire)
+    timers = app.Timers("timers", on_due=fire, grace=200)
 
     @app.agent(app.topic("orders", key_type=str, value_serializer="json"))
     async def act(stream):
@@ -168,11 +168,14 @@ async def test_a_timers_write_to_an_expired_window_is_emitted_too(tmp_path, orde
         for key in keys:
             await driver.feed("orders", 970, key=key, timestamp=960.0)
         await driver.settle()
+        await driver.feed("orders", 0, key="mid", timestamp=1100.0)
+        await driver.settle()
         await driver.feed("orders", 1030, key="new", timestamp=5000.0)
         await driver.settle()
         found = [(each.key.decode(), *json.loads(each.value)) for each in driver.outputs("told")]
         assert sorted(found) == sorted(
-            [(key, 960.0, count) for key in keys for count in (1, 100)] + [("new", 1020.0, 100)]
+            [(key, 960.0, count) for key in keys for count in (1, 100)]
+            + [("mid", 1080.0, 1), ("new", 1020.0, 100)]
         )
         assert driver.table("minute") == {("new", (4980.0, 5039.9)): 1}
 

@@ -12,6 +12,7 @@ from onceflow.decisions.commit.offset_metadata_codec import (
     OffsetBackupRecord,
     PartitionReleaseState,
 )
+from onceflow.decisions.order.sort_state import SortState
 from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import CommitEpoch, Incarnation, Partition
@@ -194,3 +195,13 @@ def test_stores_and_pins_are_removed_and_nothing_else(tmp_path):
     remove_stores(tmp_path)
     assert [each.name for each in tmp_path.iterdir()] == ["not-ours"]
     assert transactional_id("shop", "reset") == "shop.reset"
+
+
+def test_the_offset_of_a_sorted_partition_cannot_move_into_its_held_records():
+    sorting = CommitMarker(Incarnation("w"), CommitEpoch(3), sort=SortState(5, 2, ()))
+    state = standing(
+        committed={**standing().committed, ORDERS: OffsetAndMetadata(5, sorting.encode())}
+    )
+    wish = ResetRequest(ResetStartPosition.KEPT, offsets={ORDERS: 6}, tables=TableResetMode.KEPT)
+    with pytest.raises(ConfigError, match="would skip some records and repeat others"):
+        plan_reset("shop", wish, state)

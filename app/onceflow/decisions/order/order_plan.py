@@ -1,0 +1,186 @@
+"""Derives from the dataflow graph which inputs are merged by event time, and which are sorted.
+
+Inputs are *merged* if their agents share a table, directly or through callbacks. That needs no
+buffer, because each partition is in time order already. A repartition topic is not, so it is
+*sorted* if it feeds an order-sensitive table, or an agent with ``order="time"``.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from enum import StrEnum
+from functools import cached_property
+from typing import Final, NamedTuple
+
+from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, Dataflow, find_transitive_closure
+
+_MERGE_GRACE_MS: Final = 1_000
+"""How far an unsorted input of a merge may be out of order without a warning."""
+
+
+class RecordOrder(StrEnum):
+    """The values of an agent's ``order=``."""
+
+    TIME = "time"
+    ARRIVAL = "arrival"
+
+
+class AgentInput(NamedTuple):
+    """A topic whose records reach the code of an agent."""
+
+    topic: str
+    agent: str
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class OrderPlan:
+    """The order in which the agents of one graph get their records.
+
+    Attributes:
+        agents: Maps the agents that can take part in a merge to their ``order=``.
+        followers: The agents that fill followed tables.
+        tables: The tables that cause a merge if they are shared.
+        grace_ms: Maps each order-sensitive table to its grace period.
+        origins: Maps each repartition topic to its sources.
+        sortable: The internal topics of ``group_by`` and ``deduplicate``.
+        deduplicated: Maps the topics that ``deduplicate`` reads or writes to its agent.
+        unique_topics: The results of ``deduplicate``, which must merge as their sources would.
+        sorts_by_default: False if the application keeps the arrival order of earlier releases.
+    """
+
+    flow: Dataflow
+    agents: Mapping[str, RecordOrder | None]
+    followers: Collection[str]
+    tables: Collection[str]
+    grace_ms: Mapping[str, int]
+    origins: Mapping[str, Collection[str]]
+    sortable: frozenset[str]
+    deduplicated: Mapping[str, str]
+    unique_topics: frozenset[str]
+    sorts_by_default: bool
+
+    def _get_inputs(self, agent: str) -> set[AgentInput]:
+        read = self.flow.get_targets(AGENT + agent, Access.READS)
+        forwarded = [self.origins.get(each, ()) for each in read]
+        return {AgentInput(each, agent) for each in read.difference(*forwarded)}
+
+    def _can_merge(self, processor: str) -> bool:
+        agent, arrival = processor.removeprefix(AGENT), RecordOrder.ARRIVAL
+        return agent in self.followers or self.agents.get(agent, arrival) is not arrival
+
+    def splits_batches(self, agent: str) -> bool:
+        """Return whether an agent takes part in its merge even if it reads ``batches()``."""
+        return agent in self.followers or self.agents.get(agent) is RecordOrder.TIME
+
+    def _find_users(self, table: str, *, with_arrival: bool = False) -> frozenset[AgentInput]:
+        """Return the inputs that share state with ``table``, through any agents and callbacks."""
+        links = defaultdict[str, set[str]](set)
+        for name in self.tables:
+            for user in self.flow.get_processors(Access.USES, name):
+                if with_arrival or user.startswith(CALLBACK) or self._can_merge(user):
+                    links[user].add(CALLBACK + name)
+                    links[CALLBACK + name].add(user)
+        users = find_transitive_closure({CALLBACK + table}, links)
+        agents = [each.removeprefix(AGENT) for each in users if each.startswith(AGENT)]
+        return frozenset[AgentInput]().union(*map(self._get_inputs, agents))
+
+    @cached_property
+    def _users(self) -> Mapping[str, frozenset[AgentInput]]:
+        return {name: self._find_users(name) for name in self.tables}
+
+    @cached_property
+    def merges(self) -> Mapping[str, frozenset[AgentInput]]:
+        """Maps each merged topic to all inputs of its merge.
+
+        A partition has one offset for all its agents, so merges with a common topic are united.
+        """
+        found: dict[str, frozenset[AgentInput]] = {}
+        requested = [name for name, order in self.agents.items() if order is RecordOrder.TIME]
+        for users in (*self._users.values(), *map(frozenset, map(self._get_inputs, requested))):
+            if len(users) > 1:
+                united = users.union(*[found.get(each.topic, ()) for each in users])
+                found |= {each.topic: united for each in united}
+        return found
+
+    @cached_property
+    def _sensitive_topics(self) -> Mapping[str, int]:
+        """Maps the topics whose order matters by default to the disorder that they tolerate."""
+        ordered = [name for name, order in self.agents.items() if order is not RecordOrder.ARRIVAL]
+        found: dict[str, int] = {}
+        for table, grace_ms in sorted(self.grace_ms.items(), key=lambda each: -each[1]):
+            users = self._users[table]
+            if not self._find_users(table, with_arrival=True):  # Any agent may turn out to use it.
+                users = users.union(*map(self._get_inputs, ordered))
+            found |= {each.topic: grace_ms for each in users}
+        found |= dict.fromkeys(self.merges.keys() & self.unique_topics, 0)
+        return found | {
+            topic: 0
+            for topic, agent in self.deduplicated.items()
+            if self.agents.get(agent) is not RecordOrder.ARRIVAL
+        }
+
+    @cached_property
+    def _requested_topics(self) -> set[str]:
+        agents = [name for name, order in self.agents.items() if order is RecordOrder.TIME]
+        found = {each.topic for name in agents for each in self._get_inputs(name)}
+        return found | {topic for topic, agent in self.deduplicated.items() if agent in agents}
+
+    @cached_property
+    def sorted_topics(self) -> frozenset[str]:
+        """The topics that are sorted, including earlier ones in a chain of repartitions."""
+        wanted = self._requested_topics.union(
+            self._sensitive_topics if self.sorts_by_default else ()
+        )
+        chains = {each: self.origins.get(each, ()) for each in self.sortable}
+        return self.sortable & find_transitive_closure(wanted, chains)
+
+    def is_in_time_order(self, topic: str) -> bool:
+        """Return whether a topic's records are as well ordered as the application's input."""
+        if topic in self.sorted_topics:
+            return all(map(self.is_in_time_order, self.origins.get(topic, ())))
+        is_sent = bool(self.flow.get_processors(Access.SENDS, topic))
+        return topic not in self.origins and (not is_sent or topic in self.flow.feedback_topics)
+
+    @cached_property
+    def unsorted_topics(self) -> Mapping[str, int]:
+        """Maps the topics whose order matters, but is not restored, to the disorder to warn of."""
+        found = dict.fromkeys(self._requested_topics.union(self.merges), _MERGE_GRACE_MS)
+        found |= self._sensitive_topics
+        merged = self.sorted_topics.intersection(self.merges)
+        in_cycle = {each for each in merged if not self.can_wait_for_sources(each)}
+        return {e: ms for e, ms in found.items() if e in in_cycle or not self.is_in_time_order(e)}
+
+    def is_merge_strict(self, inputs: Collection[AgentInput]) -> bool:
+        """Return whether a merge holds back followed tables, and waits for a record's retry.
+
+        An application of an earlier release may rely on a table that is ahead, for example by
+        retrying a record until its row has arrived.
+        """
+        orders = [self.agents.get(each.agent) for each in inputs]
+        return self.sorts_by_default or RecordOrder.TIME in orders
+
+    def can_wait_for_sources(self, topic: str) -> bool:
+        """Return whether a merge may wait for records that have yet to be forwarded to ``topic``.
+
+        If a source is merged with another topic, the waits could form a cycle.
+        """
+        sources = find_transitive_closure(self.origins.get(topic, ()), self.origins)
+        return topic in self.sorted_topics and all(
+            each.topic == source for source in sources for each in self.merges.get(source, ())
+        )
+
+    @cached_property
+    def ordered_inputs(self) -> Mapping[str, frozenset[AgentInput]]:
+        """Maps each order-sensitive table to its inputs, if all their records are in time order."""
+        return {
+            table: users
+            for table in self.grace_ms
+            if (users := self._users[table]) == self._find_users(table, with_arrival=True)
+            and all(self.is_in_time_order(each.topic) for each in users)
+            and (
+                len(topics := {each.topic for each in users}) == 1
+                or all(map(self.can_wait_for_sources, topics & self.sorted_topics))
+            )
+        }

@@ -1,0 +1,200 @@
+"""Lets the agents of a task that share state take turns, so that the oldest record comes first.
+
+Batches reach the cursors as usual. Before each record, a reader compares its time with the *head*
+of every other input of the merge: the time of that input's next record. If a head is older, the
+reader gives way, and may work on another task meanwhile. Heads are derived from the cursors each
+time, so an abort, a retry or a rebalance leaves nothing to repair.
+
+Several merged agents on one partition get each record in the order of their declaration. Any other
+reader of the partition *trails* them. If it were ahead, a commit would force them to catch up.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from onceflow.engine.execution.agent_handoff import AgentHandoff, Turn
+
+if TYPE_CHECKING:
+    from onceflow.engine.execution.input_partition import InputPartition
+    from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
+    from onceflow.engine.execution.stream_reader import InFlightBatch
+    from onceflow.ids import Partition
+    from onceflow.kafka.records import RecordRun
+
+REQUEST_MS: Final = -20
+"""The merge time of a request of ``ask()``. It never waits, since its sender may have the turn."""
+
+UNKNOWN_HEAD_MS: Final = -10
+"""The head of an input whose next record is in flight, or has yet to be fetched."""
+
+AT_ONCE_MS: Final = -1
+"""The merge time of a record without a usable timestamp, or of a table's initial load."""
+
+
+@dataclass(slots=True, eq=False)
+class MergedInput:
+    """One partition in a merge.
+
+    Fields:
+        cursors: The subscriptions that take part, in the order in which they get each record.
+        get_times: Returns the times by which a run's records are merged.
+        find_undelivered_ms: Returns the head if the cursors have no record. The argument is the
+            arrival time of the record that asks; later records need not be waited for.
+        on_progress: Lets the other inputs check whether it is their turn.
+        peers: The other inputs, each with 1 if it goes first at equal times, or else 0.
+        readers: All subscriptions of all inputs of the merge.
+        lenient: The partition, if the other inputs may go on while it waits for a retry.
+    """
+
+    partition: Partition
+    cursors: Sequence[SubscriptionCursor]
+    get_times: Callable[[RecordRun], list[int]]
+    find_undelivered_ms: Callable[[float], float]
+    on_progress: Callable[[Partition], None]
+    peers: list[tuple[MergedInput, int]] = field(default_factory=list[Any])
+    readers: Sequence[SubscriptionCursor] = ()
+    lenient: InputPartition | None = None
+
+    def find_next(self) -> tuple[SubscriptionCursor, InFlightBatch | None, int] | None:
+        """Return the cursor whose turn it is, with a batch and an index; no batch if it is busy."""
+        found, lowest = None, math.inf
+        for cursor in self.cursors:
+            if cursor.in_progress and _may_be_processing(cursor, self.partition):
+                return cursor, None, 0
+            batch, index = cursor.batch, cursor.index
+            if batch is None or batch.partition != self.partition:
+                batch = next((e for e in cursor.batches if e.partition == self.partition), None)
+                index = 0 if batch is None else cursor.begun.get(batch, 0)
+            if batch is not None and batch.run.offsets[index] < lowest:
+                found, lowest = (cursor, batch, index), batch.run.offsets[index]
+        return found
+
+    def find_head_ms(self, arrived_s: float) -> float:
+        if self.lenient is not None and self.lenient.retry is not None:
+            return math.inf
+        if (found := self.find_next()) is None:
+            return self.find_undelivered_ms(arrived_s)
+        _, batch, index = found
+        return UNKNOWN_HEAD_MS if batch is None else self.get_times(batch.run)[index]
+
+    def find_limit(self, arrived_s: float) -> tuple[float, MergedInput]:
+        """Return the time up to which this input may proceed, and the input that sets it."""
+        found = math.inf, self
+        for peer, precedence in self.peers:
+            if (limit_ms := peer.find_head_ms(arrived_s) - precedence) < found[0]:
+                found = limit_ms, peer
+        return found
+
+    def find_stop(self, run: RecordRun, start: int, stop: int) -> int:
+        """Return the first index from ``start`` to ``stop`` that must wait for another input."""
+        limit_ms, times_ms = self.find_limit(run.arrived_s)[0], self.get_times(run)
+        return next((each for each in range(start, stop) if times_ms[each] > limit_ms), stop)
+
+    def wake_readers(self) -> None:
+        for cursor in self.readers:
+            cursor.waiters.wake_all()
+
+
+def _may_be_processing(cursor: SubscriptionCursor, partition: Partition) -> bool:
+    held = [each.batch.partition for reader in cursor.readers if (each := reader.get_in_flight())]
+    return partition in held or not held  # A reader that has just failed is no longer listed.
+
+
+class _NoWait:
+    def __await__(self) -> Iterator[Any]:
+        return iter(())
+
+
+class MergeReader:
+    """Tells the reader of one subscription when it may process the records of a merged input."""
+
+    __slots__ = ("_cursor", "_handoff", "_input", "_rival", "_turn", "free_until")
+
+    def __init__(
+        self, cursor: SubscriptionCursor, merged: MergedInput, handoff: AgentHandoff
+    ) -> None:
+        self._cursor, self._input, self._handoff, self._turn = cursor, merged, handoff, Turn()
+        self.free_until = 0
+        """The index up to which the last successful `wait` holds."""
+        self._rival: tuple[SubscriptionCursor, Partition, int] | None = None
+        if merged.cursors == [cursor] and len(merged.peers) == 1:
+            [(peer, precedence)] = merged.peers
+            if len(peer.cursors) == 1:
+                self._rival = peer.cursors[0], peer.partition, precedence
+
+    def find_stop(self, batch: InFlightBatch, start: int, stop: int) -> int:
+        """Return the index, at most ``stop``, up to which the reader may go from ``start`` now."""
+        merged, cursor, run = self._input, self._cursor, batch.run
+        if run.topic in cursor.gate.awaited_topics:
+            return stop
+        if cursor not in merged.cursors:
+            return stop if cursor.gate.closed else self._find_trailing_stop(batch, start, stop)
+        if len(merged.cursors) > 1:
+            if (found := merged.find_next()) is not None and found[0] is not cursor:
+                return start
+            stop = start + 1
+        # A commit needs only records that have had their turn with another agent.
+        return stop if cursor.gate.closed else merged.find_stop(run, start, stop)
+
+    def _find_trailing_stop(self, batch: InFlightBatch, start: int, stop: int) -> int:
+        position = min([each.get_position(batch.partition) or 0 for each in self._input.cursors])
+        if batch.only and position < batch.next_offset:
+            return start  # The reader may skip the batch as a whole.
+        return bisect_left(batch.run.offsets, position, start, stop)
+
+    def wait(self, batch: InFlightBatch, index: int) -> Any:
+        """Return None if the record may be processed, or else something to await.
+
+        After the wait, the cursor may have another batch.
+        """
+        handoff = self._handoff
+        # Fast path: the only other input has a parked reader at its next record.
+        if self._rival is not None:
+            rival, partition, precedence = self._rival
+            theirs = rival.batch
+            if (
+                rival in handoff.parked
+                and theirs is not None
+                and theirs.partition == partition
+                and (their_ms := theirs.run.merge_times)
+                and (own_ms := batch.run.merge_times)
+                and handoff.successor is None
+                and not rival.gate.awaited_topics
+            ):
+                if own_ms[index] <= their_ms[rival.index] - precedence:
+                    return None
+                handoff.successor = handoff.parked.pop(rival)
+                turn = handoff.parked[self._cursor] = self._turn
+                return turn
+        gate = self._cursor.gate
+        stop = index + 1 if gate.closed or gate.awaited_topics else len(batch.run.offsets)
+        self.free_until = self.find_stop(batch, index, stop)
+        return None if self.free_until > index else self.give_way(batch)
+
+    def give_way(self, batch: InFlightBatch) -> Any:
+        """Pass the turn to the reader that ``batch`` waits for. Return something to await."""
+        cursor, found = self._cursor, self._input.find_next()
+        if found is not None and found[0] is cursor:
+            found = self._input.find_limit(batch.run.arrived_s)[1].find_next()
+        rival, theirs, _ = found or (cursor, None, 0)
+        if theirs is None or rival.in_progress or cursor not in self._input.cursors:
+            cursor.set_batch_aside()
+            return _NoWait()
+        if rival.batch is not theirs:
+            rival.set_batch_aside()
+            rival.batches.remove(theirs)
+            rival.batches.appendleft(theirs)
+        if rival is cursor:
+            return _NoWait()
+        self._handoff.pass_to(rival)
+        self._handoff.parked[cursor] = self._turn
+        return self._turn
+
+    def on_batch_left(self) -> None:
+        """Wake the other readers, whose turn it may be now."""
+        self._input.on_progress(self._input.partition)

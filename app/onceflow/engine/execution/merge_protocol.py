@@ -1,0 +1,23 @@
+"""What a cursor and its stream need from a merge. `input_merge` implements it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from onceflow.engine.execution.stream_reader import InFlightBatch
+
+
+class MergeParticipant(Protocol):
+    """Tells a reader when it is the turn of its records; see `input_merge.MergeReader`."""
+
+    free_until: int
+
+    def find_stop(self, batch: InFlightBatch, start: int, stop: int) -> int: ...
+
+    def wait(self, batch: InFlightBatch, index: int) -> Awaitable[None] | None: ...
+
+    def give_way(self, batch: InFlightBatch) -> Awaitable[None]: ...
+
+    def on_batch_left(self) -> None: ...

@@ -1,0 +1,43 @@
+"""The part of `record_intake.RecordIntake` that merges and sorts use."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.execution.commit_event_queue import CommitEventInbox
+    from onceflow.engine.execution.input_partition import (
+        DeliveryWaitReason,
+        InputPartition,
+        InputPartitions,
+    )
+    from onceflow.engine.execution.record_delivery_pausing import (
+        RecordDeliveryGate,
+        SubscriptionCursor,
+    )
+    from onceflow.engine.failures.poison_pill_search import PoisonPillIsolator
+    from onceflow.ids import Partition
+    from onceflow.kafka.poll_thread import PollThread
+    from onceflow.kafka.records import RecordRun
+
+
+class InputQueues(Protocol):
+    """The queues of a worker's input partitions. `RecordIntake` documents the members."""
+
+    context: WorkerContext
+    gate: RecordDeliveryGate
+    inbox: CommitEventInbox
+    inputs: InputPartitions
+    isolation: PoisonPillIsolator
+    poll: PollThread | None
+
+    def get_cursors(self, partition: Partition) -> list[SubscriptionCursor]: ...
+
+    def accept_run(self, run: RecordRun, poll: PollThread) -> None: ...
+
+    def deliver_queued(self, at: InputPartition) -> None: ...
+
+    def deliver_waiting_records(self, *reasons: DeliveryWaitReason) -> None: ...
+
+    def watch_positions(self) -> None: ...

@@ -1,0 +1,320 @@
+"""Sets up the merges of a worker's tasks, and finds out whether an empty input has lag.
+
+`execution.input_merge` orders the records that have reached the agents. An input without such
+records is waited for until it has been read up to an end offset that was requested after the
+waiting record arrived. An older end offset would not do: the worker may have been cut off since.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
+from onceflow.decisions.order.order_plan import AgentInput
+from onceflow.decisions.order.sort_state import NO_KEY, get_key_time_ms
+from onceflow.engine.clients.offset_backup import OffsetBackup, encode_backup_record
+from onceflow.engine.clients.upgrade_metadata import (
+    build_json_record,
+    get_initial_load_key,
+    read_json_record,
+)
+from onceflow.engine.execution.agent_handoff import AgentHandoff
+from onceflow.engine.execution.input_merge import (
+    AT_ONCE_MS,
+    REQUEST_MS,
+    UNKNOWN_HEAD_MS,
+    MergedInput,
+    MergeReader,
+)
+from onceflow.engine.execution.input_partition import DeliveryWaitReason, InputPartition
+from onceflow.engine.intake.on_demand_poller import OnDemandPoller
+from onceflow.environment import env
+from onceflow.ids import Partition
+from onceflow.kafka.records import RecordRun
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
+    from onceflow.engine.intake.intake_protocol import InputQueues
+    from onceflow.engine.intake.sorted_inputs import SortedInputs
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
+
+_POLL_INTERVAL_S: Final = 0.02
+"""The shortest time between two requests for end offsets, and so the latency that a merge adds."""
+
+_REQUEST_CLASS: Final = b"ReqRepRequest"
+_REQUEST_HEADER: Final = "Faust-Ag-ReplyTo"
+"""The two ways in which Faust marks a record as a request of ``ask()``."""
+
+
+class MergedInputs:
+    """The merged partitions of this worker."""
+
+    def __init__(
+        self, intake: InputQueues, sorts: SortedInputs, graph: DataflowGraph, clients: KafkaClients
+    ) -> None:
+        self._sorted, sorts.on_progress = sorts, self.on_progress
+        self._intake, self._graph, self._clients = intake, graph, clients
+        self._context = intake.context
+        self.poller = OnDemandPoller(intake.context, intake.inbox, self._poll, _POLL_INTERVAL_S)
+        self._merges: Mapping[str, frozenset[AgentInput]] = {}
+        self._inputs: dict[Partition, MergedInput | None] = {}
+        self._readers: dict[tuple[SubscriptionCursor, Partition], MergeReader] = {}
+        self._handoff = AgentHandoff()
+        self._wanted: set[Partition] = set()
+
+    def reset(self) -> None:
+        """Set the merges up anew, because the graph or the subscriptions may have changed."""
+        for merged in filter(None, self._inputs.values()):
+            merged.wake_readers()
+        self._inputs.clear()
+        self._readers.clear()
+        self._merges = self._graph.order.merges
+        self._intake.gate.find_merge_reader = self._find_reader if self._merges else None
+
+    def _find_reader(self, cursor: SubscriptionCursor, partition: Partition) -> MergeReader | None:
+        reader = self._readers.get((cursor, partition))
+        if reader is None and (merged := self.find_input(partition)) is not None:
+            reader = self._readers[cursor, partition] = MergeReader(cursor, merged, self._handoff)
+        return reader
+
+    def find_input(self, partition: Partition) -> MergedInput | None:
+        """Return a partition's place in a merge, or None if it is not merged."""
+        if partition.topic not in self._merges:
+            return None
+        if partition not in self._inputs:
+            self._build_merge(partition, self._merges[partition.topic])
+        return self._inputs.setdefault(partition, None)
+
+    def _build_merge(self, partition: Partition, members: frozenset[AgentInput]) -> None:
+        counts, followed = self._context.partition_counts, self._graph.followed_topics
+        # At equal times, a table's change comes before the records that look it up.
+        topics = sorted({each.topic for each in members}, key=lambda e: (e not in followed, e))
+        inputs = [
+            MergedInput(
+                each,
+                cursors,
+                self._get_times,
+                partial(self._find_undelivered_ms, each),
+                self.on_progress,
+            )
+            for each in [Partition(topic, partition.number) for topic in topics]
+            if counts.get(each.topic) == counts.get(partition.topic)
+            and (cursors := self._list_merged_cursors(each, members))
+        ]
+        readers = [cursor for each in inputs for cursor in self._intake.get_cursors(each.partition)]
+        if sum([len(each.cursors) for each in inputs]) > 1:
+            for rank, each in enumerate(inputs):
+                each.peers = [(peer, n < rank) for n, peer in enumerate(inputs) if n != rank]
+                each.readers, self._inputs[each.partition] = readers, each
+                if not self._graph.order.is_merge_strict(members):
+                    each.lenient = self._intake.inputs[each.partition]
+
+    def _list_merged_cursors(
+        self, partition: Partition, members: frozenset[AgentInput]
+    ) -> list[SubscriptionCursor]:
+        upgrade, agents = self._context.upgrade, [*self._context.app.agents]
+        idle = upgrade.plan.idle_agents if upgrade.is_shadow else ()
+        cursors = self._intake.get_cursors(partition)
+        found = [
+            each
+            for each in cursors
+            if each.is_ordered and (partition.topic, each.owner) in members
+            if each.owner not in idle
+        ]
+        # A subscription gets its owner when that agent starts to read.
+        unstarted = [each for each in cursors if not (each.owner or each.readers)]
+        return unstarted + sorted(found, key=lambda each: agents.index(each.owner))
+
+    # -- heads --
+
+    def _get_times(self, run: RecordRun) -> list[int]:
+        if run.merge_times is None:
+            at, merged = self._intake.inputs[run.partition], self.find_input(run.partition)
+            runs_ahead = merged and merged.lenient and run.topic in self._graph.followed_topics
+            load_end = run.offsets[-1] + 1 if runs_ahead else at.load_end
+            age_ms = round((env.monotonic() - run.arrived_s) * 1000)
+            cap_ms, plausible_ms = self._context.get_order_limits_ms()
+            run.merge_times = _compute_merge_times(
+                run, _date_tombstones(run, at), load_end, cap_ms - age_ms, plausible_ms
+            )
+        return run.merge_times
+
+    def _find_undelivered_ms(self, partition: Partition, arrived_s: float) -> float:
+        intake = self._intake
+        at, committed = intake.inputs[partition], intake.inbox.machine.committed_offsets
+        if partition not in committed:
+            return UNKNOWN_HEAD_MS
+        done = [each.done.get(partition, 0) for each in intake.get_cursors(partition)]
+        position = at.queue[0].run.offsets[0] if at.queue else max([committed[partition], *done])
+        if not self._context.upgrade.can_process(partition, position):
+            return math.inf
+        if at.queue:
+            return UNKNOWN_HEAD_MS if at.queue[0].lacking else self._get_times(at.queue[0].run)[0]
+        is_sorted = partition.topic in self._graph.order.sorted_topics
+        if is_sorted and self._sorted.waits_for_sources and at.reached <= position:
+            return self._find_held_ms(partition, arrived_s)
+        requested_s, end = at.polled_end
+        if requested_s < arrived_s:
+            self._wanted.add(partition)
+            self.poller.request()
+        elif position >= end or (at.reached <= position and at.fetched_to >= end):
+            return math.inf
+        if intake.poll is not None:
+            intake.poll.request_room()
+        return UNKNOWN_HEAD_MS
+
+    def _find_held_ms(self, partition: Partition, arrived_s: float) -> float:
+        if not self._graph.order.can_wait_for_sources(partition.topic):
+            return math.inf
+        key = self._sorted.get_sorter(partition).find_next_key(arrived_s)
+        self._sorted.poller.request()
+        return UNKNOWN_HEAD_MS if key == NO_KEY else get_key_time_ms(key)
+
+    async def _poll(self) -> bool:
+        inputs, requested_s = self._intake.inputs, env.monotonic()
+        wanted = sorted(self._wanted)
+        ends = await self._clients.admin.last_stable_offsets(wanted) if wanted else {}
+        self._wanted.difference_update(wanted)
+        for partition in filter(inputs.__contains__, wanted):
+            inputs[partition].polled_end = requested_s, ends[partition]
+            self.on_progress(partition)
+        return True
+
+    def on_progress(self, partition: Partition) -> None:
+        """Let the inputs that wait for ``partition`` check again."""
+        if (merged := self.find_input(partition)) is not None:
+            merged.wake_readers()
+            for peer, _ in merged.peers:
+                if (at := self._intake.inputs[peer.partition]).held_by is DeliveryWaitReason.ORDER:
+                    self._intake.deliver_queued(at)
+
+    def count_deliverable(self, at: InputPartition) -> int:
+        """Return how many queued records may go to the cursors, where they wait for their turn.
+
+        The search for a poison pill commits up to a suspect at once. During such a search, records
+        therefore wait for their turn in the queue.
+        """
+        run, merged = at.queue[0].run, self.find_input(at.partition)
+        if merged is None or run.topic in self._intake.gate.awaited_topics:
+            return len(run)
+        if not self._settle_initial_loads(merged, run):
+            return 0
+        return merged.find_stop(run, 0, len(run)) if self._intake.isolation.is_needed else len(run)
+
+    def has_record_waiting(self, partition: Partition, agent: str, other_topic: str) -> bool:
+        """Return whether ``agent`` has a record of ``partition`` that is merged with the topic."""
+        merged = self.find_input(partition)
+        return (
+            merged is not None
+            and any(each.owner == agent for each in merged.cursors)
+            and any(peer.partition.topic == other_topic for peer, _ in merged.peers)
+            and bool(merged.find_next() or self._intake.inputs[partition].queue)
+        )
+
+    def find_peer_time_ms(self, partition: Partition) -> int:
+        """Return an event time that another input of the merge has passed after its load, or 0."""
+        merged, times_ms = self.find_input(partition), [0]
+        for peer, _ in merged.peers if merged else ():
+            at = self._intake.inputs[peer.partition]
+            if at.reached > at.load_end and not at.is_load_pending:
+                times_ms += [(at.unfinished.committed_ms if peer.find_next() else at.event_ms) or 0]
+        return max(times_ms)
+
+    def find_awaited_partition(self, at: InputPartition) -> Partition | None:
+        """Return the input that the next record of ``at`` waits for, if any."""
+        if (merged := self.find_input(at.partition)) is None:
+            return None
+        _, batch, index = merged.find_next() or (None, None, 0)
+        if batch is None and at.held_by is not DeliveryWaitReason.ORDER:
+            return None
+        run = at.queue[0].run if batch is None else batch.run
+        limit_ms, peer = merged.find_limit(run.arrived_s)
+        return peer.partition if self._get_times(run)[index] > limit_ms else None
+
+    # -- the initial load of followed tables --
+
+    async def take_over(
+        self,
+        starts: Mapping[Partition, PartitionStartPosition],
+        followed: Collection[str],
+        backup: OffsetBackup,
+    ) -> None:
+        """Determine which records of followed topics existed at their first start.
+
+        These come before all records of the other inputs, whatever their timestamps: compacted
+        reference data can be newer than a stream. The limit is stored, so it survives a crash.
+        """
+        partitions = sorted([each for each in starts if each.topic in followed])
+        new = [each for each in partitions if starts[each].is_new]
+        ends = await self._clients.admin.last_stable_offsets(new) if new else {}
+        for partition in partitions:
+            at, key = self._intake.inputs[partition], get_initial_load_key(partition)
+            stored = read_json_record(backup.cached_records, key, int) or 0
+            at.load_end = ends.get(partition, stored)
+            at.is_load_pending = partition in ends and at.load_end <= starts[partition].offset
+            if at.load_end != stored:
+                backup.edge_records |= {encode_backup_record(*build_json_record(key, at.load_end))}
+
+    def _settle_initial_loads(self, merged: MergedInput, run: RecordRun) -> bool:
+        """Decide on the tables that were empty at the first start, before a stream's first record.
+
+        A table that has been filled since is loaded too, if it begins after that record. Return
+        False while this is unknown.
+        """
+        if run.topic in self._graph.followed_topics:
+            return True
+        for peer, _ in merged.peers:
+            if not (table := self._intake.inputs[peer.partition]).is_load_pending:
+                continue
+            if (head_ms := peer.find_head_ms(run.arrived_s)) == UNKNOWN_HEAD_MS:
+                return False
+            if table.polled_end[0] < run.arrived_s:
+                self._wanted.add(peer.partition)
+                self.poller.request()
+                return False
+            table.is_load_pending = False
+            if table.unfinished.committed_ms is None and head_ms > self._get_times(run)[0]:
+                table.load_end = table.polled_end[1]
+                batches = [e for cursor in peer.cursors for e in cursor.list_unfinished_batches()]
+                for each in (*batches, *table.queue):
+                    each.run.merge_times = None
+                peer.wake_readers()
+        return True
+
+
+def _date_tombstones(run: RecordRun, at: InputPartition) -> list[int]:
+    """Return a copy of the event times. If they come from the values, estimate those of tombstones.
+
+    A tombstone is taken to be as much older than its Kafka timestamp as the record before it.
+    """
+    times_ms, sent_ms = [*run.event_times], run.kafka_timestamps
+    if run.event_times is sent_ms:
+        return times_ms
+    for index in range(len(run)) if None in run.values else [-1]:
+        if run.values[index] is None:
+            is_known = at.delay_ms is not None
+            times_ms[index] = sent_ms[index] - (at.delay_ms or 0) if is_known else AT_ONCE_MS
+        elif times_ms[index] >= 0:
+            at.delay_ms = sent_ms[index] - times_ms[index]
+    return times_ms
+
+
+def _compute_merge_times(
+    run: RecordRun, times_ms: list[int], load_end: int, cap_ms: int, plausible_ms: int
+) -> list[int]:
+    """Return the event times of a run, corrected so that no record blocks its partition."""
+    if max(times_ms) > min(cap_ms, plausible_ms) or min(times_ms) < 0 or run.offsets[0] < load_end:
+        times_ms = [
+            min(at_ms, cap_ms) if 0 <= at_ms <= plausible_ms and offset >= load_end else AT_ONCE_MS
+            for offset, at_ms in zip(run.offsets, times_ms, strict=True)
+        ]
+    if run.headers is not None or _REQUEST_CLASS in b"".join(filter(None, run.values)):
+        headers: Any = run.headers or [None] * len(run)
+        for index, value in enumerate(run.values):
+            if _REQUEST_CLASS in (value or b"") or _REQUEST_HEADER in dict(headers[index] or ()):
+                times_ms[index] = REQUEST_MS
+    return times_ms
