@@ -89,7 +89,7 @@ class Small(Refusing):
             raise classify_error(error, f"produce to {topic}")
         super().produce(topic, value, *rest, **options)
 
-    def produce_many(self, topic, partition, keys, values):
+    def produce_many(self, topic, partition, keys, values, _timestamps_ms=None):
         for key, value in zip(keys, values, strict=True):
             self.produce(topic, value, key, partition)
         return len(keys)
