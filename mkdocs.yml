@@ -80,6 +80,7 @@ nav:
           - size-limits.md
           - queries.md
           - typing.md
+          - diagnostics.md
           - testing.md
           - simulation.md
       - Connect:
@@ -134,6 +135,7 @@ nav:
           - Custom sinks: reference/api-custom-sinks.md
           - Testing: reference/api-testing.md
       - reference/exceptions.md
+      - reference/diagnostics.md
       - reference/settings.md
       - reference/cli.md
       - reference/json-output.md

@@ -448,6 +448,14 @@ class Settings(BaseModel):
     and log a warning, but can silently lose records or state if one of the application's topics is
     deleted and recreated. Topic ids are always used if the brokers report them."""
 
+    strict: bool = False
+    """Whether diagnostics are errors instead of warnings. A worker then exits with code 2 before it
+    commits the affected transaction."""
+
+    ignore_diagnostics: tuple[str, ...] = ()
+    """The diagnostics to silence, each as "name", or as "name:subject" for one table, topic or
+    agent. A list, or one string with commas between the entries."""
+
     log_format: LogFormat = LogFormat.AUTO
     """Format of log lines: "json", "console" (for people), or "auto", which is "console" on a
     terminal and "json" elsewhere."""
@@ -527,7 +535,7 @@ class Settings(BaseModel):
             for name, each in value.items()
         }
 
-    @field_validator("rebuild", mode="before")
+    @field_validator("rebuild", "ignore_diagnostics", mode="before")
     @classmethod
     def _split_names(cls, value: object) -> object:
         if isinstance(value, str):

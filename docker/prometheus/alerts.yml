@@ -99,6 +99,14 @@ groups:
           summary: "{{ $labels.instance }}: updates are missing from the coordinator's transaction log"
           runbook_url: app/docs/alerts.md#onceflowrecordincomplete
 
+      # A worker counts each diagnostic once, so the alert lasts until that worker restarts.
+      - alert: OnceflowDiagnostic
+        expr: onceflow_diagnostics_total > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: the application has the diagnostic {{ $labels.name }} {{ $labels.subject }}"
+          runbook_url: app/docs/alerts.md#onceflowdiagnostic
+
   - name: onceflow-progress
     rules:
       # A target counts as a worker if it was one within the last week, so no job name is assumed.

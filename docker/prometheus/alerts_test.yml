@@ -26,6 +26,28 @@ tests:
       - eval_time: 10m
         alertname: OnceflowInvariantViolation
         exp_alerts: []
+  - name: "OnceflowDiagnostic fires: the series appears with its first count"
+    interval: 1m
+    input_series:
+      - series: 'onceflow_diagnostics_total{job="w", instance="a:1", name="late_records_dropped", subject="hourly"}'
+        values: "_x5 1x30"
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: OnceflowDiagnostic
+        exp_alerts:
+          - exp_labels: {severity: "warning", job: "w", instance: "a:1", name: "late_records_dropped", subject: "hourly"}
+            exp_annotations:
+              summary: "a:1: the application has the diagnostic late_records_dropped hourly"
+              runbook_url: "app/docs/alerts.md#onceflowdiagnostic"
+  - name: "OnceflowDiagnostic is silent: the worker has restarted with a fix"
+    interval: 1m
+    input_series:
+      - series: 'onceflow_diagnostics_total{job="w", instance="a:1", name="late_records_dropped", subject="hourly"}'
+        values: "1x5 stale"
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: OnceflowDiagnostic
+        exp_alerts: []
   - name: "OnceflowHeuristicOutcome fires: the record holds one more, and no worker is left to tell"
     interval: 1m
     input_series:

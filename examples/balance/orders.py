@@ -29,6 +29,7 @@ app = onceflow.App(
     broker=os.environ.get("SHOP_BROKER", "onceflow://localhost:9092"),
     topic_partitions=4,
     web_enabled=False,
+    strict=True,
 )
 orders = app.topic("web-orders", key_type=str, value_type=Order)
 spent = app.Table("web-spent", default=int)

@@ -6,7 +6,12 @@ import os
 
 import onceflow
 
-app = onceflow.App("spent", broker=os.environ.get("SHOP_BROKER", "onceflow://localhost:9092"))
+app = onceflow.App(
+    "spent",
+    broker=os.environ.get("SHOP_BROKER", "onceflow://localhost:9092"),
+    strict=True,
+    web_enabled=False,
+)
 orders = app.topic("spent-orders", key_type=str, value_serializer="json")
 spent = app.Table("spent", default=int)
 

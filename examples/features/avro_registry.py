@@ -17,6 +17,8 @@ app = onceflow.App(
     broker="onceflow://localhost:9092",
     schema_registry=os.environ.get("SCHEMA_REGISTRY", "mock://examples"),
     schema_registration="allow",
+    strict=True,
+    web_enabled=False,
 )
 
 

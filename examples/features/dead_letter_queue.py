@@ -8,7 +8,13 @@ from __future__ import annotations
 
 import onceflow
 
-app = onceflow.App("dead-letter-queue", broker="onceflow://localhost:9092", retries_max=2)
+app = onceflow.App(
+    "dead-letter-queue",
+    broker="onceflow://localhost:9092",
+    retries_max=2,
+    strict=True,
+    web_enabled=False,
+)
 transfers = app.topic("transfers", key_type=str, value_serializer="json")  # keyed by account
 balances = app.Table("balances", default=int)
 

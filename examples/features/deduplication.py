@@ -20,7 +20,9 @@ class PageView(faust.Record):
     page: str
 
 
-app = onceflow.App("deduplication", broker="onceflow://localhost:9092")
+app = onceflow.App(
+    "deduplication", broker="onceflow://localhost:9092", strict=True, web_enabled=False
+)
 events = app.topic("events", key_type=str, value_type=PageView)  # keyed by user
 unique_events = app.topic("unique-events", key_type=str, value_type=PageView)
 

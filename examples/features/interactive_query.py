@@ -10,7 +10,9 @@ from typing import Any
 
 import onceflow
 
-app = onceflow.App("interactive-query", broker="onceflow://localhost:9092")
+app = onceflow.App(
+    "interactive-query", broker="onceflow://localhost:9092", strict=True, web_bind="127.0.0.1"
+)
 orders = app.topic("orders", key_type=str, value_serializer="json")  # keyed by customer
 spent = app.Table("spent", default=int)
 

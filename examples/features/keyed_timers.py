@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import onceflow
 
-app = onceflow.App("keyed-timers", broker="onceflow://localhost:9092")
+app = onceflow.App(
+    "keyed-timers", broker="onceflow://localhost:9092", strict=True, web_enabled=False
+)
 heartbeats = app.topic("heartbeats", key_type=str, value_serializer="json")  # keyed by device
 offline = app.topic("offline", key_type=str, value_serializer="json")
 

@@ -10,7 +10,9 @@ from typing import Any
 
 import onceflow
 
-app = onceflow.App("repartitioning", broker="onceflow://localhost:9092")
+app = onceflow.App(
+    "repartitioning", broker="onceflow://localhost:9092", strict=True, web_enabled=False
+)
 orders = app.topic("orders", key_type=str, value_serializer="json")
 revenue = app.Table("revenue", default=int)
 

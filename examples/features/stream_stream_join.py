@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import onceflow
 
-app = onceflow.App("stream-stream-join", broker="onceflow://localhost:9092")
+app = onceflow.App(
+    "stream-stream-join", broker="onceflow://localhost:9092", strict=True, web_enabled=False
+)
 orders = app.topic("orders", key_type=str, value_serializer="json")
 payments = app.topic("payments", key_type=str, value_serializer="json")
 paid = app.topic("paid", key_type=str, value_serializer="json")

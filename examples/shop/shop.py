@@ -34,6 +34,8 @@ app = onceflow.App(
     "webshop",
     broker=os.environ.get("SHOP_BROKER", "onceflow://localhost:9092"),
     topic_partitions=4,
+    strict=True,
+    web_enabled=False,
 )
 
 

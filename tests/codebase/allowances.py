@@ -27,6 +27,9 @@ BANNED_CALLS: dict[str, str] = {
 }
 """Calls that are banned elsewhere, as ``module: call``."""
 
+MANY_PARAMETERS = {"simulate": "it is public, and has one for each option of its command"}
+"""Functions that may exceed the limit on parameters."""
+
 CHANGED_SURFACE: dict[str, str] = {
     "onceflow.App.agent(call_bound_s=60)": "the default is now None, which means 60",
     "onceflow.App.windowed_aggregate(**options)": "every argument that it accepted now has a name",

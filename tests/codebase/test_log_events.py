@@ -6,6 +6,7 @@ import ast
 from typing import TYPE_CHECKING, NamedTuple
 
 from codebase.sources import Module, dotted, expect_none, nodes, parse, production
+from onceflow.observe.diagnostics import DIAGNOSTICS
 from onceflow.observe.log_events import LogEvent
 
 if TYPE_CHECKING:
@@ -43,6 +44,10 @@ LEVELS_KEPT = {
         past_not_kept state_memory_low timestamp_near_retention timestamp_replaced
         topic_settings_unknown coordinator_unreachable http_port_taken web_port_taken
         size_limit_not_inherited
+        agent_replaced callback_never_called web_server_exposed value_not_assigned
+        entry_used_as_value overlapping_windows_assigned closed_window_read window_written_for_batch
+        late_records_dropped lookup_without_wait key_format_mismatch state_abandoned
+        state_reinterpreted field_renamed field_removed field_dropped
         calls_not_blocked cutover_cancelled deduplication_late
     """,
     "info, warning": "transaction_forgotten",
@@ -127,6 +132,10 @@ def test_events_keep_their_levels():
         for line in found
         if line.level not in kept[line.event.lower()]
     )
+
+
+def test_diagnostics_are_reported_instead_of_logged():
+    expect_none(line.where for line in every_line() if line.event.lower() in DIAGNOSTICS)
 
 
 def test_warnings_say_the_cause_what_it_means_or_what_to_do():

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from codebase.allowances import BANNED_CALLS, TOP_LEVEL
+from codebase.allowances import BANNED_CALLS, MANY_PARAMETERS, TOP_LEVEL
 from codebase.sources import (
     ROOT,
     Function,
@@ -83,7 +83,9 @@ def oversized(function: Function) -> Iterator[str]:
     count = len(parameters(function.node))
     if function.node.name == "__init__":
         count -= len(function.node.args.kwonlyargs)  # A component names each of its collaborators.
-    if count > PARAMETERS_MAX and not function.may_override:
+    if count > PARAMETERS_MAX and not (
+        function.may_override or function.node.name in MANY_PARAMETERS
+    ):
         yield f"{function.where}: {count} parameters, at most {PARAMETERS_MAX}"
     depth = nesting(function.node)
     if depth > NESTING_MAX:

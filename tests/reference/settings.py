@@ -18,6 +18,7 @@ GROUPS = {
     "record_bound_s",
     "Workers and the consumer group": "processes worker_id on_stop session_timeout_ms "
     "revoke_bound_s group_protocol log_format",
+    "Diagnostics": "strict ignore_diagnostics",
     "Event time": "idle_after_ms clock_ahead_ms",
     "Memory and backpressure": "state_memory_bytes in_flight_records in_flight_bytes run_records",
     "HTTP server": "http http_tls_cert http_tls_key http_token http_token_file http_exposure "
@@ -35,7 +36,7 @@ GROUPS = {
 }
 """The settings of each section. A new setting has to be added here."""
 
-TYPES = {int: "integer", float: "number", ByteSize: "size in bytes"}
+TYPES = {bool: "boolean", int: "integer", float: "number", ByteSize: "size in bytes"}
 LIMITS = {"ge": "at least", "gt": "greater than", "le": "at most"}
 
 INTRODUCTION = """

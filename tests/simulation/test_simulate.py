@@ -295,3 +295,51 @@ async def add(stream):
 def test_results_that_differ_in_a_backlog_are_reported(order, kinds):
     Path("billing.py").write_text(RUNNING_TOTAL % order)
     assert [each.kind for each in simulate().findings] == kinds
+
+
+def write_windowed_program(line: str, options: str = "") -> None:
+    Path("billing.py").write_text(
+        HEADER.replace("agent(orders", f"agent(orders{options}")
+        + f"        {line}\n"
+        + "import functools\n"
+        + "sums = app.Table('sums', default=int).tumbling(3600)\n"
+        + "numbers = iter(range(1000))\n"
+        + "first_sum = functools.cache(lambda key: sums[key].value())\n"
+    )
+
+
+@pytest.mark.parametrize(
+    ("line", "options", "kind"),
+    [
+        ("sums['all'] += 1", "", FindingKind.DIAGNOSTIC),
+        ("order['prize']", ", on_error='skip'", FindingKind.NOTHING_PROCESSED),
+        pytest.param(
+            "sums[customer] += 1 + first_sum(customer)",
+            "",
+            FindingKind.VARIABLE,
+            marks=pytest.mark.long,
+        ),
+    ],
+)
+def test_a_broken_program_with_windows_has_a_finding(line, options, kind):
+    write_windowed_program(line, options)
+    report = onceflow.simulate("billing:app", {"orders": ORDERS}, key="customer", seeds=1)
+    assert [each.kind for each in report.findings] == [kind]
+
+
+@pytest.mark.long
+def test_an_unexplained_difference_is_a_finding_unless_it_is_accepted():
+    write_windowed_program("await invoices.send(value=next(numbers))")
+    command = ["simulate", "billing:app", "orders.jsonl", "--key", "customer", "--seeds", "2"]
+    for accepted, code in [("sums", 1), ("invoices", 0)]:
+        with pytest.raises(SystemExit, match=str(code)):
+            main([*command, "--accept", accepted])
+
+
+def test_try_prints_diagnostics():
+    write_windowed_program("sums['all'] += 1")
+    command = [Path(sys.executable).with_name("onceflow"), "try", "billing:app", "orders.jsonl"]
+    done = subprocess.run(
+        [*command, "--key", "customer"], capture_output=True, text=True, check=True
+    )
+    assert f"billing.py:{FIRST_LINE}: table_key_split:sums" in done.stderr

@@ -106,6 +106,8 @@ def test_simulate_finds_nothing_in_a_nexmark_query(number, monkeypatch):
 @pytest.mark.long
 def test_simulate_finds_nothing_in_the_demo(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    # Unlike those of the real input, the generated keys do not follow from the values.
+    monkeypatch.setenv("ONCEFLOW_IGNORE_DIAGNOSTICS", "table_key_split,global_table_conflict")
     check("onceflow.demo.app:app", ["weather", "flights"], "route")
     assert not list(tmp_path.iterdir())
 

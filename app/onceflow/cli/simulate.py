@@ -103,6 +103,13 @@ class SimulationCliOptions(InputLineFormatOptions):
             "status 200 and the body {}.",
         ),
     ] = None
+    accept: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME",
+            help="A topic, table or sink whose results may differ between runs. Can be repeated.",
+        ),
+    ] = None
 
     def read_stub_responses(self) -> list[StubResponse]:
         """Read the stub HTTP responses from the ``--responses`` file, if one was given."""
@@ -159,7 +166,7 @@ def simulate(
     seeds = range(1, runs.seeds + 1) if runs.seed is None else [runs.seed]
     progress = partial(_show_seed_progress, len(seeds))
     options = SimulationOptions(
-        seeds, runs.workers, runs.jobs, runs.read_stub_responses(), progress
+        seeds, runs.workers, runs.jobs, runs.read_stub_responses(), progress, runs.accept or ()
     )
     with SandboxLauncher(app_path) as launcher:
         inspected = raise_if_task_failed(launcher.perform(Inspect(options.responses)))
@@ -185,6 +192,7 @@ def _build_rerun_command(
     """Return the command line that repeats this simulation, without the seed options."""
     options = [
         *(("--key", each) for each in cli_options.key or ()),
+        *(("--accept", each) for each in cli_options.accept or ()),
         ("--time", cli_options.time),
         ("--null", cli_options.null),
         ("--key-separator", cli_options.key_separator),

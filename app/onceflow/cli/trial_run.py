@@ -133,7 +133,10 @@ def try_out(
         trial = InMemoryAppRun(application, Path(directory), line_format)
         topic_files = [parse_topic_file_argument(each, trial.inputs) for each in inputs or [_STDIN]]
         asyncio.run(_run_app_on_input_files(trial, topic_files, printer))
-    raise typer.Exit(int(printer.has_failures))
+    errors = [each for each in trial.diagnostics if trial.is_strict and each.is_error_if_strict]
+    for each in trial.diagnostics:
+        print_message(f"{'error' if each in errors else 'warning'}: {each}")
+    raise typer.Exit(ConfigError.exit_code if errors else int(printer.has_failures))
 
 
 def build_line_format(key: str | None, time: str | None, separator: str | None) -> LineFormat:

@@ -47,6 +47,7 @@ app = onceflow.App(
     broker=os.environ.get("ONCEFLOW_DEMO_BROKER", "onceflow://127.0.0.1:9092"),
     topic_partitions=4,
     web_enabled=False,  # there are no web views to serve
+    strict=True,
 )
 
 HOUR = timedelta(hours=1)

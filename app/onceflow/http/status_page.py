@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from onceflow.http.chart_layout import FlowDirection, layout_topology, layout_trend_plot
 from onceflow.limits import PAGE_STALE_S
 from onceflow.observe.coordinator_monitoring import NodeStatusDocument
+from onceflow.observe.diagnostics import Diagnostic
 from onceflow.observe.status_page_data import WorkerStatusDocument
 from onceflow.text_sanitizing import escape_controls, format_duration, format_timestamp
 
@@ -199,7 +200,15 @@ def _find_worker_problems(document: WorkerStatusDocument) -> Iterator[StatusProb
         )
     for row in document.failing_agents.rows[:_AGENTS_NAMED_MAX]:
         yield StatusProblem(ProblemSeverity.NOTE, f"{row.agent or 'a stream'}: {row.what}", row.do)
+    yield from map(_describe_diagnostic, document.diagnostics)
     yield from _find_cluster_problems(document)
+
+
+def _describe_diagnostic(found: Diagnostic) -> StatusProblem:
+    place = f" ({found.code})" if found.code else ""
+    return StatusProblem(
+        ProblemSeverity.NOTE, f"{found.selector}: {found.message}{place}", found.fix
+    )
 
 
 def _find_cluster_problems(document: WorkerStatusDocument) -> Iterator[StatusProblem]:

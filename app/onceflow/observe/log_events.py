@@ -201,13 +201,6 @@ class LogEvent(StrEnum):
     Action: Give the topic a longer idle timeout (``idle_after=``), or the table a longer grace
     period (``grace=``)."""
 
-    EDGE_OBSERVED_LATE = "edge_observed_late"
-    """warning: An agent or callback first used a table or topic after event time had advanced
-    without it, so results may differ from those with a known edge.
-
-    Action: Add the ``uses=`` that the message names.
-    """
-
     RECORDS_REORDERED = "records_reordered"
     """warning: Records of ``topic``, which the application writes, reached an order-sensitive
     agent ``lag_s`` out of time order. Results can differ between live processing and a backlog.
@@ -220,13 +213,6 @@ class LogEvent(StrEnum):
     Its entries may have expired early.
 
     Action: Look for a producer with a wrong clock, or one that delivers records after an outage.
-    """
-
-    REPARTITION_TOPIC_SHARED = "repartition_topic_shared"
-    """warning: The application ``other`` has committed offsets on a repartition ``topic`` of this
-    application. If both run, each also processes the records of the other.
-
-    Action: Stop one of them, or give its ``group_by()`` another ``name=``.
     """
 
     DEDUPLICATION_LATE = "deduplication_late"
@@ -243,22 +229,6 @@ class LogEvent(StrEnum):
     """info: The local copies of global tables are catching up with their changelogs; ``remaining``
     offsets are still to be read."""
 
-    GLOBAL_TABLE_CONFLICT = "global_table_conflict"
-    """warning: One key of a global table was written from several partitions, so workers may see
-    different values for it.
-
-    Action: If several records write the same table key, give them the same record key, so that
-    they are in one partition.
-    """
-
-    RECORD_KEY_ELSEWHERE = "record_key_elsewhere"
-    """warning: A record is not in the partition that Kafka's Java partitioner (murmur2) chooses for
-    its key. Its topic is therefore not co-partitioned with topics that onceflow writes, and joins
-    and table lookups can miss matches.
-
-    Action: Set ``partitioner=murmur2_random`` in producers that use librdkafka, or repartition the
-    stream with ``group_by()``."""
-
     RECORD_PASSED_ON = "record_passed_on"
     """warning: After a rescale, a producer with stale metadata wrote a record to the former
     partition of the record's key. The worker forwards the record to the right partition. The
@@ -266,30 +236,6 @@ class LogEvent(StrEnum):
     consumers of the topic see both the original and the forwarded copy.
 
     Action: Restart the producers that still use the old partition count.
-    """
-
-    TABLE_KEY_SPLIT = "table_key_split"
-    """warning: Records from several partitions write the same table key. State is per partition, so
-    each partition has its own value and none has the total.
-
-    Action: Repartition the stream by the table's key with ``group_by()``, or use an input topic
-    with one partition. Also rename the table, because the existing partial values are not
-    merged."""
-
-    TABLE_KEY_ELSEWHERE = "table_key_elsewhere"
-    """warning: An agent looked up a key and missed the entry, which is in another partition of the
-    table. An agent sees only the partition of its current record.
-
-    Action: Co-partition the stream with the table. The ``action`` field says how.
-    """
-
-    TABLE_ROWS_ELSEWHERE = "table_rows_elsewhere"
-    """warning: An agent iterated over a table, or took its length, and got only the entries in the
-    partition of its current record. A ranking or a total therefore lacks the other partitions.
-
-    Action: If you want a result per partition, do nothing. To see all entries, use a
-    ``GlobalTable`` or a table with one partition. To see all partitions that one worker owns,
-    read the table in a periodic task or a web view.
     """
 
     TABLE_WAIT_OVER = "table_wait_over"
@@ -311,15 +257,6 @@ class LogEvent(StrEnum):
     a year from 2200 on, so it probably has another unit. It is used without conversion.
 
     Action: None if the window size is scaled alike. Otherwise use ``time=`` of the topic."""
-
-    TABLE_KEYS_CHANGED = "table_keys_changed"
-    """warning: The program writes keys of a different type than the keys already in the table. So
-    it creates new entries instead of finding the existing ones. ``written`` shows one of the new
-    keys, and ``stored`` shows one of the existing keys.
-
-    Action: Restore the former ``key_type`` of the topic, or convert the key before using it. To
-    start with an empty table, rename the table.
-    """
 
     CHANGELOG_CONFIG = "changelog_config"
     """warning: The retention or cleanup policy of a changelog topic deletes records that its table
@@ -702,6 +639,184 @@ class LogEvent(StrEnum):
 
     Action: Look for a common cause, such as a changed input format. Use ``onceflow agent
     pause`` to stop the agent while you fix the cause.
+    """
+
+    # All following events are diagnostics; see `observe.diagnostics`.
+
+    AGENT_REPLACED = "agent_replaced"
+    """warning: Two agents have the same name, so only the last one runs. The default name consists
+    of the module and the function, so this happens to agents from a loop, a factory, or several
+    objects of a class.
+
+    Action: Give each agent its own ``name=``."""
+
+    CALLBACK_NEVER_CALLED = "callback_never_called"
+    """warning: A table has ``on_window_close``, but no windows with ``grace=`` or ``expires=``, so
+    nothing closes.
+
+    Action: Add a grace period, as in ``tumbling(60, grace=10)``."""
+
+    WEB_SERVER_EXPOSED = "web_server_exposed"
+    """warning: Faust's web server listens on all interfaces, which is its default. It has no
+    authentication.
+
+    Action: Pass ``web_enabled=False`` if the application has no web views. Otherwise set
+    ``web_bind``, for example to ``"127.0.0.1"``."""
+
+    EDGE_OBSERVED_LATE = "edge_observed_late"
+    """warning: An agent or callback first used a table or topic after event time had advanced
+    without it, so results may differ from those with a known edge.
+
+    Action: Add the ``uses=`` that the message names.
+    """
+
+    REPARTITION_TOPIC_SHARED = "repartition_topic_shared"
+    """warning: The application ``other`` has committed offsets on a repartition ``topic`` of this
+    application. If both run, each also processes the records of the other.
+
+    Action: Give one ``group_by()`` another ``name=``, or delete the group of a retired application.
+    """
+
+    VALUE_NOT_ASSIGNED = "value_not_assigned"
+    """warning: A value was read from a table and changed in place, as in ``table[key].cents += 1``
+    or ``table.setdefault(key, []).append(x)``. A read returns a copy, so the change is lost. It is
+    not reported if the record then writes or deletes the key, or if another branch of the function
+    assigns the variable. Workers sample this check.
+
+    Action: Assign the changed value: ``table[key] = value``. For a change that is not meant to be
+    stored, work on ``copy.deepcopy(value)``."""
+
+    ENTRY_USED_AS_VALUE = "entry_used_as_value"
+    """warning: ``table[key]`` of a windowed or versioned table was used like a value: in ``if``,
+    ``len()``, ``in``, a loop or an assignment. It stands for the values of the key at all times, so
+    the operation ignores the current value.
+
+    Action: Use ``table[key].value()``, or ``key in table``."""
+
+    OVERLAPPING_WINDOWS_ASSIGNED = "overlapping_windows_assigned"
+    """warning: A record read a hopping or sliding window and then assigned a value, as in
+    ``table[key] = table[key].value() + 1``. The read sees one window, but the assignment affects
+    all that contain the record. Assigning zero, an empty container, a boolean or a string is not
+    reported.
+
+    Action: Use ``table[key] += 1`` or ``table[key].apply(function, x)``."""
+
+    CLOSED_WINDOW_READ = "closed_window_read"
+    """warning: ``delta()`` went further back than the grace period. Closed windows are deleted, so
+    the result can be the default, or too low.
+
+    Action: Lengthen ``grace=``, or let ``on_window_close`` keep the previous result in another
+    table."""
+
+    WINDOW_WRITTEN_FOR_BATCH = "window_written_for_batch"
+    """warning: A windowed table was written while processing a list or batch whose records belong
+    to different windows. They all count in the windows of one record.
+
+    Action: Iterate over single records, or pass each record of ``take_events()`` to ``apply``."""
+
+    LATE_RECORDS_DROPPED = "late_records_dropped"
+    """warning: Records arrived after the grace period of a table, aggregate or join that has no
+    ``late=``, so results lack them. ``onceflow_late_records_total`` counts them.
+
+    Action: Pass ``late=`` to keep them in a topic, or lengthen ``grace=``."""
+
+    LOOKUP_WITHOUT_WAIT = "lookup_without_wait"
+    """warning: An agent reads a versioned table without waiting for it, so a record can overtake
+    the version that it needs.
+
+    Action: Give the agent ``after=[table]``, or ``order="arrival"`` if a stale value is
+    acceptable."""
+
+    TABLE_KEY_SPLIT = "table_key_split"
+    """warning: Records from several partitions write the same table key. State is per partition, so
+    each partition has its own value and none has the total.
+
+    Action: Repartition the stream by the table's key with ``group_by()``, or use an input topic
+    with one partition. Also rename the table, because the existing partial values are not
+    merged."""
+
+    TABLE_KEY_ELSEWHERE = "table_key_elsewhere"
+    """warning: An agent looked up a key and missed the entry, which is in another partition of the
+    table. An agent sees only the partition of its current record.
+
+    Action: Co-partition the stream with the table. The ``action`` field says how.
+    """
+
+    TABLE_ROWS_ELSEWHERE = "table_rows_elsewhere"
+    """warning: An agent iterated over a table, or took its length, and got only the entries in the
+    partition of its current record. A ranking or a total therefore lacks the other partitions.
+
+    Action: For a result per partition, silence the diagnostic. To see all entries, use a
+    ``GlobalTable`` or a table with one partition. To see all partitions that one worker owns,
+    read the table in a periodic task or a web view.
+    """
+
+    RECORD_KEY_ELSEWHERE = "record_key_elsewhere"
+    """warning: A record is not in the partition that Kafka's Java partitioner (murmur2) chooses for
+    its key. Its topic is therefore not co-partitioned with topics that onceflow writes, and joins
+    and table lookups can miss matches.
+
+    Action: Set ``partitioner=murmur2_random`` in producers that use librdkafka, or repartition the
+    stream with ``group_by()``."""
+
+    GLOBAL_TABLE_CONFLICT = "global_table_conflict"
+    """warning: One key of a global table was written from several partitions, so workers may see
+    different values for it.
+
+    Action: If several records write the same table key, give them the same record key, so that
+    they are in one partition.
+    """
+
+    KEY_FORMAT_MISMATCH = "key_format_mismatch"
+    """warning: Keys that mean the same cannot match. Either a ``bytes`` key was looked up in a
+    table that has it as a string, or one side of a join has plain string keys and the other JSON
+    strings.
+
+    Action: Declare the topics with the same ``key_type`` and ``key_serializer``, or repartition one
+    of them with ``group_by()``."""
+
+    STATE_ABANDONED = "state_abandoned"
+    """warning: The previous deployment stored state under a name that the program no longer
+    declares. A renamed table, aggregate or join starts empty, and renamed timers never fire.
+
+    Action: Restore the name, or rename it in a blue/green upgrade with ``renamed=``. If the state
+    is obsolete, delete its changelog topic."""
+
+    STATE_REINTERPRETED = "state_reinterpreted"
+    """warning: Stored state was written under another definition, such as another window size, key
+    class, field type, serializer or followed topic, or another ``key``, ``value`` or ``timestamp``
+    of an aggregate. Results are partial, or mix old and new values.
+
+    Action: Restore the definition, or compute the state again: with ``rebuild=`` in a blue/green
+    upgrade, or with ``onceflow reset``."""
+
+    FIELD_RENAMED = "field_renamed"
+    """warning: The class of a table's values has lost one field and gained another. If that is a
+    rename, the new field does not get the stored value.
+
+    Action: Restore the name, make it an alias of the new field, or declare both fields and move the
+    value in the agent."""
+
+    FIELD_REMOVED = "field_removed"
+    """warning: The class of a table's values lacks a field that the previous deployment stored. An
+    entry keeps the data as long as agents assign the object that they have read.
+
+    Action: None during a rolling restart or a rollback. Otherwise declare the field again if you
+    need its data."""
+
+    FIELD_DROPPED = "field_dropped"
+    """warning: A record read an object with a stored field that its class does not declare, and
+    wrote a new object, for example from ``dataclasses.replace()``. That erases the field.
+
+    Action: Declare the field, or change and assign the object that was read."""
+
+    TABLE_KEYS_CHANGED = "table_keys_changed"
+    """warning: The program writes keys of a different type than the keys already in the table. So
+    it creates new entries instead of finding the existing ones. ``written`` shows one of the new
+    keys, and ``stored`` shows one of the existing keys.
+
+    Action: Restore the former ``key_type`` of the topic, or convert the key before using it. To
+    start with an empty table, rename the table.
     """
 
     RECORDS_LEFT_BEHIND = "records_left_behind"

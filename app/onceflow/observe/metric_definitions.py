@@ -230,6 +230,10 @@ LATE_RECORDS = define_metric(
     "Late records, which arrived after one of their windows had closed, including those of "
     "aborted transactions.",
 )
+DIAGNOSTICS = define_metric(
+    "onceflow_diagnostics_total{name,subject}",
+    "Probable mistakes in the application. Each is counted once per start of a worker.",
+)
 DUPLICATES_DROPPED = define_metric(
     "onceflow_duplicates_dropped_total{store}",
     "Duplicate records that deduplicate() dropped in committed transactions.",

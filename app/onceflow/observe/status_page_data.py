@@ -20,6 +20,7 @@ from typing import Generic, Literal, TypeVar, cast
 
 from onceflow.environment import env
 from onceflow.limits import PAGE_EPOCHS_KEPT, PAGE_ROWS_MAX, PAGE_TEXT_CHARS_MAX
+from onceflow.observe.diagnostics import Diagnostic
 from onceflow.observe.health import WorkerHealth
 from onceflow.observe.redaction import redact_text
 from onceflow.text_sanitizing import format_timestamp
@@ -497,6 +498,7 @@ class WorkerStatusDocument:
     crew: ConsumerGroupRow | None
     role: str | None = None
     other_version: str = ""
+    diagnostics: tuple[Diagnostic, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -513,6 +515,7 @@ class WorkerStatusTracker:
     """
 
     def __init__(self, health: WorkerHealth, *, clock: Callable[[], float] | None = None) -> None:
+        self.get_diagnostics: Callable[[], tuple[Diagnostic, ...]] = tuple
         self._health = health
         self._clock = clock = clock or env.monotonic
         self._started_s = clock()
@@ -617,6 +620,7 @@ class WorkerStatusTracker:
             crew=facts.crew,
             role=cast("str | None", readiness["role"]),
             other_version=str(readiness["other_version"]),
+            diagnostics=self.get_diagnostics()[:PAGE_ROWS_MAX],
         )
 
     def _build_restore_rows(self) -> TruncatedRows[TableRestoreProgressRow]:

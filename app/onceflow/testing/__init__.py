@@ -15,18 +15,21 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from onceflow.observe.diagnostics import Diagnostic
     from onceflow.testing.driver import TopologyDriver, WorkerFailed
     from onceflow.testing.memory_clients import Record
 
-__all__ = ["Record", "TopologyDriver", "WorkerFailed"]
+__all__ = ["Diagnostic", "Record", "TopologyDriver", "WorkerFailed"]
 
 
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module 'onceflow.testing' has no attribute {name!r}")
+    from onceflow.observe import diagnostics  # noqa: PLC0415 - slow
     from onceflow.testing import driver, memory_clients  # noqa: PLC0415 - slow
 
     return {
+        "Diagnostic": diagnostics.Diagnostic,
         "Record": memory_clients.Record,
         "TopologyDriver": driver.TopologyDriver,
         "WorkerFailed": driver.WorkerFailed,

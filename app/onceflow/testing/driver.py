@@ -35,6 +35,7 @@ from onceflow.engine.serde.sink_row_codec import DisplayRowCodec
 from onceflow.errors import ConfigError, OnceflowError, ParticipantUnavailable
 from onceflow.ids import Partition
 from onceflow.kafka.poll_thread import PollThread
+from onceflow.observe.diagnostics import Diagnostic
 from onceflow.testing.idle_partitions import backdate_idle_partitions
 from onceflow.testing.memory_clients import (
     MemoryConsumer,
@@ -188,6 +189,7 @@ class TopologyDriver:
         runtime.clients.factories = create_client_factories(self._log)
         if not self._has_size_limits:
             runtime.sender.size_limits.disable()
+        runtime.context.diagnostics.is_sampling = False
         runtime.coordinator_reports.is_required = False
         runtime.context.is_embedded = False  # errors end the test as they would end a worker
         runtime.tune_process = lambda: None  # the process belongs to the test
@@ -590,6 +592,11 @@ class TopologyDriver:
         )
 
     # -- output --
+
+    @property
+    def diagnostics(self) -> list[Diagnostic]:
+        """The probable mistakes that the app has shown up to the last commit."""
+        return [*self._runtime.context.diagnostics.found]
 
     def outputs(self, topic: str | Topic) -> list[Record]:
         """Return the committed records of a topic, ordered by partition and offset.

@@ -11,6 +11,8 @@ from functools import partial
 from onceflow.decisions.compatibility import Compatibility
 from onceflow.engine.failures.store_failures import REBUILDS_MAX
 from onceflow.errors import StorageFailed, TaskCorrupted, Unreachable
+from onceflow.observe.diagnostics import DIAGNOSTICS, NEVER_ERRORS
+from onceflow.observe.logs import StructuredLogMessage
 from onceflow.simulation.faults import FaultKind, inject_faults
 from onceflow.simulation.kafka import CommittedTransaction
 from onceflow.simulation.simulation import GuaranteeViolation, Simulation
@@ -23,7 +25,7 @@ from simulation.workers.external_sends import ExternalSender
 from simulation.workers.features import features_of
 from simulation.workers.ledger import Ledger
 from simulation.workers.library import is_rejected_by_outbox
-from simulation.workers.model import Plan, Record, Restart, Sink, Source, Step
+from simulation.workers.model import MODELLED_STEPS, Plan, Record, Restart, Sink, Source, Step
 from simulation.workers.oracle_deduplication import check_deduplication
 from simulation.workers.oracle_joins import check_joins, joined_records
 from simulation.workers.oracle_outputs import OutputChecker
@@ -207,7 +209,10 @@ class _Run:
                     )
 
     def _check_log(self, record: logging.LogRecord) -> None:
-        """Report an exception in a callback of the event loop, which asyncio only logs."""
+        """Report a diagnostic, and an exception in a callback, which asyncio only logs."""
+        event = getattr(record.msg, "event", None)
+        if event in DIAGNOSTICS and event not in NEVER_ERRORS and not _is_on_purpose(record.msg):
+            self._simulation.report_problem(f"false alarm {event}", str(record.msg))
         if record.name == "asyncio" and str(record.msg).startswith("Exception in callback"):
             self._simulation.report_problem(
                 "exception in a callback", logging.Formatter().format(record)
@@ -324,3 +329,10 @@ class _Run:
 
 def _has_partitions(worker: SimulatedWorker) -> bool:
     return worker.runtime is not None and bool(worker.runtime.membership.assigned)
+
+
+def _is_on_purpose(diagnostic: StructuredLogMessage) -> bool:
+    """Return whether a step does what is reported, in order to test the documented result."""
+    steps = MODELLED_STEPS if diagnostic.event.startswith("table_") else ()
+    steps = (Step.NESTED,) if diagnostic.event == "value_not_assigned" else steps
+    return str(diagnostic.keys.get("table")).startswith(steps)

@@ -71,6 +71,8 @@ def test_defaults_are_those_of_the_design():
         "silent_calls": SilentCalls.REFUSE,
         "compatibility": "auto",
         "typed_keys": "auto",
+        "strict": False,
+        "ignore_diagnostics": (),
         "group_protocol": GroupProtocol.CLASSIC,
         "http": "127.0.0.1:9464",
         "http_tls_cert": None,

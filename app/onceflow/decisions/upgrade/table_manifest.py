@@ -29,8 +29,8 @@ from msgspec import Struct, field
 from onceflow.decisions.dataflow import Edge, EdgeOrigin
 from onceflow.ids import Offset
 
-MANIFEST_FORMAT: Final = 2
-"""The current format version of `Manifest`. Version 1 has no edges and no release."""
+MANIFEST_FORMAT: Final = 3
+"""The current format version of `Manifest`. Version 2 added edges and the release, and 3 fields."""
 
 
 class TtlDefinition(Struct, frozen=True):
@@ -55,6 +55,8 @@ class TableDefinition(Struct, frozen=True):
         owner: For an internal table, the name of the join or table that it belongs to. "" for a
             table that the user declared.
         ttl: The table's time-to-live settings, or None if its entries do not expire.
+        fields: The JSON type of each field of the values, by its path; "" if the type is unknown.
+        key_fields: The paths of the fields of the keys.
     """
 
     changelog: str
@@ -62,6 +64,8 @@ class TableDefinition(Struct, frozen=True):
     traits: dict[str, str] = field(default_factory=dict[str, str])
     owner: str = ""
     ttl: TtlDefinition | None = None
+    fields: dict[str, str] = field(default_factory=dict[str, str])
+    key_fields: tuple[str, ...] = ()
 
     def describe_difference(self, other: TableDefinition) -> str:
         """Explain why this table cannot reuse the entries of the table ``other``.

@@ -59,6 +59,7 @@ from onceflow.errors import ConfigError, OutsideRecord, ProcessingError, Seriali
 from onceflow.kafka.record_size import RecordSizeLimit
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
+from onceflow.observe.source_lines import find_calling_line
 from onceflow.public_names import repr_error
 from onceflow.settings import OnError
 from onceflow.sinks.outbox import OutboxSink
@@ -224,6 +225,23 @@ class Agent(faust.Agent):
         # Aborts and rebalances replace actors in different tasks.
         self._changing_actors = asyncio.Lock()
         declare_state(self, find_deduplicate_call(fun))
+        self._check_name_unused()
+
+    def _check_name_unused(self) -> None:
+        context, line = get_runtime(self.app).context, find_calling_line()
+
+        def report() -> None:
+            if self.app.agents.get(self.name) is self:  # A clone for a test replaces nothing.
+                context.diagnostics.report(
+                    LogEvent.AGENT_REPLACED,
+                    agent=self.name,
+                    code=line,
+                    meaning="several agents have this name, and only the last one runs",
+                    action="give each agent its own name=",
+                )
+
+        if self.name in self.app.agents:
+            context.declaration_checks.append(report)
 
     def declare_hidden_state(self) -> None:
         """Declare the table in which ``deduplicate`` keeps its state, if it is still missing.

@@ -243,6 +243,8 @@ class App(faust.App):
         typed_keys: Literal["auto", "plain", "quoted"] = "auto",
         topic_ids: Literal["required", "optional"] = "required",
         verify_state_history: Literal["on", "off"] = "on",
+        strict: bool = False,
+        ignore_diagnostics: Iterable[str] = (),
         log_format: Literal["auto", "json", "console"] = "auto",
         processes: int = 1,
         crash_point: str | None = None,

@@ -43,6 +43,8 @@ from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.errors import ConfigError
 from onceflow.kafka.records import RecordRun
 from onceflow.observe import metric_definitions
+from onceflow.observe.log_events import LogEvent
+from onceflow.serialization.topics.json_codec import is_json_serializer
 from onceflow.state.join_buffer_codec import pack_joined_values, unpack_joined_values
 
 if TYPE_CHECKING:
@@ -348,6 +350,7 @@ def declare_join(app: AppT, left: Any, right: Any, arguments: JoinArguments) -> 
     pairs.inputs = DirectJoinInput(
         app, given=inputs, waiting=join_table, pairs=pairs, topics=[*inputs], root=pairs
     )
+    join_table.context.declaration_checks.append(partial(_check_key_formats, join_table, topics))
     left_nodes, right_nodes = (tuple([f"topic:{name}" for name in each.topics]) for each in topics)
     get_runtime(app).context.joins.append(
         DeclaredJoin(
@@ -360,6 +363,19 @@ def declare_join(app: AppT, left: Any, right: Any, arguments: JoinArguments) -> 
         )
     )
     return pairs
+
+
+def _check_key_formats(table: StreamJoinBufferTable, topics: tuple[Topic, Topic]) -> None:
+    default = table.app.conf.key_serializer
+    serializers = [each.key_serializer or default for each in topics if each.key_type is str]
+    if "raw" in serializers and any(map(is_json_serializer, serializers)):
+        table.context.diagnostics.report(
+            LogEvent.KEY_FORMAT_MISMATCH,
+            table=table.name,
+            meaning="one side of the join has plain string keys and the other JSON strings, so "
+            "no records match",
+            action="use one key_serializer for both, or repartition one with app.group_by()",
+        )
 
 
 def _resolve_topic(app: AppT, source: Any) -> Topic:

@@ -16,15 +16,18 @@ from yarl import URL
 from onceflow.engine.adapter.consumer import Conductor, Consumer
 from onceflow.engine.adapter.faust_settings import (
     format_setting_origins,
+    is_setting_explicit,
     resolve_replication_factor,
     translate_faust_settings,
 )
 from onceflow.engine.adapter.reply_consumer import ReplyConsumer, ReplyReader
 from onceflow.engine.adapter.topic import TopicArguments, build_topic_config
+from onceflow.engine.clients.worker_context import get_context
 from onceflow.engine.commit.group_membership import FaustRebalanceCallbacks
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.errors import ConfigError, TopologyError
 from onceflow.kafka.partitioner import partition_for
+from onceflow.observe.log_events import LogEvent
 from onceflow.settings import (
     BROKER_VARIABLE,
     FAUST_BROKER_VARIABLE,
@@ -187,6 +190,7 @@ class Transport(FaustTransport):
             load_settings(app, url),
             partial(resolve_replication_factor, app),
         )
+        self.runtime.context.declaration_checks.append(partial(_check_web_exposure, app))
         self.replies = ReplyReader(self.runtime)
         self.components = self.runtime.components
         self.components.register(self.replies)
@@ -229,3 +233,15 @@ def load_settings(app: AppT, url: list[URL]) -> Settings:
         return Settings.load(arguments, os.environ, settings_file(os.environ, Path.cwd()))
     except ConfigError as error:
         raise ConfigError(f"{error}{format_setting_origins(app, str(error))}") from None
+
+
+def _check_web_exposure(app: AppT) -> None:
+    """Report a web server that listens on all interfaces only because that is the default."""
+    conf = app.conf
+    is_listening = conf.web_enabled and conf.web_transport.scheme == "tcp"
+    if is_listening and not is_setting_explicit(app, "web_bind"):
+        get_context(app).diagnostics.report(
+            LogEvent.WEB_SERVER_EXPOSED,
+            meaning="Faust's web server listens on all interfaces, without authentication",
+            action='pass web_enabled=False, or web_bind="127.0.0.1" if the app has web views',
+        )

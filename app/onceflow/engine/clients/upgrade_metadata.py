@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.dataflow import WatermarkLink
+from onceflow.decisions.recreated_topic_detection import RecordedTopicIdentity
 from onceflow.decisions.upgrade.table_manifest import (
     MANIFEST_FORMAT,
     ChangelogCopyPosition,
@@ -28,6 +29,7 @@ from onceflow.decisions.upgrade.table_manifest import (
     Manifest,
     StandbyPlan,
     StoredEdge,
+    TableDefinition,
 )
 from onceflow.ids import Partition
 
@@ -110,6 +112,18 @@ def find_manifest(metadata: MetadataRecords) -> Manifest | None:
     main = read_json_record(metadata, _MANIFEST, Manifest)
     release = metadata[RELEASE_KEY].topic_id if RELEASE_KEY in metadata else ""
     return main and replace(main, edges=find_stored_edges(metadata), release=release)
+
+
+def infer_manifest(app_id: str, topics: Mapping[str, RecordedTopicIdentity]) -> Manifest:
+    """Return what its changelog topics show of an application that has published no manifest."""
+    prefix, suffix = f"{app_id}-", "-changelog"
+    return Manifest(
+        {
+            name[len(prefix) : -len(suffix)]: TableDefinition(name, topic.partition_count)
+            for name, topic in topics.items()
+            if name.startswith(prefix) and name.endswith(suffix)
+        }
+    )
 
 
 def build_deactivation_record(deactivation: Deactivation) -> MetadataRecord:

@@ -29,6 +29,7 @@ from onceflow.errors import (
 from onceflow.ids import POSITIONS_SUFFIX, Incarnation, Partition
 from onceflow.limits import ORDER_AHEAD_MS_MAX
 from onceflow.observe import metric_definitions
+from onceflow.observe.diagnostics import DiagnosticReporter
 from onceflow.observe.health import WorkerHealth, WorkerState
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -224,9 +225,13 @@ class WorkerContext:
         self.incarnation = incarnation
         self.former_incarnations: frozenset[Incarnation] = frozenset()
         self.metrics = WorkerMetrics()
+        self.diagnostics = DiagnosticReporter(lambda: self.settings, self.metrics)
+        self.declaration_checks: list[Callable[[], None]] = []
+        """Functions that report diagnostics at startup, when the settings and logs are ready."""
         self.transient_errors = TransientErrorTracker()
         self.health = WorkerHealth()
         self.status_board = WorkerStatusTracker(self.health)
+        self.status_board.get_diagnostics = lambda: self.diagnostics.found
         self.partition_counts: dict[str, int] = {}
         self.joins: list[DeclaredJoin] = []
         self.repartition_topics: set[str] = set()

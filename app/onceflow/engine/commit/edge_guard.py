@@ -49,7 +49,6 @@ from onceflow.environment import env
 from onceflow.errors import OnceflowError, StaleAttempt, TopologyError
 from onceflow.ids import Partition
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
@@ -61,7 +60,6 @@ if TYPE_CHECKING:
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
     from onceflow.engine.topology.edge_observer import EdgeObserver
 
-log = EventLogger(__name__)
 
 _REPEATED: Final = (
     "A table or topic was used in a new way, which affects event time. The transaction is repeated "
@@ -91,7 +89,6 @@ class EdgeGuard:
         self._horizons_ms: dict[tuple[WatermarkLink, int], int] = {}
         self._times_ms: dict[Partition, list[list[int]]] = {}
         """The event times of the records that the epoch commits."""
-        self._warned: set[str] = set()
 
     @property
     def _has_all_partitions(self) -> bool:
@@ -126,12 +123,13 @@ class EdgeGuard:
         for topic in sorted({e.topic for e in self.graph.order.merges.get(run.topic, ())}):
             at = inputs.get(Partition(topic, run.number))
             if at and (at.unfinished.committed_ms or 0) > run.event_times[record.index]:
-                log.warning(
+                self.context.diagnostics.report(
                     LogEvent.EDGE_OBSERVED_LATE,
+                    table=table,
                     meaning=f"Records of {run.topic} reach table {table}, but that was observed "
-                    f"only after newer records of {topic} had been processed.",
+                    f"only after newer records of {topic} had been processed",
                     action=f"They are merged from now on. Give {describe_processor(processor)} "
-                    "a uses= with that table before you reprocess the input.",
+                    "a uses= with that table before you reprocess the input",
                 )
 
     def _repeat_epoch_if_affected(self, before: Dataflow) -> None:
@@ -382,9 +380,12 @@ class EdgeGuard:
         )
         if additions and KeptBehavior.LATE_EDGES_ACCEPTED not in self.context.compatibility.kept:
             raise TopologyError(f"{problem} The current transaction was not committed. {advice}")
-        if problem not in self._warned:
-            self._warned.add(problem)
-            log.warning(LogEvent.EDGE_OBSERVED_LATE, meaning=problem, action=advice)
+        self.context.diagnostics.report(
+            LogEvent.EDGE_OBSERVED_LATE,
+            table=link.table,
+            meaning=problem.rstrip("."),
+            action=advice.rstrip("."),
+        )
 
 
 def _accepts_old_records(table: Any) -> bool:

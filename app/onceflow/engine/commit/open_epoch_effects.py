@@ -20,10 +20,12 @@ from onceflow.engine.execution.side_effect_guard import CallbackRequestFailed
 from onceflow.engine.output.sender import OutputRecordSender
 from onceflow.engine.stores.changelog_flush import EpochStoreChanges, produce_epoch_changelogs
 from onceflow.engine.stores.table_partition import trim_partition_caches
+from onceflow.engine.tables.deduplication_table import DeduplicationTable
 from onceflow.errors import ProcessingError, invariant
 from onceflow.ids import AttemptId, Offset, Partition, TaskId
 from onceflow.observe import metric_definitions
 from onceflow.observe.health import WorkerState
+from onceflow.observe.log_events import LogEvent
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
@@ -180,7 +182,23 @@ class OpenEpoch:
             )
             written = (store_key for store_key, row in change.rows if row is not None)
             self.tasks.record_if_keys_misplaced(by_name[name], number, written)
+        self._report_dropped_late_records(by_name)
+        self.context.diagnostics.raise_if_strict()
         return self.sealed.records
+
+    def _report_dropped_late_records(
+        self, sources: Mapping[str, StoredTable | WindowedAggregate]
+    ) -> None:
+        for name in sorted(self.context.tables_with_late_records):
+            # Deduplication passes its late records on.
+            if sources[name].late is None and not isinstance(sources[name], DeduplicationTable):
+                self.context.diagnostics.report(
+                    LogEvent.LATE_RECORDS_DROPPED,
+                    table=name,
+                    meaning="records arrived after the grace period, and results lack them; "
+                    "onceflow_late_records_total counts them",
+                    action="pass late= to keep them in a topic, or lengthen grace=",
+                )
 
     def apply(self, held: frozenset[Partition]) -> int:
         """After the commit, write the transaction's table changes to the state stores.

@@ -28,6 +28,7 @@ from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
     WindowSet,
     WindowWrapper,
+    admit_assignment,
 )
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
 from onceflow.engine.execution.record_event import (
@@ -212,7 +213,9 @@ class GraceWindowWrapper(WindowWrapper):
 
     def __setitem__(self, key: Any, value: Any) -> None:
         # `table[key] += 1` assigns the updated window set. `isinstance` is slow for its subclasses.
-        if value.__class__ is not self.ValueType and not isinstance(value, WindowSet):
+        if value.__class__ is self.ValueType and value.wrapper is self and value.key is key:
+            return
+        if admit_assignment(self, key, value, overlaps=self.overlaps):
             self._write_open_windows(key, value)
 
     @callable_from_any_thread
@@ -225,6 +228,7 @@ class GraceWindowWrapper(WindowWrapper):
     def __delitem__(self, key: Any) -> None:
         table = cast("StoredTable", self.table)
         part = cast("GraceWindowPartition", table.part_for_write())
+        table.copies.on_write(key)
         for window_range in self.select_open_windows(part, current_record()):
             del table[(key, window_range)]
 
@@ -288,5 +292,5 @@ def check_write_has_single_record(table: StoredTable, event: RecordEvent) -> Non
             f"Table {table.name} was written while processing a list or batch of records. All of "
             "them would get the timestamp of one record, which with grace= also determines whether "
             "they are late. The current transaction was not committed. Iterate over single "
-            "records, or use expires= instead of grace=."
+            "records."
         )

@@ -40,7 +40,7 @@ from onceflow.engine.event_time.timer_table_partition import (
     timed_table_kind,
 )
 from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
-from onceflow.engine.event_time.windowed_table import WindowSet, WindowWrapper
+from onceflow.engine.event_time.windowed_table import WindowWrapper, admit_assignment
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
 from onceflow.engine.execution.engine_faults import report_engine_fault
 from onceflow.engine.execution.record_event import RecordEvent, current_record
@@ -444,13 +444,16 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
 
     def __setitem__(self, key: Any, value: Any) -> None:
         # `table[key] += 1` assigns the updated window set. `isinstance` is slow for its subclasses.
-        if value.__class__ is not MergedWindowSet and not isinstance(value, WindowSet):
+        if value.__class__ is MergedWindowSet and value.wrapper is self and value.key is key:
+            return
+        if admit_assignment(self, key, value, overlaps=False):
             self.change(key, current_record(), lambda _: value)
 
     @callable_from_any_thread
     def __delitem__(self, key: Any) -> None:
         part = cast("SessionTablePartition", cast("StoredTable", self.table).part_for_write())
         cell = part.get_timer_or_session_cell(key)
+        cast("StoredTable", self.table).copies.on_write(key)
         touched = part.find_touched_sessions(cell, round(self.get_timestamp() * 1000))
         if touched:
             part.replace_sessions(cell, touched, None)

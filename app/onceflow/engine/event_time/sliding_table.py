@@ -39,8 +39,8 @@ from onceflow.engine.event_time.grace_window_table import (
 from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
     WindowedCodec,
-    WindowSet,
     WindowWrapper,
+    admit_assignment,
 )
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
 from onceflow.engine.execution.record_event import current_record
@@ -418,7 +418,8 @@ class SlidingWindowWrapper(GraceWindowWrapper):
         return bool(self.read_window_values(key, self.get_timestamp()))
 
     def __setitem__(self, key: Any, value: Any) -> None:
-        if not isinstance(value, WindowSet):
+        # A value may be merged into a minimum or maximum any number of times.
+        if admit_assignment(self, key, value, overlaps=self.table.grace.merge not in (min, max)):
             self.change(key, current_record(), lambda _: value)
 
     @callable_from_any_thread

@@ -251,6 +251,10 @@ class TaskWatermarks(EpochListener):
         is_own = topic in self._graph.origins or topic in self._graph.find_internal_topic_sources()
         return not (is_own or context.pending_repartitions or context.is_event_time_frozen)
 
+    def get_latest_valid_ms(self) -> int:
+        """Return the time beyond which a timestamp counts as wrong; see ``clock_ahead_ms``."""
+        return self.wall_ms() + self._context.settings.clock_ahead_ms
+
     def get_stream_time_ms(self, record: RecordEvent) -> int:
         """Return the highest event time among the records before ``record`` in its partition.
 

@@ -101,6 +101,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         "_batch_times_ms",
         "_channel",
         "_is_wall_clock",
+        "_limit_ms",
         "_read_alive",
         "_warned_s",
         "_watermarks",
@@ -132,6 +133,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         self._is_wall_clock = time_source is ExpiryTimeSource.WALL
         self._watermarks = watermarks
         self._warned_s = float("-inf")
+        self._limit_ms = 0
         self._added_keys: list[bytes] = []
         self._batch: object = None
         self._batch_times_ms: list[int] = []
@@ -177,9 +179,14 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
         if watermark_ms is not None and watermark_ms > now_ms:
             now_ms = watermark_ms
         record_ms = _get_event_time_ms(record)
-        if record_ms == _NO_TIMESTAMP:
+        if record_ms == _NO_TIMESTAMP or (record_ms > self._limit_ms and self._is_ahead(record_ms)):
             return None if now_ms == _NO_TIMESTAMP else now_ms
         return record_ms if now_ms == _NO_TIMESTAMP or record_ms > now_ms else now_ms
+
+    def _is_ahead(self, time_ms: int) -> bool:
+        """Return whether a timestamp is too far in the future to count, as for the watermark."""
+        self._limit_ms = self._watermarks.get_latest_valid_ms()
+        return time_ms > self._limit_ms
 
     def _is_expired(self, row: bytes) -> bool:
         try:
@@ -255,8 +262,8 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
                 table=self.codec.name,
                 partition=self.number,
                 ahead_s=ahead_ms / 1000,
-                meaning=f"the table's event time is far ahead of {reference}, so entries may have "
-                "expired early",
+                meaning=f"an event time is far ahead of {reference}, so entries may expire "
+                "at the wrong time",
                 action="look for a producer with a wrong clock or an outage; a lower "
                 "clock_ahead_ms ignores future timestamps, and idle_after= waits for a producer",
             )
@@ -318,6 +325,9 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
             if record.__class__ is RecordEvent and record.batch.__class__ is not CallbackBatch:
                 self._warn_of_time_ahead(now_ms - time_ms, "a record")
             time_ms = now_ms
+        elif time_ms > self._limit_ms and time_ms != now_ms and self._is_ahead(time_ms):
+            self._warn_of_time_ahead(time_ms - self._watermarks.wall_ms(), "the wall clock")
+            time_ms = self._watermarks.wall_ms() if now_ms is None else now_ms
         self.write_at(cell, value, time_ms)
 
     def write_at(self, cell: TableCacheEntry, value: Any, time_ms: int) -> None:

@@ -31,10 +31,11 @@ from onceflow.columns.timestamp_parsing import (
 )
 from onceflow.decisions.event_time.window_closing_rules import ExpiringWindows
 from onceflow.engine.api_types import ConsistencyLevel, Duration, Instant, K, V
+from onceflow.engine.event_time import window_diagnostics
 from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, ClosedWindowCollector
 from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerCallbackArgs
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError
-from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
+from onceflow.engine.execution.record_event import RecordEvent, current_record, get_current_ref
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior
@@ -283,6 +284,30 @@ class WindowSet(FaustWindowSet[Any, V]):
     def __delitem__(self, w: Any) -> None:
         super().__delitem__(self._validate_window(w))
 
+    def __eq__(self, other: object) -> bool:
+        if self.event is None or (isinstance(other, WindowSet) and other.event is None):
+            return self is other
+        try:
+            return self.value() == other
+        except KeyError:
+            return False
+
+    __hash__: Any = None
+
+    # Faust applies the following operations to the whole table, and programs may rely on that.
+
+    def __len__(self) -> int:
+        window_diagnostics.report_entry_used_as_value(self.table, "if or len()")
+        return super().__len__()
+
+    def __iter__(self) -> Iterator[Any]:
+        window_diagnostics.report_entry_used_as_value(self.table, "a loop over it")
+        return super().__iter__()
+
+    def __contains__(self, key: object) -> bool:
+        window_diagnostics.report_entry_used_as_value(self.table, "the operator in")
+        return super().__contains__(key)
+
     def _validate_window(self, w: Any) -> Any:
         if isinstance(w, EventT) or (isinstance(w, tuple | list) and len(w) == _BOUNDS):
             return w
@@ -290,7 +315,7 @@ class WindowSet(FaustWindowSet[Any, V]):
         raise TypeError(
             f"Table {name} is windowed, so {name}[key] represents all windows of the key and has "
             f"no item {w!r:.200}. Read the value of the current record's window with "
-            f"{name}[key].value(), modify it, and assign it back: {name}[key] = value"
+            f"{name}[key].value(), and change it with {name}[key].apply(function, argument)"
         )
 
     def apply(self, op: Callable[[V, Any], V], value: Any, event: Any = None) -> Self:
@@ -310,6 +335,8 @@ class WindowSet(FaustWindowSet[Any, V]):
         record: Any = event or self.event
         if wrapper.is_by_record and record.__class__ is RecordEvent:
             timestamp = record.batch.run.event_times[record.index] / 1000.0
+            if record.batch is not wrapper.checked_batch and event is None:
+                wrapper.check_batch(record)
         else:
             timestamp = wrapper.get_timestamp(record)
         key = self.key
@@ -334,7 +361,7 @@ class WindowSet(FaustWindowSet[Any, V]):
     def now(self) -> V:
         """Return the value of the window at the current wall-clock time."""
         table: Any = self.table
-        return self._get_value_at_time(table._relative_now())  # noqa: SLF001 - Faust's own
+        return self._read(table._relative_now())  # noqa: SLF001 - Faust's own
 
     def value(self, event: Any = None) -> V:
         """Return the value of the record's window.
@@ -346,7 +373,7 @@ class WindowSet(FaustWindowSet[Any, V]):
             event: The record whose time selects the window. None uses the current record.
         """
         wrapper: Any = self.wrapper
-        return self._get_value_at_time(wrapper.get_timestamp(event or self.event))
+        return self._read(wrapper.get_timestamp(event or self.event))
 
     def current(self, event: Any = None) -> V:
         """Return the value of the window at the record's timestamp, ignoring `relative_to_*`.
@@ -360,7 +387,7 @@ class WindowSet(FaustWindowSet[Any, V]):
             if value is not ABSENT:
                 return value
         table: Any = self.table
-        return self._get_value_at_time(table._relative_event(event or self.event))  # noqa: SLF001 - Faust's own
+        return self._read(table._relative_event(event or self.event))  # noqa: SLF001 - Faust's own
 
     def delta(self, d: Duration | str, event: Any = None) -> V:
         """Return the value of an earlier window, if that window is still stored.
@@ -370,7 +397,18 @@ class WindowSet(FaustWindowSet[Any, V]):
             event: The record whose time is the starting point. None uses the current record.
         """
         wrapper: Any = self.wrapper
-        return self._get_value_at_time(wrapper.get_timestamp(event or self.event) - want_seconds(d))
+        table, back_s = wrapper.table, want_seconds(d)
+        if table.follows_clock and table.windows is not None:
+            # The newest window that contains a time ends at least this long after it.
+            open_s = table.windows.size_s - table.windows.step_s
+            if back_s > open_s + table.callback_delay_ms / 1000:
+                window_diagnostics.report_closed_window_read(table)
+        return self._get_value_at_time(wrapper.get_timestamp(event or self.event) - back_s)
+
+    def _read(self, timestamp: float) -> Any:
+        wrapper: Any = self.wrapper
+        wrapper.last_reader = self.event
+        return wrapper.table.copies.watch(self.key, self._get_value_at_time(timestamp))
 
     def _get_value_at_time(self, timestamp: float) -> Any:
         table: Any = self.table
@@ -386,7 +424,25 @@ class WindowSet(FaustWindowSet[Any, V]):
             if value is not ABSENT:
                 return value
         place = (key, wrapper.find_latest_window(timestamp))
-        return table[place]
+        value = table.found(place)
+        return table.__missing__(place) if value is ABSENT else value
+
+
+def admit_assignment(wrapper: Any, key: object, value: object, *, overlaps: bool) -> bool:
+    """Check ``wrapper[key] = value`` for mistakes, and return whether there is a value to write.
+
+    ``table[key] += 1`` ends by assigning the `WindowSet`, which has done the update already.
+    """
+    table = wrapper.table
+    if isinstance(value, WindowSet):
+        if value.table is not table or (value.key is not key and value.key != key):
+            window_diagnostics.report_entry_used_as_value(table, "assigning it")
+        return False
+    if table.copies.watched:
+        table.copies.on_write(key, value)
+    if overlaps and wrapper.last_reader is not None and wrapper.last_reader is current_record():
+        window_diagnostics.check_assignment_after_read(table, value)
+    return True
 
 
 class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V]):
@@ -410,9 +466,13 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         is_tumbling: whether the windows are tumbling, so that each record falls into one window.
         pane_s: the length of a pane, in seconds. A pane is a slice of time in which all records
             fall into the same windows.
+        last_reader: the last record that has read a window's value.
+        checked_batch: the last batch for which `check_batch` was called.
     """
 
     is_by_record: bool
+    last_reader: object = None
+    checked_batch: object = None
     _has_warned_unit = False
 
     ValueType = WindowSet
@@ -449,6 +509,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         # As a float, because dividing floats by it is faster.
         self.pane_s = float(self._windows.pane_s)
         self.is_tumbling = self._windows.size_s == self._windows.step_s
+        self.overlaps = self._windows.size_s > self._windows.step_s
         self._record: Any = None
         self._last: Any = None
 
@@ -582,7 +643,9 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         return (key, self.find_latest_window(self.get_timestamp())) in self.table
 
     def __setitem__(self, key: K, value: V | WindowSet[V]) -> None:
-        if isinstance(value, WindowSet):
+        if type(value) is WindowSet and value.wrapper is self and value.key is key:
+            return  # The fast path of `+=`.
+        if not admit_assignment(self, key, value, overlaps=self.overlaps):
             return
         table: Any = self.table
         try:
@@ -591,10 +654,23 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
             wrong.loop.call(self.__setitem__, key, value)
             return
         self.on_set_key(key, value)
-        timestamp = self.get_timestamp()
+        timestamp, record = self.get_timestamp(), current_record()
+        if self.is_by_record and record is not None and record.batch is not self.checked_batch:
+            self.check_batch(record)
         for cell in self.get_window_cells(part, key, timestamp):
             part.write(cell, value)
         part.stream_time = max(part.stream_time, timestamp)
+
+    def check_batch(self, record: RecordEvent) -> None:
+        self.checked_batch = record.batch
+        if record.channel.is_read:
+            window_diagnostics.check_batch_in_one_pane(
+                cast("StoredTable", self.table), record, self.pane_s
+            )
+
+    def on_del_key(self, key: Any) -> None:
+        cast("StoredTable", self.table).copies.on_write(key)
+        super().on_del_key(key)
 
     def _items(self, event: Any = None) -> Iterator[tuple[Any, Any]]:
         return self._iter_items_at_time(self.get_timestamp(event))

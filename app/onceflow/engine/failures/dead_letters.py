@@ -17,7 +17,7 @@ of the replayed record.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -359,6 +359,8 @@ class DeadLetterWriter(EpochListener):
     def __post_init__(self) -> None:
         self.errors: dict[tuple[Partition, int, str], ErrorText] = {}
         self.written: list[tuple[SuspectedFailureRecords, str]] = []
+        self.on_given_up: Callable[[str, Partition, int], None] = lambda *_: None
+        """Is told the agent, partition and offset of each record whose retries are exhausted."""
         self._failed: Counter[str] = Counter()
         self._ended: Counter[str] = Counter()
         """For each agent, how many records were dead-lettered or skipped in this transaction."""
@@ -391,6 +393,7 @@ class DeadLetterWriter(EpochListener):
                 error=text.reason,
                 stack=text.stack,
             )
+        self.context.diagnostics.failed_records += 1
         self.context.metrics.update(metric_definitions.RECORD_FAILURES, 1, culprits.partition.topic)
         return text
 
@@ -407,6 +410,7 @@ class DeadLetterWriter(EpochListener):
             each: self.errors.get((partition, offset, each), _KILLED) for each in (agent, *others)
         }
         error = _merge_errors(errors)
+        self.on_given_up(agent, partition, offset)
         where = {"topic": partition.topic, "partition": partition.number, "offset": offset}
         if action is OnRetriesExhausted.SKIP:
             self.context.metrics.update(

@@ -730,9 +730,13 @@ def _build_key_extractor(left: StoredTable, name: str, by: Any) -> Callable[[Any
                 f"Join {name}: {model.__name__} has no field {by!r}. No records were processed. "
                 f"Use one of its fields: {', '.join(fields)}."
             )
-    field = attrgetter(by)
+    field, path = attrgetter(by), by.split(".")
 
     def extract_key(value: Any) -> Any:
-        return value.get(by) if isinstance(value, Mapping) else field(value)
+        if not isinstance(value, Mapping):
+            return field(value)
+        for step in [by] if by in value else path:
+            value = value.get(step) if isinstance(value, Mapping) else getattr(value, step, None)
+        return value
 
     return extract_key

@@ -43,7 +43,6 @@ from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.kafka.errors import check_local_broker_listens
 from onceflow.limits import ADMIN_ATTEMPT_S, OFFSETS_S_MAX
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
 from onceflow.output_name_suffix import has_name_suffix
 
 if TYPE_CHECKING:
@@ -51,7 +50,6 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.runtime.component_wiring import EngineComponents
 
-log = EventLogger(__name__)
 
 FORM_VARIABLE: Final = "ONCEFLOW_GROUP_BY_NAMES"
 """The environment variable that selects the naming scheme of `App.group_by` topics.
@@ -187,12 +185,12 @@ async def warn_of_shared_topics(context: WorkerContext, clients: KafkaClients) -
     app_id = str(context.app.conf.id)
     names = sorted(each for each in context.repartition_topics if not each.startswith(f"{app_id}-"))
     for topic, other in await _find_other_readers(clients, app_id, names):
-        log.warning(
+        context.diagnostics.report(
             LogEvent.REPARTITION_TOPIC_SHARED,
             topic=topic,
             other=other,
             meaning="if both applications run, each also processes the other's records",
-            action="stop one of them, or give its group_by() another name=",
+            action="give one group_by() another name=, or delete a retired application's group",
         )
 
 

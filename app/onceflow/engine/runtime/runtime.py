@@ -26,6 +26,7 @@ from onceflow.engine.execution.external_call_guard import ExternalCallGuard
 from onceflow.engine.failures.failure_handler import resolve_failure_options
 from onceflow.engine.runtime.background_tasks import BackgroundTaskController
 from onceflow.engine.runtime.component_wiring import EngineComponents
+from onceflow.engine.runtime.program_checks import check_declarations, check_stored_state
 from onceflow.engine.runtime.query_service import QueryService
 from onceflow.engine.runtime.repartition_topic_names import (
     check_repartition_names,
@@ -181,6 +182,8 @@ class EngineRuntime(EngineComponents):
         name = self.stores.static_member_id.acquire(self.context.settings.worker_id)
         self.context.settings = self.context.settings.model_copy(update={"worker_id": name})
         self.bind_log_context()
+        check_declarations(self)
+        self.context.diagnostics.raise_if_strict()
         self.status.publish_identity()
         self._start_http_server()
         self.context.metrics.update(
@@ -209,6 +212,8 @@ class EngineRuntime(EngineComponents):
         await self.compatibility.load()
         self.edge_observer.load()
         await choose_stream_topic_names(self, self.offset_backup.known_topics)
+        await check_stored_state(self)
+        self.context.diagnostics.raise_if_strict()
         self._subscribe_to_role_changes()
         await self.intake.schemas.start()
         await self.coordinator_reports.start(self.clients)
@@ -449,6 +454,7 @@ class EngineRuntime(EngineComponents):
         poll, now_s = self.intake.poll, env.monotonic()
         if poll is not None and poll.heartbeat_age_s < POLL_ALIVE_S:
             self.context.health.record_heartbeat(HeartbeatSource.POLL)
+        self.context.fail(self.context.diagnostics.build_error())
         self.clients.poll_producers()
         self.context.health.set_outage_reason(self.membership.outage)
         self.topic_watcher.schedule_check_if_due(now_s)  # also while idle: it notices paused agents

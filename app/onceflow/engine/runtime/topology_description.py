@@ -523,7 +523,7 @@ async def warn_of_orphaned_records(context: WorkerContext, clients: KafkaClients
         if next_ms is not None:
             left[partition.topic] += ends[partition] - behind[partition]
     for topic, records in sorted(left.items()):
-        log.warning(
+        context.diagnostics.report(
             LogEvent.RECORDS_LEFT_BEHIND,
             topic=topic,
             records_at_most=records,

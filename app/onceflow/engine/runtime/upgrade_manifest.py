@@ -23,7 +23,9 @@ from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.engine.topology.code_hints import may_call
-from onceflow.serialization.models.type_inspection import has_fields
+from onceflow.serialization.libraries.instance_state import ClassFieldDescription
+from onceflow.serialization.models.type_inspection import has_fields, is_named_tuple
+from onceflow.serialization.tables.field_paths import map_field_paths
 from onceflow.serialization.topics.json_codec import is_json_serializer
 from onceflow.state.restore import StoreKeyLayout
 
@@ -67,10 +69,31 @@ def build_table_definitions(
                 **_describe_table_types(source, context),
             }
         changelog = str(source.changelog_topic_name)
+        fields = {
+            path: "" if others else _get_json_type_name(first.annotation)
+            for path, (first, *others) in map_value_fields(source).items()
+        }
+        key_type = source.key_type if isinstance(source, StoredTable) else None
+        key_fields = () if is_named_tuple(key_type) else tuple(map_field_paths(key_type))
         found[name] = TableDefinition(
-            changelog, source.partition_count, traits, owner, _describe_ttl(source)
+            changelog,
+            source.partition_count,
+            traits,
+            owner,
+            _describe_ttl(source),
+            fields,
+            key_fields,
         )
     return found
+
+
+def map_value_fields(source: object) -> dict[str, list[ClassFieldDescription]]:
+    """Return the fields of a table's values, by their paths."""
+    return (
+        map_field_paths(source.value_type or source.default)
+        if isinstance(source, StoredTable)
+        else {}
+    )
 
 
 def _describe_ttl(source: object) -> TtlDefinition | None:
@@ -187,6 +210,7 @@ def _describe_aggregate(aggregate: WindowedAggregate) -> dict[str, str]:
     traits = {
         "key field": spec.key or "none",
         "value field": spec.value or "none",
+        "timestamp field": spec.timestamp,
         "aggregates": ", ".join(("count", *spec.numbers)),
     }
     if spec.gap_ms is not None:

@@ -25,7 +25,6 @@ from onceflow.decisions.upgrade.standby_planning import (
 )
 from onceflow.decisions.upgrade.table_manifest import (
     Manifest,
-    TableDefinition,
     resolve_source_table_name,
 )
 from onceflow.engine.clients.offset_backup import find_known_topics
@@ -35,6 +34,7 @@ from onceflow.engine.clients.upgrade_metadata import (
     find_deactivation,
     find_manifest,
     find_standby_plan,
+    infer_manifest,
 )
 from onceflow.engine.clients.upgrade_role_enforcement import find_version_info
 from onceflow.engine.delivery.two_phase_participants import collect_sinks
@@ -257,14 +257,7 @@ class StandbyPlanner:
                 f"processed. First restart the workers of {other} on this release; a rolling "
                 "restart is enough. See app/docs/blue-green.md."
             )
-        prefix, suffix = f"{other}-", "-changelog"
-        return Manifest(
-            {
-                name[len(prefix) : -len(suffix)]: TableDefinition(name, topic.partition_count)
-                for name, topic in find_known_topics(metadata).items()
-                if name.startswith(prefix) and name.endswith(suffix)
-            }
-        )
+        return infer_manifest(other, find_known_topics(metadata))
 
     def _build_version_pair(self, other: str, metadata: MetadataRecords) -> UpgradeVersionPair:
         upgrade, theirs = self._upgrade, find_version_info(metadata)

@@ -8,6 +8,7 @@ from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import orjson
+from faust import Record
 from faust.exceptions import ValueDecodeError
 from faust.types import ModelT
 
@@ -25,6 +26,7 @@ from onceflow.serialization.tables.constructed_entries import (
     construct_faust_models,
 )
 from onceflow.serialization.tables.key_equality import encode_canonical_key
+from onceflow.serialization.tables.object_attribute_access import get_instance_state_accessor
 from onceflow.serialization.tables.structured_value_codec import TypedValueCodec, create_typed_codec
 from onceflow.serialization.tables.type_preserving_json import (
     apply_type_hint,
@@ -33,6 +35,7 @@ from onceflow.serialization.tables.type_preserving_json import (
     has_hints_or_nested_models,
     write_with_type_hint,
 )
+from onceflow.serialization.tables.unknown_fields import UnknownFieldKeeper, call_with_keeper
 from onceflow.serialization.topics.json_codec import is_json_serializer
 from onceflow.serialization.topics.structured_type_codecs import (
     encode_table_value,
@@ -46,17 +49,18 @@ if TYPE_CHECKING:
 _ENTRIES_CONSTRUCTED = KeptBehavior.ENTRIES_CONSTRUCTED
 
 
-class _TableWithIndirectType(Protocol):
-    """The part of `StoredTable` that says where its value type comes from."""
+class _StoredTable(Protocol):
+    """The part of `StoredTable` that a value codec needs beyond Faust's table."""
 
     has_indirect_value_type: bool
+    unknown_fields: UnknownFieldKeeper
 
 
 def _find_ignoring_behavior(table: Table) -> KeptBehavior | None:
     """Return the behaviour of earlier releases under which a table ignores its value type."""
     if not needs_model_reader(table.value_type):
         return None
-    is_indirect = cast("_TableWithIndirectType", table).has_indirect_value_type
+    is_indirect = cast("_StoredTable", table).has_indirect_value_type
     if is_indirect or not has_fields(table.value_type):
         return KeptBehavior.VALUE_TYPES_IGNORED
     return KeptBehavior.VALUE_CLASSES_IGNORED
@@ -85,6 +89,14 @@ class ValueCodec:
             if self._json_values
             else None
         )
+        self._unknown_fields = cast("_StoredTable", table).unknown_fields
+        is_record = (
+            self._json_values
+            and isinstance(self.value_type, type)
+            and issubclass(self.value_type, Record)
+        )
+        self._model = self.value_type if is_record else None
+        self._model_names = _list_attribute_names(self._model) if is_record else frozenset[str]()
         self._ignored_by = _find_ignoring_behavior(table)
         if self._declared is not None:
             self.stable = frozenset[type[Any]]()
@@ -110,12 +122,16 @@ class ValueCodec:
     def encode_json(self, value: Any) -> tuple[bytes, Any]:
         """Encode a value with the `declared` codec, or else as in a table without a type."""
         declared = self.declared
-        return self._encode_untyped(value) if declared is None else declared.encode_with_copy(value)
+        if declared is None:
+            return self._encode_untyped(value)
+        return self._unknown_fields.encode(declared.encode_with_copy, value)
 
     def decode_json(self, row: bytes) -> Any:
         """Decode a value that `encode_json` or an earlier release has encoded."""
         declared = self.declared
-        return self._decode_untyped(row) if declared is None else declared.decode_value(row)
+        if declared is None:
+            return self._decode_untyped(row)
+        return call_with_keeper(self._unknown_fields, declared.decode_value, row)
 
     def decode_member(self, text: bytes) -> Any:
         """Decode a member of a set table. No release stores hints with members."""
@@ -144,7 +160,7 @@ class ValueCodec:
 
     def _encode_typed(self, value: Any) -> tuple[bytes, Any]:
         if self._is_json_model and isinstance(value, ModelT):
-            return self._encode_untyped(value, self.value_type)
+            return self._unknown_fields.encode(self._encode_model, value)
         if self._is_json_model and isinstance(value, tuple):
             return encode_typed_value(
                 value
@@ -153,15 +169,31 @@ class ValueCodec:
         encoded = encode_table_value(self._registry, kind, value, self._value_serializer)
         return b"null" if encoded is None else encoded, None
 
+    def _encode_model(self, value: Any) -> tuple[bytes, Any]:
+        return self._encode_untyped(value, self.value_type)
+
+    def _decode_model(self, row: bytes) -> Any:
+        return self._decode_untyped(row, self.value_type)
+
+    def _keep_unknown_fields(self, value: Any, row: bytes) -> Any:
+        """Return a decoded model. Faust has made attributes of unknown fields, but drops those."""
+        if value.__class__ is self._model and not self._model_names.issuperset(value.__dict__):
+            members = cast("dict[str, Any]", read_json(row)).items()
+            if unknown := {name: each for name, each in members if name not in self._model_names}:
+                self._unknown_fields.on_restored(value, unknown, [])
+        return value
+
     def _decode_typed(self, row: bytes) -> Any:
         if row[-1:] == b"}" and self._is_json_model and row.count(b'"__faust"') <= 1:
-            return self._decode(row)  # The usual model: no write time, hint or nested model.
+            # The usual model: no write time, hint or nested model.
+            return self._keep_unknown_fields(self._decode(row), row)
         if self._ignored_by in self.compatibility.kept:
             return self._registry.loads_value(None, row, serializer=self._value_serializer)
         if self._json_values:
             row = strip_write_time(row)
         if self._is_json_model and has_hints_or_nested_models(row):
-            return self._decode_untyped(row, self.value_type)
+            value = call_with_keeper(self._unknown_fields, self._decode_model, row)
+            return self._keep_unknown_fields(value, row)
         if self._json_values and row.endswith(b"null"):
             return None
         if (
@@ -173,7 +205,13 @@ class ValueCodec:
             number = decode_typed_value(row)
             if number.__class__ is float and not number.is_integer():
                 return number
-        return self._decode(row)
+        return self._keep_unknown_fields(self._decode(row), row)
+
+
+def _list_attribute_names(model: Any) -> frozenset[str]:
+    fields = get_instance_state_accessor(model).fields
+    aliases = (alias for each in fields.values() for alias in each.aliases)
+    return frozenset({*fields, *aliases, "__faust", "__evaluated_fields__"})
 
 
 _CLASS_NAME = re.compile(rb',?"__faust":\{"ns":"[^"]*"\}')

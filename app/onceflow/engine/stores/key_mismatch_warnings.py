@@ -13,7 +13,7 @@
 For each table, only the first affected key or scan is logged.
 
 The checks do not slow down lookups. A lookup that finds nothing leaves an entry in the table's
-cache anyway. The newest of these entries are checked later, after the commit.
+cache anyway. The newest of these entries are checked later, before the commit.
 """
 
 from __future__ import annotations
@@ -28,13 +28,12 @@ from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.kafka.partitioner import partition_for, partitions_for
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import WATCHED_KEYS_MAX
+from onceflow.observe.diagnostics import DiagnosticReporter
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
+from onceflow.observe.source_lines import SourceLine, find_calling_line
 from onceflow.schemas.registered_schema import strip_schema_prefix
 from onceflow.state.set_table_codec import BYTES_REPR_PREFIXES
 from onceflow.state.window_key_codec import GRACE_KEY, to_changelog_key, to_record_key
-
-log = EventLogger(__name__)
 
 _PER_PARTITION_KEY = to_changelog_key(GRACE_KEY)
 
@@ -46,12 +45,17 @@ class MultiPartitionKeyDetector:
     usual fix is a ``group_by`` on the table's key.
     """
 
-    def __init__(self, table: str) -> None:
+    def __init__(self, table: str, diagnostics: DiagnosticReporter) -> None:
+        self.write_line: SourceLine | None = None
         self._table = table
+        self._diagnostics = diagnostics
         self._writers: dict[bytes, int] | None = {}
 
     def warn_if_partitions_share_key(
-        self, sealed: Mapping[int, PartitionRowChanges], text_of: Callable[[bytes], bytes] = bytes
+        self,
+        sealed: Mapping[int, PartitionRowChanges],
+        text_of: Callable[[bytes], bytes] = bytes,
+        rows_max: int | None = None,
     ) -> None:
         """Log a warning if several partitions of the table write the same key.
 
@@ -64,7 +68,8 @@ class MultiPartitionKeyDetector:
         if len(writers) > WATCHED_KEYS_MAX:
             writers.clear()
         for number, rows in sealed.items():
-            for key, value in zip(rows.changelog_keys, rows.get_changelog_values(), strict=True):
+            pairs = zip(rows.changelog_keys, rows.get_changelog_values(), strict=True)
+            for key, value in islice(pairs, rows_max):
                 if value is None:
                     writers.pop(key, None)
                 elif writers.setdefault(key, number) != number and key != _PER_PARTITION_KEY:
@@ -73,9 +78,10 @@ class MultiPartitionKeyDetector:
 
     def _warn_split_key(self, key: bytes, first: int, second: int) -> None:
         self._writers = None
-        log.warning(
+        self._diagnostics.report(
             LogEvent.TABLE_KEY_SPLIT,
             table=self._table,
+            code=self.write_line,
             key=key.decode(errors="backslashreplace"),
             partitions=[first, second],
             meaning="records from several partitions write this key, and each partition keeps its "
@@ -134,7 +140,9 @@ def find_misplaced_key(run: RecordRun, count: int) -> tuple[str, int] | None:
     return None
 
 
-def warn_if_keys_in_wrong_partition(run: RecordRun, count: int) -> None:
+def warn_if_keys_in_wrong_partition(
+    run: RecordRun, count: int, diagnostics: DiagnosticReporter
+) -> None:
     """Warn if a topic's producer seems to use a different partitioner than onceflow.
 
     The check hashes the keys of the first records in ``run``, and compares each result with
@@ -143,14 +151,15 @@ def warn_if_keys_in_wrong_partition(run: RecordRun, count: int) -> None:
     found = find_misplaced_key(run, count)
     if found is not None:
         key, belongs_to = found
-        log.warning(
+        diagnostics.report(
             LogEvent.RECORD_KEY_ELSEWHERE,
             topic=run.topic,
+            code=find_calling_line(),
             key=key,
             partition=run.number,
             belongs_to=belongs_to,
-            meaning="joins, tables that follow a topic and records sent by onceflow place this "
-            "key in the partition belongs_to, so they will not match these records",
+            meaning="joins, tables that follow a topic and records sent by onceflow place these "
+            "keys in other partitions, so they will not match these records",
             action=PARTITIONER_ADVICE + _REPARTITION_ADVICE,
         )
 
@@ -164,7 +173,7 @@ takes a few microseconds.
 """
 
 _CELLS_MAX: Final = 8
-"""The maximum number of cache entries to check per partition after each commit.
+"""The maximum number of cache entries to check per partition before each commit.
 
 A lookup that does not find its key leaves an entry in the cache. The check looks for such
 keys among the newest cache entries. It warns the user if one of the keys is stored in
@@ -194,7 +203,9 @@ class MisroutedReadDetector:
     Each problem is logged once per table.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, diagnostics: DiagnosticReporter) -> None:
+        self.read_line: SourceLine | None = None
+        self._diagnostics = diagnostics
         self._has_warned_lookup = self._has_warned_scan = False
         self._is_keyed_by_records = True
         """Whether the table appears to be partitioned by the hash of its keys.
@@ -213,14 +224,15 @@ class MisroutedReadDetector:
         if self._has_warned_scan or count == 1:
             return
         self._has_warned_scan = True
-        log.warning(
+        self._diagnostics.report(
             LogEvent.TABLE_ROWS_ELSEWHERE,
             table=part.codec.name,
             partition=part.number,
             partitions=count,
+            code=find_calling_line(),
             meaning="an agent that iterates over a table sees only the entries in the partition "
             "of its current record, so a ranking, total or length omits the other partitions",
-            action="none if you want a result per partition. To see all entries, use "
+            action="silence this for a result per partition. To see all entries, use "
             "app.GlobalTable or a table with one partition. An @app.timer or a web view sees all "
             "partitions that the worker owns",
         )
@@ -237,9 +249,6 @@ class MisroutedReadDetector:
         lookups missed, and searches the table's other partitions for them. It checks a limited
         number of keys, and warns only once.
 
-        Call this method after a transaction commits, but before the table's partitions mark
-        their changes as committed.
-
         Args:
             parts: the table's partitions on this worker.
             count: the table's partition count.
@@ -253,7 +262,7 @@ class MisroutedReadDetector:
         unfound: tuple[TablePartition, bytes] | None = None
         for part, store_key in islice(keys, _SEARCHES_MAX // max(1, len(parts)) + 1):
             for number, other in parts.items():
-                if other is not part and other.store.get(part.codec.name, store_key) is not None:
+                if other is not part and other.has_store_key(store_key):
                     self._warn_misrouted_read(
                         count, part, _extract_record_key(part, store_key), number
                     )
@@ -273,7 +282,18 @@ class MisroutedReadDetector:
         new = count - seen if count >= seen else count
         for cell in islice(reversed(part.by_store_key.values()), min(new, _CELLS_MAX)):
             if cell.fresh and cell.value is ABSENT and not cell.dirty:
+                if cell.owner is bytes and part.has_store_key(b'"%b"' % cell.store_key):
+                    self._warn_bytes_key(part)
                 yield cell.store_key
+
+    def _warn_bytes_key(self, part: TablePartition) -> None:
+        self._diagnostics.report(
+            LogEvent.KEY_FORMAT_MISMATCH,
+            table=part.codec.name,
+            code=self.read_line,
+            meaning="a lookup with a bytes key missed an entry that has the same key as a string",
+            action="declare the agent's topic with key_type=str",
+        )
 
     def _warn_if_key_on_other_worker(
         self,
@@ -305,12 +325,13 @@ class MisroutedReadDetector:
     ) -> None:
         self._has_warned_lookup = True
         is_chosen = partition_for(key, count) == part.number
-        log.warning(
+        self._diagnostics.report(
             LogEvent.TABLE_KEY_ELSEWHERE,
             table=part.codec.name,
             key=key.decode(errors="backslashreplace"),
             partition=part.number,
             row_in_partition=found,
+            code=self.read_line,
             meaning="an agent sees only the entries in the partition of its current record, so "
             "the lookup did not find this key",
             action=PARTITIONER_ADVICE if is_chosen else _LOOKUP_ADVICE,
@@ -336,7 +357,10 @@ Composite keys and metadata keys begin this way. The check for a changed key typ
 
 
 def warn_if_key_type_changed(
-    part: TablePartition, rows: PartitionRowChanges, bounds_bytes: int
+    part: TablePartition,
+    rows: PartitionRowChanges,
+    bounds_bytes: int,
+    diagnostics: DiagnosticReporter,
 ) -> bool:
     """Warn if a table's new keys have a different type than the keys in its store.
 
@@ -348,6 +372,7 @@ def warn_if_key_type_changed(
         rows: the first writes to that partition since the worker opened it.
         bounds_bytes: the length of the window bounds at the start of each store key, or 0
             for a table without windows.
+        diagnostics: receives the warning.
 
     Returns:
         whether a warning was logged.
@@ -363,7 +388,7 @@ def warn_if_key_type_changed(
     if len(stored) != 1 or len(written) != 1 or stored.keys() == written.keys():
         return False
     [before], [now] = stored.values(), written.values()
-    log.warning(
+    diagnostics.report(
         LogEvent.TABLE_KEYS_CHANGED,
         table=table,
         stored=before.decode(errors="backslashreplace"),

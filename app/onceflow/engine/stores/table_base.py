@@ -1,4 +1,4 @@
-"""The base classes of all tables. Table writes are committed in Kafka transactions.
+"""The base class of all tables. Table writes are committed in Kafka transactions.
 
 A table can be written only while a record is being processed. That record determines
 which partition of the table is written. If the record's transaction was already aborted,
@@ -15,24 +15,21 @@ choose a kind with the methods of `table.Table`.
 
 from __future__ import annotations
 
-from abc import abstractmethod
-from collections.abc import Callable, ItemsView, Iterator, KeysView, ValuesView
+from collections.abc import Callable, Iterator
 from copy import copy
 from dataclasses import replace
-from functools import cached_property, update_wrapper
+from functools import cached_property, partial, update_wrapper
 from inspect import isasyncgenfunction, isgeneratorfunction
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
 
-from faust import Table as FaustTable
 from faust.types import AppT, TopicT
 from mode.utils.times import want_seconds
 
-from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.dataflow import Access
-from onceflow.engine.api_types import K, MaybeNone, V
-from onceflow.engine.clients.worker_context import WorkerContext, get_compatibility, get_context
-from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
+from onceflow.engine.api_types import K, V
+from onceflow.engine.clients.worker_context import WorkerContext, get_context
+from onceflow.engine.execution.cross_thread_calls import WrongThreadError
 from onceflow.engine.execution.record_delivery_pausing import get_delivery_gate
 from onceflow.engine.execution.record_event import (
     AheadEvent,
@@ -46,6 +43,7 @@ from onceflow.engine.serde.schema_codec import get_schema_aware_codec
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.serde.topic_codecs import TopicCodecs
 from onceflow.engine.stores.cache_entry import ABSENT
+from onceflow.engine.stores.changed_copies import ChangedCopyWatcher
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.key_mismatch_warnings import (
     MisroutedReadDetector,
@@ -56,6 +54,7 @@ from onceflow.engine.stores.key_mismatch_warnings import (
 from onceflow.engine.stores.stale_read_guard import AsyncCallTableReadGuard
 from onceflow.engine.stores.store_manager import get_store_manager
 from onceflow.engine.stores.table_kind_check import is_written_by_other_table_kind
+from onceflow.engine.stores.table_mapping import TableMapping
 from onceflow.engine.stores.table_partition import ResultSizeCheck, TablePartition, create_savepoint
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.stores.window_type import WindowRowFormat, WindowType
@@ -63,6 +62,8 @@ from onceflow.engine.topology.agent_inspection import ObjectsUsedByCode, find_ob
 from onceflow.engine.topology.expected_edges import parse_uses
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OutsideRecord, TopologyError
+from onceflow.observe.source_lines import find_calling_line
+from onceflow.serialization.tables.unknown_fields import UnknownFieldKeeper
 from onceflow.serialization.topics.json_codec import is_json_serializer
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.window_key_codec import BOUNDS_BYTES
@@ -70,169 +71,6 @@ from onceflow.state.window_key_codec import BOUNDS_BYTES
 if TYPE_CHECKING:
     from onceflow.columns.record_batch import RecordBatch
     from onceflow.decisions.event_time.fixed_windows import HoppingWindows
-
-
-class TableMapping(FaustTable[K, V]):
-    """Implements a table's dict interface on top of its partitions."""
-
-    parts: dict[int, TablePartition]
-
-    @abstractmethod
-    def part_for_write(self) -> TablePartition:
-        """Return the table partition to write to while the current record is being processed.
-
-        Raise an error if writing is not allowed now.
-        """
-
-    @abstractmethod
-    def part_for_read(self) -> TablePartition | None:
-        """Return the table partition of the current record; None if no record is in progress."""
-
-    def found(self, key: Any) -> Any:
-        """Return the value of ``key``, including uncommitted writes; ABSENT if it is missing."""
-        try:
-            part = self.part_for_read()
-        except WrongThreadError as wrong:
-            return wrong.loop.call(self.found, key)
-        return part.get_value(key) if part is not None else self.committed(key)
-
-    def __getitem__(self, key: K) -> V:
-        value = self.found(key)
-        return self.__missing__(key) if value is ABSENT else value
-
-    def __setitem__(self, key: K, value: V) -> None:
-        try:
-            part = self.part_for_write()
-        except WrongThreadError as wrong:
-            wrong.loop.call(self.__setitem__, key, value)
-            return
-        part.write(part.cell_to_write(key), value)
-
-    @callable_from_any_thread
-    def __delitem__(self, key: K) -> None:
-        part = self.part_for_write()
-        cell = part.cell_to_write(key)
-        value = cell.value if cell.fresh else part.decode_cell(cell)
-        if value is ABSENT:
-            raise KeyError(key)
-        part.delete(cell)
-
-    def __contains__(self, key: object) -> bool:
-        return self.found(key) is not ABSENT
-
-    def committed(self, key: Any) -> Any:
-        """Return the committed value of ``key`` in this worker's partitions, or ABSENT."""
-        found = (part.read_committed(key) for part in self.parts.values())
-        return next((value for value in found if value is not ABSENT), ABSENT)
-
-    def _iter_items(self) -> Iterator[tuple[Any, Any]]:
-        part = self.part_for_read()
-        if part is not None:
-            yield from part.items()
-            return
-        for part in list(self.parts.values()):
-            yield from part.iter_pairs(part.iter_committed_rows())
-
-    def _iter_items_any_thread(self) -> Iterator[tuple[Any, Any]]:
-        try:
-            self.part_for_read()
-        except WrongThreadError as wrong:
-            return iter(wrong.loop.call(lambda: list(self._iter_items())))
-        return self._iter_items()
-
-    def __iter__(self) -> Iterator[K]:
-        return (key for key, _ in self._iter_items_any_thread())
-
-    def __len__(self) -> int:
-        return sum(1 for _ in self._iter_items_any_thread())
-
-    def get(self, key: K, default: Any = ABSENT) -> V | MaybeNone:
-        """Return the value of a key, or a default if the key is missing.
-
-        Args:
-            key: The key to read.
-            default: The result for a missing key. If it is omitted, the result is the table's own
-                default, or None if the table has none.
-        """
-        value = self.found(key)
-        if value is not ABSENT:
-            return value
-        if default is not ABSENT:
-            return default
-        return None if self.default is None or self._is_default_ignored else self.default()
-
-    @property
-    def _is_default_ignored(self) -> bool:
-        """Whether `get` returns None instead of the table's own default."""
-        return KeptBehavior.GET_IGNORES_DEFAULT in get_compatibility(self.app).kept
-
-    @callable_from_any_thread
-    def pop(self, key: K, *default: Any) -> V | MaybeNone:
-        """Delete a key and return its value.
-
-        Args:
-            key: The key to delete.
-            *default: The result for a missing key. Without it, a missing key raises `KeyError`.
-        """
-        part = self.part_for_write()
-        cell = part.cell_to_write(key)
-        value = cell.value if cell.fresh else part.decode_cell(cell)
-        if value is ABSENT:
-            if default:
-                return default[0]
-            raise KeyError(key)
-        part.delete(cell)
-        return value
-
-    def setdefault(self, key: K, default: V | None = None) -> V | MaybeNone:
-        """Return the value of a key, after storing a default if the key is missing.
-
-        Args:
-            key: The key to read.
-            default: The value to store for a missing key.
-        """
-        if key in self:
-            return self[key]
-        self[key] = cast("V", default)
-        return default
-
-    def update(self, *args: Any, **kwargs: Any) -> None:
-        """Set several keys, as `dict.update` does.
-
-        Args:
-            *args: A dict, or an iterable of `(key, value)` pairs.
-            **kwargs: Further entries with string keys.
-        """
-        entries: dict[Any, Any] = dict(*args, **kwargs)
-        for key, value in entries.items():
-            self[key] = value
-
-    @callable_from_any_thread
-    def clear(self) -> None:
-        """Delete all keys in the partition of the current record."""
-        part = self.part_for_write()
-        for key, _ in list(part.items()):
-            part.delete(part.cell_to_write(key))
-
-    def keys(self) -> KeysView[K]:
-        """Return an unordered list of keys. Like `items`, this scans the state store."""
-        return cast("KeysView[K]", [key for key, _ in self._iter_items_any_thread()])
-
-    def values(self) -> ValuesView[V]:
-        """Return an unordered list of values. Like `items`, this scans the state store."""
-        return cast("ValuesView[V]", [value for _, value in self._iter_items_any_thread()])
-
-    def items(self) -> ItemsView[K, V]:
-        """Return an unordered list of `(key, value)` pairs by scanning the state store.
-
-        In an agent, the list covers the partition of the current record. Elsewhere it covers the
-        committed entries of this worker's partitions. A global table lists all partitions.
-        """
-        return cast("ItemsView[K, V]", list(self._iter_items_any_thread()))
-
-    def copy(self) -> dict[K, V]:
-        """Return the entries of `items` as a dict."""
-        return dict(self._iter_items_any_thread())
 
 
 def parse_duration_ms(table: str, **argument: Any) -> int:
@@ -411,8 +249,16 @@ class StoredTable(TableMapping[K, V]):
         """The partitions that have not yet been checked for a change of key type."""
         self.windows: HoppingWindows | None = None
         self.key_index_table: StoredTable | None = None
-        self.split_keys: MultiPartitionKeyDetector | None = MultiPartitionKeyDetector(self.name)
-        self.misrouted_reads = MisroutedReadDetector()
+        diagnostics = self.context.diagnostics
+        diagnostics.record_declaration(self.name)
+        self.copies = ChangedCopyWatcher(self.name, diagnostics)
+        self.unknown_fields = UnknownFieldKeeper(
+            self.name, diagnostics, partial(get_current_ref, None)
+        )
+        self.split_keys: MultiPartitionKeyDetector | None = MultiPartitionKeyDetector(
+            self.name, diagnostics
+        )
+        self.misrouted_reads = MisroutedReadDetector(diagnostics)
         self._async_read_guard = AsyncCallTableReadGuard(self.name)
         self.late: str | None = None if late is None else resolve_late_topic(app, late, str(name))
 
@@ -609,11 +455,13 @@ class StoredTable(TableMapping[K, V]):
         if topic not in context.placement_checked and record.channel.is_read:
             context.placement_checked.add(topic)
             if topic not in context.repartition_topics:  # there we choose the partitions
-                warn_if_keys_in_wrong_partition(record.batch.run, source_count)
+                warn_if_keys_in_wrong_partition(record.batch.run, source_count, context.diagnostics)
         if self.follows_clock:
             check_topic_subscribed_at_start(context, self.name, topic)
         if not self.materialized_topics:
             self._verified_topics.add(topic)
+            if self.split_keys is not None:
+                self.split_keys.write_line = find_calling_line()
         elif not record.channel.is_read or record.channel.cursor.owner != self.follower:
             raise ConfigError(
                 f"Table {self.name} follows {', '.join(sorted(self.materialized_topics))} and is "
@@ -638,11 +486,16 @@ class StoredTable(TableMapping[K, V]):
             if get_ident() != loop.thread_id and loop.is_other_thread:
                 raise WrongThreadError(f"A read of table {self.name}", loop)
             if self.name not in record.channel.used_tables:
-                self.gate.on_first_access(record, Access.USES, self.name)
+                self.on_first_read(record)
             return self.parts.get(record.batch.number)
         if isinstance(record, AheadEvent):
             self._async_read_guard.check_read(record)
         return self.test_partition
+
+    def on_first_read(self, record: RecordEvent) -> None:
+        """Note that the agent or callback of ``record`` reads this table."""
+        self.gate.on_first_access(record, Access.USES, self.name)
+        self.misrouted_reads.read_line = find_calling_line()
 
     def found(self, key: Any) -> Any:
         """Return the value of ``key``, including uncommitted writes; ABSENT if it is missing."""
@@ -677,9 +530,9 @@ class StoredTable(TableMapping[K, V]):
                 if cell.fresh:
                     return cell.value
                 if cell.row is not None and get_ident() == self.gate.loop.thread_id:
-                    return part.decode_cell(cell)
+                    return self.copies.watch(key, part.decode_cell(cell))
         value = self.found(key)
-        return self.__missing__(key) if value is ABSENT else value
+        return self.copies.watch(key, self.__missing__(key) if value is ABSENT else value)
 
     def __setitem__(self, key: K, value: V) -> None:
         # Fast path for a cached row when the checks in `part_for_write` would pass.
@@ -692,7 +545,7 @@ class StoredTable(TableMapping[K, V]):
                 and batch.partition.topic in self._verified_topics
             ):
                 part = self.parts[batch.number]
-                cell = part.cells.get(key) if part.is_plain else None
+                cell = part.cells.get(key) if part.is_plain and not self.copies.watched else None
                 if cell is not None:
                     try:
                         admit_send_or_write(
@@ -737,6 +590,7 @@ class StoredTable(TableMapping[K, V]):
         part.size_limit = self.sender.size_limits[str(self.changelog_topic_name)]
         part.oversized = None if self.materialized_topics else self.gate.oversized
         part.result_size_checks = self.result_size_checks
+        self.copies.is_enabled = not self.materialized_topics and self.callback != "on_due"
         self.parts[number] = part
         self._unchecked_partitions.add(number)
         return part
@@ -824,15 +678,22 @@ class StoredTable(TableMapping[K, V]):
     def seal(self) -> dict[int, PartitionRowChanges]:
         """Return the entries that the current transaction changed, by partition number.
 
-        Also log a warning if the written keys have a different type than the stored keys, or if
-        several partitions wrote the same key.
+        Also report the diagnostics that the transaction's reads and writes show.
         """
+        self.copies.check()
+        if self.split_keys is not None and self.layout is StoreKeyLayout.PLAIN:
+            self.misrouted_reads.check_missed_keys(self.parts, self.partition_count)
         changed = {n: part for n, part in self.parts.items() if part.has_rows}
         sealed = {number: part.seal() for number, part in changed.items()}
         if self._unchecked_partitions and self.split_keys is not None and self.layout in _KEYS_FROM:
             new, start = self._unchecked_partitions & sealed.keys(), _KEYS_FROM[self.layout]
             self._unchecked_partitions -= new
-            if any(warn_if_key_type_changed(self.parts[each], sealed[each], start) for each in new):
+            if any(
+                warn_if_key_type_changed(
+                    self.parts[each], sealed[each], start, self.context.diagnostics
+                )
+                for each in new
+            ):
                 self._unchecked_partitions.clear()
         if self.split_keys is not None:
             self.split_keys.warn_if_partitions_share_key(sealed, self.kind.text_of)
@@ -844,12 +705,13 @@ class StoredTable(TableMapping[K, V]):
 
     def settle(self) -> None:
         """Mark the table's pending changes as committed, after the transaction commits."""
-        if self.split_keys is not None and self.layout is StoreKeyLayout.PLAIN:
-            self.misrouted_reads.check_missed_keys(self.parts, self.partition_count)
+        self.unknown_fields.clear()
         for part in self.parts.values():
             part.on_commit()
 
     def drop(self) -> None:
         """Discard the table's uncommitted changes, after the transaction aborts."""
+        self.copies.watched.clear()
+        self.unknown_fields.clear()
         for part in self.parts.values():
             part.on_abort()

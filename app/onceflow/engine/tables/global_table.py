@@ -36,13 +36,11 @@ from onceflow.engine.stores.table_partition import TablePartition, find_equal_st
 from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 from onceflow.engine.tables.table import Table
 from onceflow.observe.log_events import LogEvent
-from onceflow.observe.logs import EventLogger
+from onceflow.observe.source_lines import find_calling_line
 from onceflow.serialization.stored_value import extract_type_hint
 from onceflow.serialization.tables.key_equality import KeyEncodingCount
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.window_key_codec import BOUNDS_BYTES
-
-log = EventLogger(__name__)
 
 _SET_LAYOUTS = (StoreKeyLayout.SETS, StoreKeyLayout.WINDOWED_SETS)
 
@@ -193,6 +191,7 @@ class ReplicatedTable(Table[K, V]):
         cell = part.cell_to_write(key)
         if not self._has_warned_conflict and cell.fresh and cell.value is ABSENT:
             self._warn_if_key_in_other_partition(part, key)
+        self.copies.on_write(key, value)
         part.write(cell, value)
 
     def _warn_if_key_in_other_partition(self, part: TablePartition, key: Any) -> None:
@@ -203,14 +202,15 @@ class ReplicatedTable(Table[K, V]):
         ):
             return
         self._has_warned_conflict = True
-        log.warning(
+        self.context.diagnostics.report(
             LogEvent.GLOBAL_TABLE_CONFLICT,
             table=self.name,
             key=repr(key),
             partition=part.number,
             meaning="the key also exists in another partition of the global table, so workers may "
-            "see different values; use the same record key for all records that write one table "
-            "key",
+            "see different values",
+            action="use the same record key for all records that write one table key",
+            code=find_calling_line(),
         )
 
 

@@ -34,7 +34,7 @@ from onceflow.engine.stores.equal_key_lookup import (
     iter_equal_set_prefixes,
 )
 from onceflow.engine.stores.table_base import TableKindBehavior
-from onceflow.engine.stores.table_partition import TablePartition
+from onceflow.engine.stores.table_partition import CACHED_CELLS_MAX, TablePartition
 from onceflow.engine.tables.global_table import ReplicatedTable
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError
@@ -52,6 +52,9 @@ from onceflow.state.set_table_codec import (
     split_member_key,
 )
 from onceflow.state.window_key_codec import BOUNDS_BYTES, encode_window_bounds, split_window_key
+
+_LARGE_SET_MEMBERS = 16
+"""The size from which remembering it is cheaper than counting the members again."""
 
 
 class SetTableCodec:
@@ -191,7 +194,7 @@ def _has_members(prefix: bytes, seek: Seek, mark_at: Callable[[bytes], bytes | N
 class SetTablePartition(TablePartition):
     """A table partition whose changelog is a log of set operations."""
 
-    __slots__ = ("_changed", "_sorted")
+    __slots__ = ("_changed", "_sizes", "_sorted")
 
     def __init__(self, codec: Any, number: int, store: Any) -> None:
         super().__init__(codec, number, store)
@@ -202,6 +205,48 @@ class SetTablePartition(TablePartition):
         entries. ``_sorted`` is the number of entries already copied from that list.
         """
         self._sorted = 0
+        self._sizes: dict[bytes, int] = {}
+        """The current sizes of the large sets that were counted, by their key prefixes."""
+
+    def count_members(self, prefix: bytes) -> int:
+        """Return the size of a set. A large set is scanned only the first time."""
+        size = self._sizes.get(prefix)
+        if size is None:
+            size = sum(1 for _ in self.iter_member_keys(prefix))
+            if size >= _LARGE_SET_MEMBERS:
+                if len(self._sizes) >= CACHED_CELLS_MAX:
+                    self._sizes.clear()
+                self._sizes[prefix] = size
+        return size
+
+    def write(self, cell: TableCacheEntry, value: Any) -> None:
+        is_new = cell.value is ABSENT
+        super().write(cell, value)
+        if self._sizes and is_new:
+            self._change_size(cell, 1)
+
+    def delete(self, cell: TableCacheEntry) -> None:
+        if self._sizes and cell.value is not ABSENT:
+            self._change_size(cell, -1)
+        super().delete(cell)
+
+    def _change_size(self, cell: TableCacheEntry, change: int) -> None:
+        if (prefix := self._get_set_prefix(cell)) in self._sizes:
+            self._sizes[prefix] += change
+
+    def _get_set_prefix(self, cell: TableCacheEntry) -> bytes:
+        is_windowed = cast("SetTableCodec", self.codec).is_windowed
+        *_, member = split_member_key(cell.store_key, windowed=is_windowed)
+        return cell.store_key.removesuffix(member)
+
+    def on_commit(self) -> None:
+        if self.expired.keys:
+            self._sizes.clear()
+        super().on_commit()
+
+    def on_abort(self) -> None:
+        self._sizes.clear()
+        super().on_abort()
 
     def find_equal_key(
         self, key: Any, store_key: bytes, seek: Seek, mark_at: Callable[[bytes], bytes | None]
@@ -283,11 +328,8 @@ class SetTablePartition(TablePartition):
 
         ``prefix`` identifies the set: the store keys of all its members start with it.
         """
-        is_windowed = cast("SetTableCodec", self.codec).is_windowed
         for cell in self.dirty[self._sorted :]:
-            *_, member = split_member_key(cell.store_key, windowed=is_windowed)
-            of_set = cell.store_key.removesuffix(member)
-            self._changed.setdefault(of_set, {})[cell.store_key] = cell
+            self._changed.setdefault(self._get_set_prefix(cell), {})[cell.store_key] = cell
         self._sorted = len(self.dirty)
         changed = self._changed.get(prefix, {})
         for store_key, _ in self.store.scan(
@@ -324,7 +366,7 @@ class TableBackedSet(MutableSet[V]):
         return iter(self._table.members(self._key))
 
     def __len__(self) -> int:
-        return len(self._table.members(self._key))
+        return self._table.count_members(self._key)
 
     def __repr__(self) -> str:
         return repr(set(self))
@@ -346,6 +388,10 @@ class TableBackedSet(MutableSet[V]):
         part, cell = self._get_member_cell(value)
         if not (cell.fresh and cell.value is ABSENT):
             part.delete(cell)
+
+    def clear(self) -> None:
+        """Remove all members."""
+        self.difference_update(self)
 
     def update(self, *others: Iterable[V]) -> None:
         """Add all members of ``others``."""
@@ -484,6 +530,13 @@ class _SetTable(Table[K, Any], Generic[K, V]):
             for row in self._member_store_keys(prefix)
         ]
 
+    @callable_from_any_thread
+    def count_members(self, key: Any) -> int:
+        part, prefixes = self.part_for_read(), self._find_set_prefixes(key)
+        if part is None or isinstance(self, ReplicatedTable):
+            return sum(1 for prefix in prefixes for _ in self._member_store_keys(prefix))
+        return sum(map(cast("SetTablePartition", part).count_members, prefixes))
+
     def _find_set_prefixes(self, key: Any) -> Iterable[bytes]:
         """Return all store key prefixes under which the members of a key's set may be stored.
 
@@ -491,7 +544,7 @@ class _SetTable(Table[K, Any], Generic[K, V]):
         encodings. And earlier onceflow versions encoded some keys differently.
         """
         own = self.part_for_read()
-        parts = self.parts.values() if own is None or self.is_global else [own]
+        parts = self.parts.values() if own is None or isinstance(self, ReplicatedTable) else [own]
         prefixes = dict.fromkeys(self.create_codec().all_prefixes(key))
         for part in cast("Iterable[SetTablePartition]", parts):
             seek = (

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Self, cast
 
@@ -29,26 +30,31 @@ from onceflow.decisions.event_time.versioned_values import (
     VersionTreeWriter,
     find_version_at,
 )
+from onceflow.decisions.order.order_plan import RecordOrder
 from onceflow.engine.api_types import Duration, Instant, K, MaybeNone, V, V_co
 from onceflow.engine.clients.faust_internals import get_table_current_time_s
 from onceflow.engine.event_time.due_entry_scan import ClosedWindowCollector
 from onceflow.engine.event_time.grace_window_table import GraceWindowPartition, is_part_of_batch
+from onceflow.engine.event_time.window_diagnostics import report_entry_used_as_value
 from onceflow.engine.event_time.windowed_table import (
     CLOSING_WINDOWED_KIND,
     WindowedCodec,
     to_unix_seconds,
 )
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError
-from onceflow.engine.execution.record_event import current_record
+from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.serde.topic_codecs import TopicCodecs
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
+from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.stores.table_base import StoredTable, parse_duration_ms
 from onceflow.engine.stores.topic_materialization import decode_change_key, materialize_topic
 from onceflow.engine.tables.table import Table
 from onceflow.errors import ConfigError, HistoryGone
 from onceflow.observe import metric_definitions
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.source_lines import find_calling_line
 from onceflow.state.versioned_table_codec import (
     HEADS_FROM,
     build_version_node_key,
@@ -335,6 +341,20 @@ class KeyVersions(Generic[V_co]):
         self._table = table
         self._key = key
 
+    def __bool__(self) -> bool:
+        # A program may go on to read another time, so the result stays True.
+        record = current_record()
+        if record is not None and not is_part_of_batch(record):
+            with suppress(HistoryGone):
+                if self._key not in self._table:
+                    report_entry_used_as_value(self._table, "if")
+        return True
+
+    def __eq__(self, other: object) -> bool:
+        return self.value() == other
+
+    __hash__ = object.__hash__
+
     def at(self, moment: Instant) -> V_co | MaybeNone:
         """Return the value that the key had at a time.
 
@@ -458,11 +478,27 @@ class VersionedTable(Table[K, V]):
         materialize_topic(self, topic, write_versions)
         return self
 
-    def settle(self) -> None:
+    def on_first_read(self, record: RecordEvent) -> None:
+        super().on_first_read(record)
+        channel = record.channel
+        agent: Any = self.app.agents.get(channel.cursor.owner) if channel.is_read else None
+        if not agent or any(each is self for each in agent.after):
+            return
+        if agent.order is not RecordOrder.ARRIVAL:
+            self.context.diagnostics.report(
+                LogEvent.LOOKUP_WITHOUT_WAIT,
+                table=self.name,
+                code=find_calling_line(),
+                meaning=f"{agent.name} does not wait for the table, so a record can overtake the "
+                "version that it needs",
+                action='give the agent after=[table], or order="arrival" to accept stale values',
+            )
+
+    def seal(self) -> dict[int, PartitionRowChanges]:
         self.misrouted_reads.check_missed_keys(
             self.parts, self.partition_count, VersionedPartition.take_missed_keys
         )
-        super().settle()
+        return super().seal()
 
     if TYPE_CHECKING:
 

@@ -45,6 +45,7 @@ from onceflow.engine.execution.side_effect_guard import AGGREGATE_UPDATE, admit_
 from onceflow.engine.output.oversized_records import build_size_error, find_large_records
 from onceflow.engine.output.sender import get_sender
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
+from onceflow.engine.stores.key_mismatch_warnings import MultiPartitionKeyDetector
 from onceflow.engine.stores.oversized_results import OversizedResultHandler
 from onceflow.engine.stores.table_base import check_topic_subscribed_at_start, resolve_late_topic
 from onceflow.engine.stores.table_lookup import LookupMixin
@@ -222,6 +223,8 @@ class WindowedAggregate(LookupMixin):
             get_delivery_gate(app),
             get_sender(app),
         )
+        self._context.diagnostics.record_declaration(name)
+        self._split_keys = MultiPartitionKeyDetector(name, self._context.diagnostics)
         get_component_registry(app)[AggregateRegistry].append(self)
         self._context.has_event_time |= self.follows_clock
 
@@ -450,6 +453,11 @@ class WindowedAggregate(LookupMixin):
         return produced
 
     def seal(self) -> dict[int, PartitionRowChanges]:
+        if self.spec.key is not None:
+            self._split_keys.warn_if_partitions_share_key(
+                self._sealed,
+                rows_max=_ROWS_CHECKED if self._context.diagnostics.is_sampling else None,
+            )
         if self.follows_clock:
             for number, rows in self._sealed.items():
                 if len(rows):
@@ -474,6 +482,10 @@ class WindowedAggregate(LookupMixin):
             part.on_abort()
         self._touched.clear()
         self._sealed.clear()
+
+
+_ROWS_CHECKED = 128
+"""How many changed entries per partition and commit a worker checks for split keys."""
 
 
 class AggregateRegistry(list[WindowedAggregate]):

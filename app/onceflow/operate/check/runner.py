@@ -53,6 +53,7 @@ from onceflow.operate.check.broker_features import (
     check_optional_broker_features,
 )
 from onceflow.operate.check.compatibility import check_compatibility
+from onceflow.operate.check.diagnostics import check_program
 from onceflow.operate.check.key_partitioning import check_key_placement
 from onceflow.operate.check.rules import AppKafkaState, CheckFindingFactory, CheckReport, Finding
 from onceflow.operate.check.schema_compatibility import check_schema_compatibility
@@ -374,6 +375,7 @@ class _PreflightCheckRunner:
         dead_letters = topics.get(runtime.context.dead_letter_topic)
         self.findings += await check_recent_dead_letters(admin, self.target.config, dead_letters)
         self.findings += await check_compatibility(runtime, facts, self.timeout_s)
+        self.findings += await check_program(runtime, self.timeout_s)
         return facts
 
     # -- test transaction --

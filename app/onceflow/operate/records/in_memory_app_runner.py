@@ -19,6 +19,7 @@ from onceflow.engine.runtime.topology_description import TopicRole, describe_top
 from onceflow.engine.runtime.ttl_cutoff import compute_ttl_cutoff_ms
 from onceflow.engine.serde.schema_codec import use_json_for_schemas
 from onceflow.engine.tables.row_decoders import create_row_decoder, decode_for_display
+from onceflow.observe.diagnostics import Diagnostic
 from onceflow.observe.logs import strip_library_frames
 from onceflow.operate.dlq.dead_letters import split_dead_letter_headers
 from onceflow.operate.records.input_line_encoder import LineFormat, LineToRecordEncoder
@@ -94,6 +95,8 @@ class InMemoryAppRun:
             for topic in topology.topics
             if not topic.is_own and topic.roles == (TopicRole.SOURCE,)
         ]
+        self.is_strict = get_runtime(app).context.settings.strict
+        """Whether the app is strict. The run is not, so that it finds all diagnostics."""
         self._app = app
         self._line_format = line_format
         self._hidden_topics = {topic.name for topic in topology.topics if topic.is_own}
@@ -104,7 +107,9 @@ class InMemoryAppRun:
 
     async def __aenter__(self) -> Self:
         runtime = get_runtime(self._app)
-        runtime.context.settings = runtime.context.settings.model_copy(update={"retries_max": 0})
+        runtime.context.settings = runtime.context.settings.model_copy(
+            update={"retries_max": 0, "strict": False}
+        )
         self._exit_stack.enter_context(use_json_for_schemas())
         await self._exit_stack.enter_async_context(self._driver)
         return self
@@ -144,6 +149,10 @@ class InMemoryAppRun:
     async def finish(self) -> None:
         """Advance time at the end of the input, to close open windows and fire pending timers."""
         await self._driver.finish()
+
+    @property
+    def diagnostics(self) -> list[Diagnostic]:
+        return self._driver.diagnostics
 
     def take_new_results(self) -> Iterator[DecodedOutputRecord | DecodedDeadLetter]:
         """Yield the records that were sent or dead-lettered since the last call, in order."""

@@ -260,7 +260,12 @@ class ReplayRunner:
         stall_s = runtime.context.settings.record_bound_s
         calls = SilentCalls.ALLOW if self._request.with_calls else SilentCalls.REFUSE
         runtime.context.settings = runtime.context.settings.model_copy(
-            update={"retries_max": 0, "record_bound_s": _DEBUGGER_TIMEOUT_S, "silent_calls": calls}
+            update={
+                "retries_max": 0,
+                "record_bound_s": _DEBUGGER_TIMEOUT_S,
+                "silent_calls": calls,
+                "strict": False,
+            }
         )
         runtime.call_guard.is_replay, runtime.call_guard.stop = (
             True,

@@ -4,7 +4,8 @@ The variables are module globals, class attributes, closure variables, default a
 local variables of agents.
 
 A variable counts as changed if it is reassigned, or if its value is modified in place. In-place
-changes are detected in containers, and in instances of the application's classes.
+changes are detected in containers, and in instances of the application's classes. The cache of
+`functools.cache` counts as a variable too.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from random import Random
 from types import CellType, FrameType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, Final, NamedTuple, cast
@@ -29,6 +30,7 @@ from onceflow.operate.simulation.source_line_attribution import (
 
 _MISSING: Final = object()
 _CONTAINERS: Final = frozenset[type]({dict, list, set, deque, bytearray})
+_CACHED_FUNCTION: Final = type(cache(int))
 _SCALARS: Final = (bool, int, float, str, bytes)
 
 
@@ -56,6 +58,8 @@ class VariableSnapshot:
 
     def has_changed(self) -> bool:
         value = self._get()
+        if _get_real_type(value) is _CACHED_FUNCTION:
+            return value.cache_info().currsize > 0
         if self._counter is not None:
             return repr(value) != self._counter
         return not _is_same_object_or_equal_scalar(value, self._value) or any(
@@ -65,6 +69,8 @@ class VariableSnapshot:
         )
 
     def reset(self) -> None:
+        if _get_real_type(self._value) is _CACHED_FUNCTION:
+            cast("Any", self._value).cache_clear()
         if self._counter is not None:
             numbers = self._counter.removeprefix("count(").removesuffix(")").split(",")
             self._set(itertools.count(*(float(n) if "." in n else int(n) for n in numbers)))

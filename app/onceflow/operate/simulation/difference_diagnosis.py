@@ -147,7 +147,7 @@ class NondeterminismCauseFinder:
         return self._compare_with_reference(self._perform(Run(self._workload)))
 
     @cached_property
-    def _timing_dependent_outputs(self) -> frozenset[str]:
+    def timing_dependent_outputs(self) -> frozenset[str]:
         """The topics, sinks and tables whose results depend on when the input arrives."""
         runs = [Run(self._workload, RunSchedule.STAGGERED, seed) for seed in _STAGGERED_SEEDS]
         return frozenset(
@@ -201,7 +201,7 @@ class NondeterminismCauseFinder:
         excluded = set(self._unrepeatable_results if differences else ())
         if differences and outcome.commit_times != self._reference.commit_times:
             # The change has altered the schedule, as a random delay or an emptied cache does.
-            excluded |= self._timing_dependent_outputs
+            excluded |= self.timing_dependent_outputs
         return outcome, {name: each for name, each in differences.items() if name not in excluded}
 
     def _build_explanation(

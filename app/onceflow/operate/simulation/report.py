@@ -19,6 +19,8 @@ class FindingKind(StrEnum):
     BACKLOG = "depends_on_backlog"
     FAILURE = "worker_failed"
     BLOCKED = "blocked_operation"
+    DIAGNOSTIC = "diagnostic"
+    NOTHING_PROCESSED = "nothing_processed"
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.runtime.topology_description import TopicRole, Topology, describe_topology
 from onceflow.engine.tables.global_table import ReplicatedTable
 from onceflow.engine.tables.row_decoders import create_row_decoder, decode_for_display
-from onceflow.ids import LEADER_SUFFIX
+from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.observe.logs import strip_library_frames
 from onceflow.operate.dlq.dead_letters import split_dead_letter_headers
 from onceflow.operate.simulation.sandbox_messages import ObservedResult
@@ -60,6 +60,7 @@ class RunResultCollector:
         self._kafka = kafka
         self._inputs = inputs
         self._internal = set[str]()
+        self._failed: dict[tuple[str, str], set[tuple[int, int]]] = defaultdict(set)
         self._seen: dict[str, int] = defaultdict(int)
 
     def collect(
@@ -84,6 +85,19 @@ class RunResultCollector:
             self.results[f"sink {database.name}"] += [
                 ObservedResult("", repr(row), step) for row in new
             ]
+
+    def record_failure(self, agent: str, partition: Partition, offset: int) -> None:
+        """Note a record that an agent has given up, with or without a dead letter."""
+        self._failed[partition.topic, agent].add((partition.number, offset))
+
+    def list_failed_topics(self, runtime: EngineRuntime, inputs: set[str]) -> list[str]:
+        """Return the topics whose records were all given up, or all inputs if none is read."""
+        if inputs.isdisjoint(runtime.context.partition_counts):
+            return sorted(inputs)
+        failed = self._failed.items()
+        return sorted(
+            {topic for (topic, _), each in failed if len(each) >= len(self._kafka.records(topic))}
+        )
 
     def collect_tables(self, runtime: EngineRuntime) -> None:
         """Add the final entries of each table to ``results``, skipping internal join tables."""

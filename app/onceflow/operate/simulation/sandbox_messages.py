@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec import UNSET, Struct, field
 
+from onceflow.observe.diagnostics import Diagnostic
 from onceflow.operate.simulation.report import Finding, RecordPosition
 
 
@@ -163,6 +164,7 @@ class SandboxTaskOutcome(Struct):
         is_order_independent: Whether the application's structure guarantees that its results do not
             depend on timing.
         dead_letters: The errors of the records that failed.
+        failed_topics: The topics on all of whose records an agent has failed, or that none reads.
         unanswered: The HTTP requests that no configured response matched.
         modules: The modules of onceflow, Faust and mode that the task has imported.
     """
@@ -182,6 +184,9 @@ class SandboxTaskOutcome(Struct):
     is_order_independent: bool = False
     declares_order: bool = False
     dead_letters: list[str] = field(default_factory=list[str])
+    failed_topics: list[str] = field(default_factory=list[str])
+    diagnostics: list[Diagnostic] = field(default_factory=list[Diagnostic])
+    is_strict: bool = False
     unanswered: list[str] = field(default_factory=list[str])
     faults: dict[str, int] = field(default_factory=dict[str, int])
     modules: list[str] = field(default_factory=list[str])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from io import FileIO, RawIOBase
@@ -17,6 +17,7 @@ import msgspec
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError
+from onceflow.observe.log_events import LogEvent
 from onceflow.operate.records.input_line_reader import read_line_batches
 from onceflow.operate.simulation.difference_diagnosis import (
     FindingWithAffectedOutputs,
@@ -67,9 +68,10 @@ class SimulationOptions:
     jobs: int | None
     responses: list[StubResponse]
     on_progress: Callable[[int], None] | None = None
+    accept: Collection[str] = ()
 
 
-def simulate(
+def simulate(  # noqa: PLR0913 - the options of the command
     app: str,
     inputs: Mapping[str, str | Path | Iterable[Any]],
     *,
@@ -79,6 +81,7 @@ def simulate(
     workers: int = 2,
     jobs: int | None = None,
     responses: Iterable[Mapping[str, Any]] = (),
+    accept: Iterable[str] = (),
 ) -> SimulationReport:
     """Run an application under simulated crashes and rebalances, and report its mistakes.
 
@@ -99,6 +102,7 @@ def simulate(
         responses: The responses to HTTP requests, as dicts with the optional keys `url` (a glob
             pattern), `method`, `status`, `json`, `text`, `headers` and `idempotent`. The first
             match applies. Other requests get the status 200 and the body `{}`.
+        accept: The names of the topics, tables and sinks whose results may differ between runs.
 
     Returns:
         A report with the attributes `findings` and `notes`. Its method `assert_no_findings()`
@@ -118,7 +122,13 @@ def simulate(
         field = key if key is None or isinstance(key, str) else key.get(topic)
         files.append(InputFile(topic, name, lines, field, time))
     chosen = [*(range(1, seeds + 1) if isinstance(seeds, int) else seeds)]
-    options = SimulationOptions(chosen, workers, jobs, parse_stub_responses([*responses]))
+    options = SimulationOptions(
+        chosen,
+        workers,
+        jobs,
+        parse_stub_responses([*responses]),
+        accept=[accept] if isinstance(accept, str) else [*accept],
+    )
     with SandboxLauncher(app) as launcher:
         return run_simulation(launcher, files, options)
 
@@ -174,7 +184,7 @@ def run_simulation(
         return SimulationReport(reference.findings, [], 0, count, {})
     launcher.preload = reference.modules
     sweep = _SeedOutcomeCollector(
-        reference, NondeterminismCauseFinder(launcher.perform, workload, reference)
+        reference, NondeterminismCauseFinder(launcher.perform, workload, reference), options.accept
     )
     runs = [Run(workload, RunSchedule.FAULTS, seed) for seed in options.seeds]
     jobs = options.jobs or os.cpu_count() or 1
@@ -230,7 +240,13 @@ class _SeedOutcomeCollector:
     A mistake that several runs show is reported once, with the lowest seed.
     """
 
-    def __init__(self, reference: SandboxTaskOutcome, diagnosis: NondeterminismCauseFinder) -> None:
+    def __init__(
+        self,
+        reference: SandboxTaskOutcome,
+        diagnosis: NondeterminismCauseFinder,
+        accepted: Collection[str],
+    ) -> None:
+        self._accepted = accepted
         self.faults = Counter[str]()
         self._reference = reference
         self._diagnosis = diagnosis
@@ -263,37 +279,65 @@ class _SeedOutcomeCollector:
         explanations = [*self._diagnosis.find_explanations()]
         findings = [*map(self._attach_first_seed_to_finding, explanations), *unique.values()]
         notes = _list_report_caveats(self._reference)
+        self._add_reference_findings(findings, notes)
         explained = frozenset[str]().union(*(each.destinations for each in explanations))
-        unexplained = sorted(self._differences.keys() - explained)
-        if unexplained and self._reference.is_order_independent:
+        backlog = self._diagnosis.compare_live_with_backlog()
+        differing = self._differences.keys() - explained
+        expected = {each for each in differing if self._is_expected_to_differ(each, backlog)}
+        if unexplained := sorted(differing - expected):
             findings.append(self._build_unexplained_finding(unexplained))
-        elif unexplained:
-            seeds = {seed for each in unexplained for seed in self._differences[each]}
+        if names := sorted(expected):
+            seeds = {seed for each in names for seed in self._differences[each]}
             notes.append(
-                f"The results in {', '.join(unexplained)} differed in {len(seeds)} of the seeds, "
-                "but no variable, clock or random number was found to cause that. Results may "
-                "depend on the order between partitions and on commit boundaries. For example, "
-                f"in seed {min(self._differences[unexplained[0]])}:\n"
-                + indent(self._describe_first_difference(unexplained[0]), "  ")
+                f"The results in {', '.join(names)} differed in {len(seeds)} of the seeds. They "
+                "were accepted, or depend on the order between partitions or on commit boundaries "
+                f"even without faults. For example, in seed {min(self._differences[names[0]])}:\n"
+                + indent(self._describe_first_difference(names[0]), "  ")
             )
-        if (backlog := self._find_backlog_difference(explained)) is None:
+        if not (names := sorted(backlog.keys() - explained)):
             return findings, notes
-        # Some right results depend on commits. With order=, a program states what it expects.
-        if self._reference.declares_order:
-            return [*findings, backlog], notes
-        return findings, [*notes, str(backlog)]
-
-    def _find_backlog_difference(self, explained: frozenset[str]) -> Finding | None:
-        differences = self._diagnosis.compare_live_with_backlog()
-        if not (names := sorted(differences.keys() - explained)):
-            return None
-        return Finding(
+        finding = Finding(
             FindingKind.BACKLOG,
             f"The results in {', '.join(names)} differ between live processing and a backlog.",
             'If they depend on the order of records, give their agents order="time". See '
             "app/docs/record-order.md.",
-            evidence=differences[names[0]].describe(names[0], "as a backlog", "live"),
+            evidence=backlog[names[0]].describe(names[0], "as a backlog", "live"),
         )
+        # Some right results depend on commits. With order=, a program states what it expects.
+        if self._reference.declares_order and not all(map(self._is_accepted, names)):
+            return [*findings, finding], notes
+        return findings, [*notes, str(finding)]
+
+    def _is_accepted(self, destination: str) -> bool:
+        return destination.partition(" ")[2] in self._accepted
+
+    def _is_expected_to_differ(self, destination: str, backlog: Collection[str]) -> bool:
+        """Return whether a difference is accepted, or timing alone has been seen to cause one."""
+        if self._is_accepted(destination) or destination in backlog:
+            return True
+        is_possible = not self._reference.is_order_independent
+        return is_possible and destination in self._diagnosis.timing_dependent_outputs
+
+    def _add_reference_findings(self, findings: list[Finding], notes: list[str]) -> None:
+        """Add what the run without faults has shown by itself."""
+        reference = self._reference
+        for each in reference.diagnostics:
+            summary = f"{each.selector}: {each.message}."
+            finding = Finding(FindingKind.DIAGNOSTIC, summary, f"{each.fix}.", each.code)
+            may_be_right = each.name == LogEvent.TABLE_ROWS_ELSEWHERE and not reference.is_strict
+            if may_be_right or not each.is_error_if_strict:
+                notes.append(str(finding))
+            else:
+                findings.append(finding)
+        if topics := reference.failed_topics:
+            findings.append(
+                Finding(
+                    FindingKind.NOTHING_PROCESSED,
+                    f"Every record of {', '.join(topics)} failed or was not read.",
+                    "Fix the error or the input, so that the simulation reaches your code. "
+                    "'onceflow try' shows what happens to each record.",
+                )
+            )
 
     def _attach_first_seed_to_finding(self, explanation: FindingWithAffectedOutputs) -> Finding:
         seeds = [s for each in explanation.destinations for s in self._differences.get(each, ())]
@@ -304,7 +348,8 @@ class _SeedOutcomeCollector:
             FindingKind.DIFFERENCE,
             f"The results in {', '.join(destinations)} depend on something other than the input.",
             "Look for state in a library object, a generator or a file, and for a clock or random "
-            "numbers in a C library such as NumPy. Keep state in a table.",
+            "numbers in a C library such as NumPy. Keep state in a table. If the difference is "
+            "intended, name the topic, table or sink in --accept.",
             seed=min(self._differences[destinations[0]]),
             evidence=self._describe_first_difference(destinations[0]),
         )

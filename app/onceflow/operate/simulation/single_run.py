@@ -51,7 +51,7 @@ from onceflow.operate.simulation.source_line_attribution import OperationOriginT
 from onceflow.simulation.faults import Fault, FaultKind, inject_faults
 from onceflow.simulation.scheduler import START_WALL_S
 from onceflow.simulation.simulation import Simulation
-from onceflow.simulation.worker import WorkerExit, WorkerUnavailable
+from onceflow.simulation.worker import SimulatedWorker, WorkerExit, WorkerUnavailable
 
 _SINGLE_STEPS: Final = 2
 """How many records at the start of the simulated input are fed and committed one by one.
@@ -182,15 +182,20 @@ class SimulationScenario:
     def _create_app(self) -> Any:
         app = self._app_factory.create_app()
         self._runtime, kafka = get_runtime(app), self._simulation.kafka
+        context = self._runtime.context
+        self._outcome.is_strict = context.settings.strict
+        context.settings = context.settings.model_copy(update={"strict": False})  # to find them all
+        context.diagnostics.is_sampling = False
+        self._runtime.failures.dead_letters.on_given_up = self._results.record_failure
         if not kafka.topics():
             topics = {each.name: each for each in describe_topology(self._runtime).topics}
             for name in dict.fromkeys(record.topic for record in self._run.workload.records):
                 kafka.create_topic(name, topics[name].partitions, topics[name].config)
         return app
 
-    def _are_all_workers_running(self) -> bool:
+    def _are_all_workers_running(self, workers: Sequence[SimulatedWorker] = ()) -> bool:
         """Return whether all workers are running, and every partition has an owner."""
-        workers = self._simulation.workers
+        workers = workers or self._simulation.workers
         runtimes = [w.runtime for w in workers if w.runtime and w.runtime.inbox.is_running]
         claimed = {p for each in runtimes for p in each.inbox.machine.committed_offsets}
         self._topics.update(partition.topic for partition in claimed)
@@ -328,6 +333,8 @@ class SimulationScenario:
             worker.start()  # cancels a pending restart
             worker.restart_s = None
             worker.stop()
+        # A worker waits only for the sink rows of its own partitions.
+        self._simulation.wait_until(partial(self._are_all_workers_running, [last]), _START_S_MAX)
         for _ in range(_FINISH_ATTEMPTS):
             self._simulation.wait_until(lambda: last.app is not None, _START_S_MAX)
             with suppress(WorkerUnavailable):
@@ -341,6 +348,10 @@ class SimulationScenario:
         results.collect(runtime, self._app_factory.databases.values(), self._origins.step)
         results.collect_tables(runtime)
         outcome.results, outcome.dead_letters = dict(results.results), results.errors
+        outcome.failed_topics = results.list_failed_topics(
+            runtime, {each.topic for each in self._run.workload.records}
+        )
+        outcome.diagnostics = [*runtime.context.diagnostics.found]
         outcome.findings += self._calls.findings.values()
         outcome.unanswered = [*self._calls.unanswered.values()]
         outcome.is_order_independent = is_order_independent(runtime)

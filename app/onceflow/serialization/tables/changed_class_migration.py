@@ -13,6 +13,7 @@ from onceflow.serialization.tables.object_attribute_access import (
     get_instance_state_accessor,
 )
 from onceflow.serialization.tables.stored_class_names import collect_subclasses
+from onceflow.serialization.tables.unknown_fields import current_keeper
 
 
 def restore_with_changed_class(
@@ -55,6 +56,18 @@ def restore_with_changed_class(
         return AttributeDict(stored)
     detail = sum(1 << at for at, name in enumerate(state) if name in unset)
     return layout.create_instance(state, detail)
+
+
+def keep_unknown_fields(
+    layout: InstanceStateAccessor, unknown: list[str], stored: dict[str, Any], value: Any
+) -> Any:
+    """Return a restored object, after giving its ``unknown`` fields to the table's keeper."""
+    names = [each for each in unknown if not each.startswith((ATTRIBUTE, EXTRA))]
+    if names and value.__class__ is layout.cls and (keeper := current_keeper.get()) is not None:
+        fields = layout.fields.items()
+        missing = [name for name, each in fields if not stored.keys() & {name, *each.aliases}]
+        keeper.on_restored(value, {name: stored[name] for name in names}, missing)
+    return value
 
 
 def _iter_extra_members(

@@ -37,6 +37,7 @@ from onceflow.serialization.libraries.type_annotations import resolve_annotation
 from onceflow.serialization.models.type_inspection import is_typed_dict
 from onceflow.serialization.tables.changed_class_migration import (
     find_classes_with_fields,
+    keep_unknown_fields,
     restore_with_changed_class,
 )
 from onceflow.serialization.tables.dict_style_access import AttributeDict, add_dict_style_access
@@ -51,6 +52,7 @@ from onceflow.serialization.tables.scalar_serialization import (
     is_secret_class,
 )
 from onceflow.serialization.tables.stored_class_names import find_class_by_name, register_class_name
+from onceflow.serialization.tables.unknown_fields import current_keeper
 from onceflow.serialization.topics.json_codec import format_json_key, write_table_json
 
 _NULL: Final[frozenset[Any]] = frozenset({type(None)})
@@ -608,6 +610,8 @@ class ModelStateCodec(StateCodec):
             if cls not in form.keeps or cls is float:
                 state[name] = capture_state(member, form)
         detail = layout.get_extra_restore_data(value, state)
+        if (keeper := current_keeper.get()) is not None:
+            state |= keeper.get_fields_to_write(value)
         if self._is_root:
             is_bare = detail is None and len(state) == 1
             return (
@@ -633,9 +637,10 @@ class ModelStateCodec(StateCodec):
                     state[name] = restore_from_state(member, form)
         if state.keys() == self._names:
             return self.layout.create_instance(state, detail)
-        return restore_with_changed_class(
+        value = restore_with_changed_class(
             self.layout, self.known_names, state, detail, self._restore_field
         )
+        return keep_unknown_fields(self.layout, self.find_unknown_keys(data), data, value)
 
     def _restore_field(self, name: str, state: Any) -> Any:
         return restore_from_state(state, self._forms[name])

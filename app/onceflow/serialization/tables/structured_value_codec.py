@@ -65,6 +65,7 @@ from onceflow.serialization.tables.unhinted_entries import (
     UnhintedEntryReader,
     attach_unknown_json_fields,
 )
+from onceflow.serialization.tables.unknown_fields import call_with_keeper
 from onceflow.serialization.topics.json_codec import write_json, write_table_json
 from onceflow.serialization.topics.structured_type_codecs import get_model_reader
 
@@ -145,7 +146,8 @@ class TypedValueCodec:
         row = strip_write_time(row)
         found = apply_stored_state_hint(row, BY_TYPE)
         if found is None:
-            return self._unhinted.decode(row)
+            # This reader tries several classes, and keeps unknown fields as attributes.
+            return call_with_keeper(None, self._unhinted.decode, row)
         if not self._constructs_entries:
             return restore_from_state(found[0], self.form)
         constructed = self._public.construct(row)

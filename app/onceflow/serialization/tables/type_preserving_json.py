@@ -82,6 +82,7 @@ from onceflow.serialization.tables.object_serialization import (
     restore_from_state,
 )
 from onceflow.serialization.tables.scalar_serialization import get_zone_name
+from onceflow.serialization.tables.unknown_fields import current_keeper
 from onceflow.serialization.topics.flat_records import FlatRecordEncoder, build_flat_record_encoder
 from onceflow.serialization.topics.json_codec import (
     format_json_key,
@@ -182,6 +183,8 @@ def encode_typed_value(value: Any, given: type[Any] | None = None) -> tuple[byte
             return encode_simple_json(value), value.copy()
         except ValueError:
             return _write_with_hints(value, given), None
+    if given is not None and current_keeper.get() is not None:
+        return _write_with_hints(value, given), None  # It may have unknown fields.
     encode_flat = None if cls in _BUILT_IN else _get_flat_record_encoder(cls)
     row = None if encode_flat is None else encode_flat(value)
     if row is not None and (
@@ -360,6 +363,8 @@ def _needs_state_hint(value: Any, is_expected: Callable[[Any], bool]) -> bool:
     if cls is datetime or cls is time:
         return bool(value.fold or get_zone_name(value))
     if isinstance(value, Record):
+        if (keeper := current_keeper.get()) is not None and keeper.get_fields_to_write(value):
+            return True
         members = value.asdict().values()
         return _is_altered_by_faust_decoding(value) or any(
             _needs_state_hint(each, _LISTED.__contains__) for each in members

@@ -56,6 +56,7 @@ WORKER_FIELDS = {
     "crew": "state why workers without_worker",
     "role": None,
     "other_version": None,
+    "diagnostics": None,
 }
 """The interface of ``/status.json``: names are added, never taken away without a new format."""
 

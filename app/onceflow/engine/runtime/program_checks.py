@@ -1,0 +1,153 @@
+"""The diagnostics that need no record. Every worker start and ``onceflow check`` run them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from onceflow.decisions.upgrade.table_manifest import TableDefinition
+from onceflow.engine.clients.offset_backup import find_known_topics
+from onceflow.engine.clients.upgrade_metadata import find_manifest, infer_manifest
+from onceflow.engine.runtime.upgrade_manifest import build_table_definitions, map_value_fields
+from onceflow.engine.stores.table_base import StoredTable
+from onceflow.errors import ConfigError
+from onceflow.ids import Partition
+from onceflow.observe.diagnostics import DiagnosticReporter
+from onceflow.observe.log_events import LogEvent
+from onceflow.serialization.tables.unknown_fields import report_renamed_fields
+
+if TYPE_CHECKING:
+    from onceflow.engine.runtime.component_wiring import EngineComponents
+    from onceflow.kafka.admin import KafkaAdmin
+
+
+def check_declarations(components: EngineComponents) -> None:
+    """Report the mistakes in the application's declarations."""
+    context = components.context
+    context.diagnostics.validate_ignored_names()
+    for check in context.declaration_checks:
+        check()
+    for table in components.state_registry.list_tables():
+        if (
+            table.closes_windows()
+            and table.kind.time_source is None
+            and table.callback == "on_window_close"
+        ):
+            context.diagnostics.report(
+                LogEvent.CALLBACK_NEVER_CALLED,
+                table=table.name,
+                meaning="on_window_close is never called, because no window of the table closes",
+                action="give the table windows with a grace period, as in tumbling(60, grace=10)",
+            )
+
+
+async def check_stored_state(components: EngineComponents) -> None:
+    """Report the state that the program abandons or reinterprets.
+
+    The offset backup must have been read. Tables are matched by their changelog topics.
+    """
+    context, state = components.context, components.state_registry
+    if not (stored := _find_stored_tables(components)):
+        return
+    current = build_table_definitions(context, state)
+    sources = {str(each.changelog_topic_name): each for each in state.list_state_sources()}
+    owners = {each.owner or name for name, each in current.items()}
+    for name, before in stored.items():
+        source = sources.get(before.changelog)
+        if before.owner in owners if source is None else before == current[source.name]:
+            continue
+        if not await _has_records(components.clients.admin, before.changelog):
+            continue
+        if source is None:
+            _report_abandoned(context.diagnostics, before.owner or name, before)
+        else:
+            _compare_definitions(context.diagnostics, source.name, before, current[source.name])
+        if isinstance(source, StoredTable):
+            source.unknown_fields.detects_renames = not before.fields
+            _compare_fields(context.diagnostics, source, before.fields)
+
+
+def _find_stored_tables(components: EngineComponents) -> dict[str, TableDefinition]:
+    metadata = components.offset_backup.cached_records
+    known = find_known_topics(metadata)  # A reset forgets these, but not the manifest.
+    manifest = find_manifest(metadata) or infer_manifest(components.app.conf.id, known)
+    return {name: each for name, each in manifest.tables.items() if each.changelog in known}
+
+
+async def _has_records(admin: KafkaAdmin, changelog: str) -> bool:
+    with suppress(ConfigError):  # The ACLs of a former table may have been revoked.
+        topic = (await admin.describe_topics([changelog])).get(changelog)
+        partitions = [Partition(changelog, n) for n in range(topic.partition_count if topic else 0)]
+        return bool(partitions) and any((await admin.fetch_end_offsets(partitions)).values())
+    return True
+
+
+def _report_abandoned(diagnostics: DiagnosticReporter, name: str, table: TableDefinition) -> None:
+    has_timers = "timers" in table.traits.get("kind", "")
+    diagnostics.report(
+        LogEvent.STATE_ABANDONED,
+        table=name,
+        meaning=f"{table.changelog} holds state that the application no longer declares. "
+        + ("Its pending timers never fire" if has_timers else "Under a new name, it starts empty"),
+        action=f"restore the name {name}, or rename it in a blue/green upgrade with "
+        f'renamed="NEW={name}". If the state is obsolete, delete the topic',
+    )
+
+
+def _compare_definitions(
+    diagnostics: DiagnosticReporter, name: str, before: TableDefinition, now: TableDefinition
+) -> None:
+    if differences := ", ".join(filter(None, _iter_differences(before, now))):
+        diagnostics.report(
+            LogEvent.STATE_REINTERPRETED,
+            table=name,
+            meaning=f"the definition does not match the stored state ({differences}), so results "
+            "are partial, or mix old and new values",
+            action="restore the definition, or compute the state from the input again, with "
+            "rebuild= in a blue/green upgrade or with 'onceflow reset'",
+        )
+
+
+def _iter_differences(before: TableDefinition, now: TableDefinition) -> Iterator[str]:
+    # The partition count has its own check, and buffered records suit any join interval.
+    traits = {name: each for name, each in before.traits.items() if name != "interval"}
+    yield now.describe_difference(replace(before, traits=traits, partitions=now.partitions))
+    if before.key_fields and now.key_fields and {*before.key_fields} != {*now.key_fields}:
+        yield f"key fields {'/'.join(now.key_fields)} instead of {'/'.join(before.key_fields)}"
+    for path, kind in now.fields.items():
+        if kind and (before.fields.get(path) or kind) != kind:
+            yield f"field {path} {kind} instead of {before.fields[path]}"
+
+
+def _compare_fields(
+    diagnostics: DiagnosticReporter, table: StoredTable, stored: Mapping[str, str]
+) -> None:
+    spellings = {
+        path: {path, *(_get_parent(path) + alias for each in fields for alias in each.aliases)}
+        for path, fields in map_value_fields(table).items()
+    }
+    known, parents = set[str]().union(*spellings.values()), {*map(_get_parent, spellings)}
+    removed = [path for path in stored if path not in known and _get_parent(path) in parents]
+    affected = {*map(_get_parent, removed)}
+    added = [
+        path
+        for path, names in spellings.items()
+        if names.isdisjoint(stored) and _get_parent(path) in affected
+    ]
+    if added:
+        report_renamed_fields(diagnostics, table.name, removed, added)
+    elif removed:
+        diagnostics.report(
+            LogEvent.FIELD_REMOVED,
+            table=table.name,
+            meaning=f"the stored values have {', '.join(removed)}, which the class lacks",
+            action="none during a rolling restart or a rollback. Otherwise declare the field again "
+            "if you need its data",
+        )
+
+
+def _get_parent(path: str) -> str:
+    return path[: path.rfind(".") + 1]

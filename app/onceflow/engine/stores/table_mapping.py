@@ -1,0 +1,190 @@
+"""The dict interface of a table."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import ItemsView, Iterator, KeysView, ValuesView
+from typing import Any, cast
+
+from faust import Table as FaustTable
+
+from onceflow.decisions.compatibility import KeptBehavior
+from onceflow.engine.api_types import K, MaybeNone, V
+from onceflow.engine.clients.worker_context import get_compatibility
+from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
+from onceflow.engine.stores.cache_entry import ABSENT
+from onceflow.engine.stores.changed_copies import ChangedCopyWatcher
+from onceflow.engine.stores.table_partition import TablePartition
+
+
+class TableMapping(FaustTable[K, V]):
+    """Implements a table's dict interface on top of its partitions."""
+
+    parts: dict[int, TablePartition]
+    copies: ChangedCopyWatcher
+
+    @abstractmethod
+    def part_for_write(self) -> TablePartition:
+        """Return the table partition to write to while the current record is being processed.
+
+        Raise an error if writing is not allowed now.
+        """
+
+    @abstractmethod
+    def part_for_read(self) -> TablePartition | None:
+        """Return the table partition of the current record; None if no record is in progress."""
+
+    def found(self, key: Any) -> Any:
+        """Return the value of ``key``, including uncommitted writes; ABSENT if it is missing."""
+        try:
+            part = self.part_for_read()
+        except WrongThreadError as wrong:
+            return wrong.loop.call(self.found, key)
+        return part.get_value(key) if part is not None else self.committed(key)
+
+    def __getitem__(self, key: K) -> V:
+        value = self.found(key)
+        return self.copies.watch(key, self.__missing__(key) if value is ABSENT else value)
+
+    def __setitem__(self, key: K, value: V) -> None:
+        try:
+            part = self.part_for_write()
+        except WrongThreadError as wrong:
+            wrong.loop.call(self.__setitem__, key, value)
+            return
+        if self.copies.watched:
+            self.copies.on_write(key, value)
+        part.write(part.cell_to_write(key), value)
+
+    @callable_from_any_thread
+    def __delitem__(self, key: K) -> None:
+        part = self.part_for_write()
+        cell = part.cell_to_write(key)
+        self.copies.on_write(key)
+        value = cell.value if cell.fresh else part.decode_cell(cell)
+        if value is ABSENT:
+            raise KeyError(key)
+        part.delete(cell)
+
+    def __contains__(self, key: object) -> bool:
+        return self.found(key) is not ABSENT
+
+    def committed(self, key: Any) -> Any:
+        """Return the committed value of ``key`` in this worker's partitions, or ABSENT."""
+        found = (part.read_committed(key) for part in self.parts.values())
+        return next((value for value in found if value is not ABSENT), ABSENT)
+
+    def _iter_items(self) -> Iterator[tuple[Any, Any]]:
+        part = self.part_for_read()
+        if part is not None:
+            yield from part.items()
+            return
+        for part in list(self.parts.values()):
+            yield from part.iter_pairs(part.iter_committed_rows())
+
+    def _iter_items_any_thread(self) -> Iterator[tuple[Any, Any]]:
+        try:
+            self.part_for_read()
+        except WrongThreadError as wrong:
+            return iter(wrong.loop.call(lambda: list(self._iter_items())))
+        return self._iter_items()
+
+    def __iter__(self) -> Iterator[K]:
+        return (key for key, _ in self._iter_items_any_thread())
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self._iter_items_any_thread())
+
+    def get(self, key: K, default: Any = ABSENT) -> V | MaybeNone:
+        """Return the value of a key, or a default if the key is missing.
+
+        Args:
+            key: The key to read.
+            default: The result for a missing key. If it is omitted, the result is the table's own
+                default, or None if the table has none.
+        """
+        value = self.found(key)
+        if value is not ABSENT:
+            return self.copies.watch(key, value)
+        if default is not ABSENT:
+            return default
+        if self.default is None or self._is_default_ignored:
+            return None
+        return self.copies.watch(key, self.default())
+
+    @property
+    def _is_default_ignored(self) -> bool:
+        """Whether `get` returns None instead of the table's own default."""
+        return KeptBehavior.GET_IGNORES_DEFAULT in get_compatibility(self.app).kept
+
+    @callable_from_any_thread
+    def pop(self, key: K, *default: Any) -> V | MaybeNone:
+        """Delete a key and return its value.
+
+        Args:
+            key: The key to delete.
+            *default: The result for a missing key. Without it, a missing key raises `KeyError`.
+        """
+        part = self.part_for_write()
+        cell = part.cell_to_write(key)
+        self.copies.on_write(key)
+        value = cell.value if cell.fresh else part.decode_cell(cell)
+        if value is ABSENT:
+            if default:
+                return default[0]
+            raise KeyError(key)
+        part.delete(cell)
+        return value
+
+    def setdefault(self, key: K, default: V | None = None) -> V | MaybeNone:
+        """Return the value of a key, after storing a default if the key is missing.
+
+        Args:
+            key: The key to read.
+            default: The value to store for a missing key.
+        """
+        if key in self:
+            return self[key]
+        self[key] = cast("V", default)
+        return self.copies.watch(key, default)
+
+    def update(self, *args: Any, **kwargs: Any) -> None:
+        """Set several keys, as `dict.update` does.
+
+        Args:
+            *args: A dict, or an iterable of `(key, value)` pairs.
+            **kwargs: Further entries with string keys.
+        """
+        entries: dict[Any, Any] = dict(*args, **kwargs)
+        for key, value in entries.items():
+            self[key] = value
+
+    @callable_from_any_thread
+    def clear(self) -> None:
+        """Delete all keys in the partition of the current record."""
+        part = self.part_for_write()
+        for key, _ in list(part.items()):
+            self.copies.on_write(key)
+            part.delete(part.cell_to_write(key))
+
+    def keys(self) -> KeysView[K]:
+        """Return an unordered list of keys. Like `items`, this scans the state store."""
+        return cast("KeysView[K]", [key for key, _ in self._iter_items_any_thread()])
+
+    def values(self) -> ValuesView[V]:
+        """Return an unordered list of values. Like `items`, this scans the state store."""
+        return cast("ValuesView[V]", [value for _, value in self.items()])
+
+    def items(self) -> ItemsView[K, V]:
+        """Return an unordered list of `(key, value)` pairs by scanning the state store.
+
+        In an agent, the list covers the partition of the current record. Elsewhere it covers the
+        committed entries of this worker's partitions. A global table lists all partitions.
+        """
+        watch = self.copies.watch
+        pairs = [(key, watch(key, value)) for key, value in self._iter_items_any_thread()]
+        return cast("ItemsView[K, V]", pairs)
+
+    def copy(self) -> dict[K, V]:
+        """Return the entries of `items` as a dict."""
+        return dict(self._iter_items_any_thread())

@@ -1,0 +1,152 @@
+"""Reports mistakes in an application that would otherwise give wrong results silently.
+
+To add a diagnostic, define its `LogEvent` in the last section of that class, and call
+`DiagnosticReporter.report` where the mistake shows. The log, the metric, the status page, the
+tools and the reference page follow from that.
+
+Reporting never raises, because the application could catch the exception, or the error policy could
+blame a record for it. In strict mode, the engine calls `DiagnosticReporter.raise_if_strict` at
+startup and before every commit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from difflib import get_close_matches
+from itertools import dropwhile
+from typing import TYPE_CHECKING, Final
+
+from onceflow.errors import ConfigError
+from onceflow.observe import metric_definitions
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+from onceflow.observe.source_lines import SourceLine, find_calling_line
+
+if TYPE_CHECKING:
+    from onceflow.observe.metrics import WorkerMetrics
+    from onceflow.settings import Settings
+
+log = EventLogger(__name__)
+
+DIAGNOSTICS: Final = tuple(dropwhile(lambda each: each is not LogEvent.AGENT_REPLACED, LogEvent))
+
+NEVER_ERRORS: Final = frozenset({LogEvent.LATE_RECORDS_DROPPED, LogEvent.FIELD_REMOVED})
+"""The diagnostics that remain warnings in strict mode, as input or a rollback can cause them."""
+
+_SUBJECT_KEYS: Final = ("table", "topic", "agent")
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnostic:
+    """A probable mistake in an application.
+
+    Attributes:
+        name: The stable name, such as `"value_not_assigned"`.
+        subject: The name of the affected table, topic or agent; empty if there is none.
+        code: The file and line in the application, or None if the mistake has no line.
+        message: What is wrong.
+        fix: What to do.
+    """
+
+    name: str
+    subject: str
+    code: str | None
+    message: str
+    fix: str
+
+    @property
+    def selector(self) -> str:
+        """The entry of the setting `ignore_diagnostics` that silences only this diagnostic."""
+        return f"{self.name}:{self.subject}" if self.subject else self.name
+
+    @property
+    def is_error_if_strict(self) -> bool:
+        """Whether the diagnostic stops a worker in strict mode."""
+        return self.name not in NEVER_ERRORS
+
+    def __str__(self) -> str:
+        place = f"{self.code}: " if self.code else ""
+        return f"{place}{self.selector}: {self.message}. Fix: {self.fix}."
+
+
+class DiagnosticReporter:
+    """Collects the diagnostics of one application in this process.
+
+    Attributes:
+        found: One diagnostic per name and subject. Any thread may read it.
+        is_sampling: Whether checks that cost time per record look only at some records.
+        failed_records: How many records have failed. Code that fails may not finish its work.
+    """
+
+    def __init__(self, get_settings: Callable[[], Settings], metrics: WorkerMetrics) -> None:
+        self.found: tuple[Diagnostic, ...] = ()
+        self.is_sampling = True
+        self.failed_records = 0
+        self._get_settings = get_settings
+        self._metrics = metrics
+        self._reported: set[tuple[LogEvent, str]] = set()
+        self._declarations: dict[str, SourceLine | None] = {}
+
+    def record_declaration(self, table: str) -> None:
+        """Remember the calling line as the declaration of a table or aggregate."""
+        self._declarations[table] = find_calling_line()
+
+    def is_wanted(self, name: LogEvent, subject: str) -> bool:
+        """Return whether a diagnostic is neither silenced nor reported already."""
+        if (name, subject) in self._reported:
+            return False
+        ignored = self._get_settings().ignore_diagnostics
+        return name not in ignored and f"{name}:{subject}" not in ignored
+
+    def report(
+        self,
+        name: LogEvent,
+        /,
+        *,
+        meaning: str,
+        action: str,
+        code: SourceLine | None = None,
+        **keys: object,
+    ) -> None:
+        """Log and count a diagnostic, if it is wanted.
+
+        The subject is the ``table``, ``topic`` or ``agent`` in ``keys``. The other keys appear only
+        in the log, so they may hold data of records. ``code`` defaults to the table's declaration.
+        """
+        subject = next((str(keys[each]) for each in _SUBJECT_KEYS if each in keys), "")
+        if not self.is_wanted(name, subject):
+            return
+        self._reported.add((name, subject))
+        line = code or self._declarations.get(str(keys.get("table")))
+        place = None if line is None else str(line)
+        self.found += (Diagnostic(name.value, subject, place, meaning, action),)
+        self._metrics.update(metric_definitions.DIAGNOSTICS, 1, name.value, subject)
+        log.warning(name, **keys, code=place, meaning=meaning, action=action)
+
+    def is_error(self, diagnostic: Diagnostic) -> bool:
+        return self._get_settings().strict and diagnostic.is_error_if_strict
+
+    def build_error(self) -> ConfigError | None:
+        """Return the error that stops a worker in strict mode, or None."""
+        if not (errors := [*filter(self.is_error, self.found)]):
+            return None
+        return ConfigError(
+            f"{' '.join(map(str, errors))} The application is strict, so nothing more was "
+            "committed. If the code is right, pass "
+            f"ignore_diagnostics={[each.selector for each in errors]}. See app/docs/diagnostics.md."
+        )
+
+    def raise_if_strict(self) -> None:
+        if self.found and (error := self.build_error()) is not None:
+            raise error
+
+    def validate_ignored_names(self) -> None:
+        """Raise `ConfigError` if ``ignore_diagnostics`` has an unknown name."""
+        for selector in self._get_settings().ignore_diagnostics:
+            if (name := selector.partition(":")[0]) not in DIAGNOSTICS:
+                [nearest] = get_close_matches(name, DIAGNOSTICS, n=1, cutoff=0)
+                raise ConfigError(
+                    f"ignore_diagnostics has the unknown name {name!r}. No records were processed. "
+                    f"Did you mean {nearest}? See app/docs/reference/diagnostics.md."
+                )

@@ -1,0 +1,32 @@
+"""Shows in ``onceflow check`` the diagnostics that a worker would report at startup."""
+
+from __future__ import annotations
+
+from onceflow.engine.runtime.component_wiring import EngineComponents
+from onceflow.engine.runtime.program_checks import check_declarations, check_stored_state
+from onceflow.errors import OnceflowError
+from onceflow.operate.check.rules import CheckFindingFactory, Finding
+
+
+async def check_program(runtime: EngineComponents, timeout_s: float) -> list[Finding]:
+    """Check the declarations, and compare them with the manifest, which must have been read."""
+    diagnostics, overall = runtime.context.diagnostics, CheckFindingFactory("diagnostics")
+    findings: list[Finding] = []
+    try:
+        check_declarations(runtime)
+    except OnceflowError as error:
+        return [overall.from_error(error)]
+    runtime.clients.admin.timeout_s = timeout_s
+    try:
+        await check_stored_state(runtime)
+    except OnceflowError as error:
+        findings.append(overall.skipped(f"the stored state could not be compared: {error}"))
+    finally:
+        await runtime.clients.stop()
+        runtime.clients.discard_closed_admin_client()
+    for each in diagnostics.found:
+        report = CheckFindingFactory("diagnostics", each.selector)
+        create = report.failure if diagnostics.is_error(each) else report.warning
+        place = f" ({each.code})" if each.code else ""
+        findings.append(create(each.message + place, f"{each.fix[0].upper()}{each.fix[1:]}."))
+    return findings or [overall.ok("none in the declarations, or against the stored state")]

@@ -1,0 +1,35 @@
+"""A strict application does not start if it would abandon or reinterpret its state."""
+
+from onceflow.simulation.runner import run_in_subprocesses
+
+KEPT = ["field_removed"], [], [1, None, 2]
+EXPECTED = {
+    "renamed table": (["state_abandoned"], [2], [None]),
+    "renamed timers": (["state_abandoned"], [2], [None]),
+    "renamed field": (["field_renamed"], [2], [None]),
+    "renamed nested field": (["field_renamed"], [2], [None]),
+    "retyped field": (["state_reinterpreted"], [2], [None]),
+    "added field": ([], [], [None, 1]),
+    "window size": (["state_reinterpreted"], [2], [None]),
+    "window size after a reset": ([], [], [None] * 3),
+    "grace period": ([], [], [None] * 2),
+    "aggregated field": (["state_reinterpreted"], [2], []),
+    **{
+        f"rollback, {each}": KEPT
+        for each in (
+            "dataclass",
+            "attrs",
+            "pydantic",
+            "msgspec",
+            "faust",
+            "faust integer",
+            "nested",
+        )
+    },
+    "rollback, replaced": (["field_removed", "field_dropped"], [2], [1, 2, 3]),
+}
+
+
+def test_changed_declarations_keep_the_state_or_are_reported():
+    results = run_in_subprocesses("simulation.redeployments:play", EXPECTED)
+    assert {name: tuple(found) for name, found in results} == EXPECTED
