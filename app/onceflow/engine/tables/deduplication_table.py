@@ -34,6 +34,7 @@ from onceflow.environment import env
 from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
+from onceflow.serialization.stored_value import is_row_expired
 
 if TYPE_CHECKING:
     from onceflow.engine.event_time.ttl_partition import TtlPartition
@@ -93,6 +94,17 @@ def extract_record_keys(entry_keys: Iterable[bytes]) -> list[bytes]:
 
 def _get_earlier_key(key: bytes, at_ms: int, interval: DeduplicationInterval) -> bytes:
     return b"%b %d" % (key, at_ms // interval.within_ms)
+
+
+def _read_unless_purgeable(part: TtlPartition, key: bytes) -> Any:
+    """Return an entry that may have expired for the current record, but not by the watermark.
+
+    Behind a repartition, an older record can follow without being late, and needs that entry.
+    """
+    row = part.cell_to_read(key).row
+    if row is None or is_row_expired(row, part.ttl_ms, part.watermark_ms):
+        return ABSENT
+    return part.codec.decode_value(row)
 
 
 def _is_duplicate(
@@ -161,6 +173,7 @@ class DeduplicationTable(Table[bytes, int]):
             # Without a topic for late records, a late record is passed on to the agent too.
             if not is_late or (self.late is None and expiry_ms > now_ms):
                 self.part_for_write()
+                latest_ms = _read_unless_purgeable(part, key) if latest_ms is ABSENT else latest_ms
                 if latest_ms is not ABSENT:
                     earlier_ms, at_ms = sorted([at_ms, latest_ms])
                     earlier = part.cell_to_write(_get_earlier_key(key, earlier_ms, interval))

@@ -605,3 +605,25 @@ async def test_a_tombstone_without_an_event_time_does_not_suppress_later_records
             await driver.feed("payments", value, key=key, partition=0)
         await driver.settle()
         assert booked(driver) == [0, 1.7e9, 1.71e9]
+
+
+async def test_a_much_later_use_of_an_id_does_not_let_an_old_duplicate_pass(tmp_path):
+    app = onceflow.App("shop", topic_partitions=1)
+
+    @app.agent(app.topic("payments", key_type=str, value_serializer="json"))
+    async def pay(stream):
+        async for payment in stream.deduplicate(
+            lambda each: each["id"], within=4, grace=0, late="late"
+        ):
+            await app.send("paid", value=payment["second"])
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        for second in (5, 26, 5):
+            await driver.feed(
+                "payments",
+                {"id": "p", "second": second},
+                key="ann",
+                timestamp=1_766_232_000 + second,
+            )
+        await driver.settle()
+        assert [int(each.value) for each in driver.outputs("paid")] == [5, 26]
