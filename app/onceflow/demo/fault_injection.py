@@ -162,7 +162,7 @@ def skip_copied_records() -> None:
 
     The first changelog records of the table ``hourly`` are skipped.
     """
-    copies: Any = import_module("onceflow.engine.tasks.upgrade_table_copier")
+    copies: Any = import_module("onceflow.engine.upgrade.table_copier")
     right, skipped = copies._build_row_changes_from_records, list[Any]()  # noqa: SLF001 - the fault is injected here
 
     def copy_without_first_records(copy: Any, runs: list[Any]) -> Any:

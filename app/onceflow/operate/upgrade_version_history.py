@@ -21,11 +21,11 @@ from onceflow.engine.clients.cross_version_dead_letters import (
 )
 from onceflow.engine.clients.upgrade_metadata import MetadataRecords, find_manifest
 from onceflow.engine.clients.upgrade_role_enforcement import find_role, find_version_info
-from onceflow.engine.runtime.retired_version_check import (
+from onceflow.engine.upgrade.dead_letter_reader import MetadataReader, read_version_history
+from onceflow.engine.upgrade.retired_version_check import (
     find_sibling_versions,
     read_version_metadata,
 )
-from onceflow.engine.runtime.upgrade_dead_letter_reader import MetadataReader, read_version_history
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 

@@ -146,7 +146,7 @@ class TableDriver:
         for number, by_table in changes.items():
             self.stores[number].apply(by_table, now_ms=self.now_ms)
         for table in self.tables:
-            table.settle()
+            table.on_commit()
         return produced
 
     def commit_now(self):
@@ -158,7 +158,7 @@ class TableDriver:
         stamp = self.runtime.gate.attempt_id
         self.runtime.gate.attempt_id = AttemptId(stamp.assignment, stamp.attempt + 1)
         for table in self.tables:
-            table.drop()
+            table.on_abort()
 
 
 def _changes(rows, position):

@@ -43,7 +43,7 @@ _COUNTS = {
     "engine.tables.versioned_table": "_CACHE_BYTES_MAX",
     "engine.tasks.table_backfill": "RESTORE_POLL_RECORDS",
     "engine.tasks.task_manager": "RESTORE_POLL_RECORDS",
-    "engine.tasks.upgrade_table_copier": "EPOCH_RECORDS_MAX RESTORE_POLL_RECORDS",
+    "engine.upgrade.table_copier": "EPOCH_RECORDS_MAX RESTORE_POLL_RECORDS",
     "kafka.changelog_reader": "_CHUNK",
     "kafka.producer": "_BUFFERED_MAX",
     "state.restore": "RESTORE_CHUNK_RECORDS RESTORE_CHUNK_BYTES",

@@ -99,6 +99,7 @@ _IGNORED_ROWS: Final = (
     (_RECOVERING, ev.SendFailed),
     # Everything is drained there: the end of the transaction shows the same.
     ((*BETWEEN_EPOCHS, *BUSY), ev.RecordFailed),
+    ((*BETWEEN_EPOCHS, *BUSY), ev.RewindRequested),
     # After the end all reports are ignored; only the group's callback must return.
     *((TERMINAL, event) for event in get_args(ev.EpochEvent) if event is not ev.RevokeRequested),
 )
@@ -115,7 +116,7 @@ def is_stale_event(event: EpochEvent, attempt_id: AttemptId, begun: CommitEpoch)
     transaction.
     """
     match event:
-        case ev.RecordFailed():
+        case ev.RecordFailed() | ev.RewindRequested():
             return event.attempt_id != attempt_id
         case ev.TakeoverCompleted():
             return event.assignment != attempt_id.assignment

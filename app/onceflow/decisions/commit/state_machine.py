@@ -715,7 +715,7 @@ class CommitStateMachine:
         self._backoff.on_two_phase_sink_failed()
         return self._abort_epoch()
 
-    def _abort_epoch(self) -> list[EpochEffect]:
+    def _abort_epoch(self, _: ev.RewindRequested | None = None) -> list[EpochEffect]:
         effects = self._drop_attempt()
         self.state = EpochState.ABORTING
         return [*effects, fx.AbortTransaction(self.commit_epoch)]
@@ -841,6 +841,7 @@ class CommitStateMachine:
         ((EpochState.DRAINING,), ev.RecordsDrained, _on_records_drained),
         ((EpochState.DRAINING,), ev.DrainTimedOut, _abort_after_unexpected_failure),
         ((EpochState.OPEN, *UNDECIDED), ev.RecordFailed, _on_record_failed),
+        ((EpochState.OPEN, *UNDECIDED), ev.RewindRequested, _abort_epoch),
         ((EpochState.SEALING,), ev.EpochOutputsProduced, _on_epoch_outputs_produced),
         ((EpochState.PREPARING,), ev.SinkTxnPrepared, _commit_records),
         ((EpochState.PREPARING,), ev.SinkPrepareFailed, _on_prepare_failed),

@@ -161,6 +161,12 @@ class StoreDamaged(Struct, frozen=True):
     """A state store is damaged, so the worker must restore its state in a new takeover."""
 
 
+class RewindRequested(Struct, frozen=True):
+    """The attempt must be aborted and its input fetched again, although nothing has failed."""
+
+    attempt_id: AttemptId
+
+
 # Taking over.
 
 
@@ -403,6 +409,7 @@ EpochEvent = (
     | PartitionsLost
     | StopRequested
     | StoreDamaged
+    | RewindRequested
     | TakeoverCompleted
     | CommitDue
     | SingleRecordAttemptDue

@@ -906,7 +906,9 @@ class App(faust.App):
         """
         runtime = get_runtime(self)
         return (
-            has_name_suffix() or runtime.context.upgrade.is_shadow or runtime.call_guard.is_replay
+            has_name_suffix()
+            or runtime.context.upgrade_policy.is_shadow
+            or runtime.call_guard.is_replay
         )
 
     @with_checked_arguments()

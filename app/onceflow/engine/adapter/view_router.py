@@ -24,6 +24,7 @@ from yarl import URL
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
+from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.tables.row_decoders import create_row_decoder
 from onceflow.errors import ConfigError, Unanswered
 from onceflow.http.query_api import StateQuery
@@ -69,7 +70,7 @@ class Router(FaustRouter):
         Raises:
             KeyOwnerUnknown: Another worker may have the key.
         """
-        table: Any = self._get_table(table_name)
+        table = cast("StoredTable", self._get_table(table_name))
         is_whole = table.is_global or len(table.parts) == table.partition_count
         if is_whole or (table.layout is StoreKeyLayout.PLAIN and key in table):
             return self.app.conf.canonical_url
@@ -95,7 +96,7 @@ class Router(FaustRouter):
             KeyOwnerUnknown: The table's entries are not partitioned by their keys.
             ServiceUnavailable: The key's partition is being reassigned.
         """
-        table: Any = self._get_table(table_name)
+        table = cast("StoredTable", self._get_table(table_name))
         try:
             self.key_store(table_name, key)
         except KeyOwnerUnknown:
@@ -110,7 +111,7 @@ class Router(FaustRouter):
             raise SameNode
         return await self._forward_request(TaskId(table.partition_count, number), web, request)
 
-    async def _find_key_partition(self, table: Any, key: Any) -> int | None:
+    async def _find_key_partition(self, table: StoredTable, key: Any) -> int | None:
         """Return the partition that stores the table entry for a key.
 
         Return None if the key does not determine a single partition. That can happen if agents
@@ -131,7 +132,7 @@ class Router(FaustRouter):
         found = {row["partition"] for row in document.get("rows", [document])} - {None}
         return None if len(found) > 1 else next(iter(found), chosen)
 
-    def _has_json_keyed_inputs(self, table: Any, key: Any, text: bytes) -> bool:
+    def _has_json_keyed_inputs(self, table: StoredTable, key: Any, text: bytes) -> bool:
         """Return whether all input topics of a table keep the JSON quotes around ``key``.
 
         For example, such a topic writes the key ``alice`` as ``"alice"``. The quotes change the
@@ -210,7 +211,7 @@ def _encode_key(topic: Any, key: Any) -> bytes | None:
     return topic.codecs.encode_key(key) if topic.is_stock else topic.prepare_key(key, None)[0]
 
 
-def _is_partitioned_by_json_key(table: Any) -> bool:
+def _is_partitioned_by_json_key(table: StoredTable) -> bool:
     """Return whether a table appears to be partitioned by the JSON encoding of its keys.
 
     The answer is based on a sample of this worker's entries.

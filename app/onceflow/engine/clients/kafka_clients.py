@@ -192,7 +192,7 @@ class KafkaClients(AdminClientProvider):
         A topic always gets the same producer. Otherwise a second producer could overtake records
         that the first producer has queued.
         """
-        if self._context.upgrade.is_shadow and topic not in self._context.own_topics:
+        if self._context.upgrade_policy.is_shadow and topic not in self._context.own_topics:
             return cast("NonTransactionalProducer", ShadowPlainProducer())
         producer = self._plain_of.get(topic)
         if producer is None:
@@ -344,7 +344,7 @@ class KafkaClients(AdminClientProvider):
         if not self._txn_producers:
             return  # It is applied when the producers are ready.
         self.transaction = self._txn_producers[self._producer_index]
-        if self._context.upgrade.is_shadow:
+        if self._context.upgrade_policy.is_shadow:
             context = self._context
             self.transaction = wrap_for_shadow_mode(
                 self.transaction, context.own_topics, context.upgrade

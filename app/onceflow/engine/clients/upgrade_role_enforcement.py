@@ -4,7 +4,7 @@ The decision depends on the *role* of the worker's application version, such as 
 `decisions.upgrade.cutover` defines the roles.
 
 Each version stores its role and its workers' progress in its offset backup topic.
-`runtime.upgrade_role_watcher` reads these records.
+`upgrade.role_watcher` reads these records.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ import orjson
 from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord
 from onceflow.decisions.event_time.watermarks import max_ignoring_none
 from onceflow.decisions.upgrade.cutover import (
-    FROZEN_TIME_STAGES,
     SHADOW_STAGES,
     STANDALONE_ROLE,
     UpgradeRole,
@@ -26,6 +25,7 @@ from onceflow.decisions.upgrade.cutover import (
     WindowClosingProgress,
     Windows,
 )
+from onceflow.decisions.upgrade.policy import UpgradePolicy
 from onceflow.decisions.upgrade.table_manifest import ActiveVersionPosition, Manifest, StandbyPlan
 from onceflow.engine.clients.cross_version_dead_letters import VersionLineage
 from onceflow.ids import LEADER_SUFFIX, Partition
@@ -230,8 +230,7 @@ class UpgradeState:
         manifest: The description of this version's tables and topics. It is published when
             the worker next takes ownership of partitions.
         plan: The plan by which this version builds its state while it is the standby.
-        frozen: The tables that agents must not change in the current transaction. Only
-            copying from the active version may change them.
+        policy: What ``role`` and ``plan`` allow the current transaction to do.
         active_positions: The active version's position in each partition that both versions
             read. For any other partition that ``plan`` skips, the position is the log start
             offset.
@@ -260,8 +259,8 @@ class UpgradeState:
         self.ancestors: tuple[str, ...] = ()
         self.allows_calls = False
         self.manifest = Manifest()
-        self.frozen = frozenset[str]()
         self._plan = StandbyPlan()
+        self.policy = UpgradePolicy.of(self.role.stage, self._plan)
         self.active_positions: Mapping[Partition, ActiveVersionPosition] = {}
         self.waiting_for: list[str] = []
         self.outputs_while_draining = 0
@@ -277,16 +276,7 @@ class UpgradeState:
     @plan.setter
     def plan(self, plan: StandbyPlan) -> None:
         self._plan = plan
-        self._update_frozen_tables()
-
-    def _update_frozen_tables(self) -> None:
-        tables = self._plan.tables if self.is_shadow else {}
-        self.frozen = frozenset(name for name, table in tables.items() if not table.is_computed)
-
-    @property
-    def is_shadow(self) -> bool:
-        """Whether this version is the standby of a blue/green upgrade, so its output is dropped."""
-        return self.role.stage in SHADOW_STAGES
+        self.policy = UpgradePolicy.of(self.role.stage, self._plan)
 
     @property
     def predecessor_app_ids(self) -> tuple[str, ...]:
@@ -301,12 +291,9 @@ class UpgradeState:
         """
         # Release 0.1.3 records no lineage, only the version that it began after.
         former = *self.lineage.former, self.version_info.after
-        return (*former, self.role.other, self.lineage.repair_id) if self.is_shadow else former
-
-    @property
-    def is_event_time_frozen(self) -> bool:
-        """Whether this version's role in a blue/green upgrade keeps watermarks from advancing."""
-        return self.role.stage in FROZEN_TIME_STAGES
+        return (
+            (*former, self.role.other, self.lineage.repair_id) if self.policy.is_shadow else former
+        )
 
     @property
     def is_changing(self) -> bool:
@@ -331,7 +318,7 @@ class UpgradeState:
         self.is_delivered &= not self.must_return_input
         if self.role is not self.latest_role:
             self.role = self.latest_role
-            self._update_frozen_tables()
+            self.policy = UpgradePolicy.of(self.role.stage, self._plan)
             for notify in self.on_adopted:
                 notify()
 
@@ -360,7 +347,7 @@ class UpgradeState:
         if stage is UpgradeStage.ACTIVE or topic.endswith(LEADER_SUFFIX):
             return True
         if stage is UpgradeStage.SHADOW:
-            return topic not in self._plan.skipped and topic not in self._plan.deferred
+            return topic not in self.policy.unread_topics
         return stage is not UpgradeStage.INACTIVE and self._is_intermediate_topic(topic)
 
     def count_processable_records(self, run: RecordRun) -> int:
@@ -421,7 +408,11 @@ class UpgradeState:
         stage = self.role.stage
         if stage not in SHADOW_STAGES:
             return watermark_ms
-        if stage is UpgradeStage.INACTIVE or self.closed is None or table in self.frozen:
+        if (
+            stage is UpgradeStage.INACTIVE
+            or self.closed is None
+            or table in self.policy.frozen_tables
+        ):
             return None
         if table not in self.closed:
             return watermark_ms

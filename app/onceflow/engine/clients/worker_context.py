@@ -15,6 +15,7 @@ from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
 from onceflow.decisions.compatibility import Compatibility, KeptBehavior
 from onceflow.decisions.event_time.watermarks import PartitionIdleTimeout
 from onceflow.decisions.rescale_plan import RescaleStage, RescaleState
+from onceflow.decisions.upgrade.policy import UpgradePolicy
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.faust_internals import is_event_loop_run_by_worker
 from onceflow.engine.clients.upgrade_role_enforcement import UpgradeState
@@ -295,6 +296,11 @@ class WorkerContext:
         return self.rescale is not None and self.rescale.stage is RescaleStage.SETTLING
 
     @property
+    def upgrade_policy(self) -> UpgradePolicy:
+        """What a blue/green upgrade allows the current epoch to do."""
+        return self.upgrade.policy
+
+    @property
     def has_other_version(self) -> bool:
         """Whether another version of the application may exist, as in a blue/green upgrade.
 
@@ -316,7 +322,7 @@ class WorkerContext:
     @property
     def is_event_time_frozen(self) -> bool:
         """Whether watermarks must not advance, because of a rescale or an upgrade."""
-        return self.is_rescale_settling or self.upgrade.is_event_time_frozen
+        return self.is_rescale_settling or self.upgrade.policy.is_event_time_frozen
 
     @cached_property
     def schemas(self) -> SchemaCache:
@@ -351,7 +357,7 @@ class WorkerContext:
         Only the standby version of a blue/green upgrade has read-only state. That state is either
         copied from the active version, or kept empty until the cutover.
         """
-        frozen = self.upgrade.frozen
+        frozen = self.upgrade.policy.frozen_tables
         return [each for each in sources if each.name not in frozen] if frozen else sources
 
     @property
@@ -381,7 +387,7 @@ class WorkerContext:
     @property
     def reset_policy(self) -> OffsetResetPolicy:
         """The offset reset policy for partitions without a committed offset."""
-        if self.upgrade.is_shadow or has_name_suffix():
+        if self.upgrade.policy.is_shadow or has_name_suffix():
             return OffsetResetPolicy.EARLIEST
         return OffsetResetPolicy(
             self.app.conf.consumer_auto_offset_reset or OffsetResetPolicy.EARLIEST

@@ -42,8 +42,10 @@ from onceflow.engine.clients.upgrade_metadata import (
 from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS
 from onceflow.engine.event_time.punctuation import DueCallbackPunctuator, has_timers_or_ttl
 from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
+from onceflow.engine.event_time.window_timing_settings import has_sessions
 from onceflow.engine.execution.callback_requests import is_in_flight
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
+from onceflow.engine.stores.state_source import StateSource
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, StaleAttempt, TopologyError
@@ -226,7 +228,7 @@ class EdgeGuard:
         upstream_ms = [self._find_horizon_ms(link._replace(table=""), each) for each in numbers]
         return max(own_ms, max(filter(None, upstream_ms), default=math.inf))
 
-    def _compute_horizon_ms(self, link: WatermarkLink, task: Task, table: Any) -> int:
+    def _compute_horizon_ms(self, link: WatermarkLink, task: Task, table: StateSource) -> int:
         feeds = self._watermarks.feeding_topics(table, task)
         ahead = self._find_entry_topics(link) if link.target else feeds - {link.source}
         inputs = task.watermarks.inputs.items()
@@ -301,7 +303,7 @@ class EdgeGuard:
                 if not _accepts_old_records(table):
                     continue
                 feeds = self._watermarks.feeding_topics(table, task)
-                due_ms = (task.watermarks.table_watermark_ms(feeds) or 0) - _get_grace_ms(table)
+                due_ms = (task.watermarks.table_watermark_ms(feeds) or 0) - table.callback_delay_ms
                 runs = [
                     r for e in feeds for r in self._times_ms.get(Partition(e, task.id.number), ())
                 ]
@@ -324,7 +326,9 @@ class EdgeGuard:
                 "edges. This transaction is repeated until that one ends. No action is needed."
             )
 
-    def _has_record_behind_horizon(self, link: WatermarkLink, task: Task, table: Any) -> bool:
+    def _has_record_behind_horizon(
+        self, link: WatermarkLink, task: Task, table: StateSource
+    ) -> bool:
         horizon_ms = self._get_table_horizon_ms(link, task.id.number)
         is_late = table.name in self.context.tables_with_late_records
         if horizon_ms == UNKNOWN_MS or not (
@@ -332,7 +336,7 @@ class EdgeGuard:
         ):
             return False
         grace_ms, topics, flow = (
-            _get_grace_ms(table),
+            table.callback_delay_ms,
             self._find_entry_topics(link),
             self.graph.flow,
         )
@@ -388,15 +392,11 @@ class EdgeGuard:
         )
 
 
-def _accepts_old_records(table: Any) -> bool:
+def _accepts_old_records(table: StateSource) -> bool:
     """Return whether a record can miss an entry that was due, without being late.
 
     For example, it can start a second session instead of extending one that has closed.
     """
     if not isinstance(table, StoredTable):
-        return table.spec.gap_ms is not None
+        return has_sessions(table)
     return table.fed_by is None and (has_timers_or_ttl(table) or bool(table.kind.window_type.name))
-
-
-def _get_grace_ms(table: Any) -> int:
-    return table.callback_delay_ms if isinstance(table, StoredTable) else table.spec.grace_ms

@@ -54,10 +54,10 @@ if TYPE_CHECKING:
     from onceflow.engine.commit.open_epoch_effects import OpenEpoch
     from onceflow.engine.commit.partition_takeover import PartitionTakeoverDriver
     from onceflow.engine.commit.sends_without_assignment import UnassignedSendCommitter
-    from onceflow.engine.commit.upgrade_listener import StandbyEpochListener
     from onceflow.engine.delivery.two_phase_commit import TwoPhaseCommitter
     from onceflow.engine.failures.failure_handler import FailureHandler
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
+    from onceflow.engine.upgrade.epoch_listener import StandbyEpochListener
 
 log = EventLogger(__name__)
 
@@ -464,7 +464,7 @@ class EpochDriver:
         """
         while not self.inbox.is_open:
             await self.gate.opened.wait()
-        self.inbox.post(ev.RecordFailed(self.machine.attempt_id))
+        self.inbox.post(ev.RewindRequested(self.machine.attempt_id))
         await self.inbox.settled.wait()
 
     async def _pause_delivery_for_commit(self) -> None:
@@ -607,7 +607,7 @@ class EpochDriver:
         self.opened_s = env.monotonic()
         self.gate.open()
         if self.upgrade_listener.take_rewind_request():
-            self.inbox.post(ev.RecordFailed(self.machine.attempt_id))
+            self.inbox.post(ev.RewindRequested(self.machine.attempt_id))
         elif resumed := self.upgrade_listener.adapt_fetching_to_role(
             self.machine.committed_offsets
         ):

@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.commit.edge_guard import EdgeGuard
     from onceflow.engine.commit.group_membership import GroupMembership
-    from onceflow.engine.commit.upgrade_listener import StandbyEpochListener
     from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
     from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
     from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
@@ -40,6 +39,7 @@ if TYPE_CHECKING:
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
     from onceflow.engine.tasks.task_manager import TaskManager
+    from onceflow.engine.upgrade.epoch_listener import StandbyEpochListener
 
 
 @dataclass(eq=False)
@@ -223,7 +223,7 @@ class OpenEpoch:
             *self.state_registry.table_joins,
         ):
             with self._store_failures.abandon_if_damaged():
-                source.settle()
+                source.on_commit()
         trim_partition_caches(parts, int(self.context.settings.state_memory_bytes) // 2)
         return rows
 
@@ -247,7 +247,7 @@ class OpenEpoch:
         self.gate.oversized.clear()
         self.sealed = None
         for source in self.state_registry.list_state_sources():
-            source.drop()
+            source.on_abort()
         for listener in self.listeners:
             listener.on_abort(ended)
         for cursor in self.gate.cursors:

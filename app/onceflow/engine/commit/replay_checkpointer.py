@@ -281,7 +281,9 @@ class ReplayCheckpointer(EpochListener):
         """Remember the committed offsets and watermarks for the next replay checkpoint."""
         if not self._is_enabled:
             return
-        if self._context.upgrade.frozen:  # Replaying the input would not explain copied entries.
+        if (
+            self._context.upgrade_policy.frozen_tables
+        ):  # Replaying the input would not explain copied entries.
             self._steps, self._moves, self._taken = [], 0, None
             self._last_commit = self._last_checkpoint = 0, {}
             return

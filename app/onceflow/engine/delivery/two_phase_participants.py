@@ -163,7 +163,7 @@ class EpochRowBuffer(EpochListener):
             )
         in_flight = require_in_flight_record(reader, participant.name, self._gate)
         encoded = encode_for_sink(participant, value, columns)
-        if self._upgrade.is_shadow:
+        if self._upgrade.policy.is_shadow:
             return
         size_bytes = self._sizes_bytes.get(participant.name, 0) + encoded.size_bytes
         if size_bytes > PARTICIPANT_ROWS_BYTES_MAX:

@@ -160,7 +160,7 @@ class MergedWindowSet(WindowSet):
     def _get_value_at_time(self, timestamp: float) -> Any:
         wrapper: Any = self.wrapper
         value = wrapper.at(self.key, timestamp)
-        return cast("StoredTable", self.table).__missing__(self.key) if value is ABSENT else value
+        return self.table.__missing__(self.key) if value is ABSENT else value
 
 
 class GraceWindowWrapper(WindowWrapper):
@@ -168,7 +168,9 @@ class GraceWindowWrapper(WindowWrapper):
 
     ValueType = GraceWindowSet
 
-    def select_open_cells(self, part: Any, key: Any, event: Any) -> Iterable[TableCacheEntry]:
+    def select_open_cells(
+        self, part: TablePartition, key: Any, event: Any
+    ) -> Iterable[TableCacheEntry]:
         """Return the cache entries to update when the record ``event`` writes to ``key``.
 
         There is one entry for each open window that contains the record's event time.
@@ -177,14 +179,16 @@ class GraceWindowWrapper(WindowWrapper):
             self.is_tumbling
             and key.__class__ is str
             and event.__class__ is RecordEvent
-            and part.__class__ is GraceWindowPartition
+            and type(part) is GraceWindowPartition
             and event.batch is part.checked_batch
         ):
             # Fast path for a record that is on time, so that its window is open.
             timestamp = event.batch.run.event_times[event.index] / 1000.0
             if timestamp >= part.late.late_before_s:
                 pane = part.panes.get(int(timestamp // self.pane_s))
-                return (pane and pane.get(key)) or self.get_window_cells(part, key, timestamp)
+                return (pane.get(key) if pane else None) or self.get_window_cells(
+                    part, key, timestamp
+                )
         windows = self.select_open_windows(part, event)
         return map(part.cell_to_write, zip(repeat(key), windows))
 
@@ -199,7 +203,7 @@ class GraceWindowWrapper(WindowWrapper):
             return ranges
         found = split_open_and_missed_windows(ranges, late)
         if found.missed:
-            divert_late_record(cast("StoredTable", self.table), part, event, found.missed)
+            divert_late_record(self.table, part, event, found.missed)
         return found.open
 
     def get_lateness_cutoffs(self, part: TablePartition, event: Any) -> LatenessCutoffs:
@@ -207,7 +211,7 @@ class GraceWindowWrapper(WindowWrapper):
         if event.__class__ is not RecordEvent or not isinstance(part, GraceWindowPartition):
             return NOTHING_LATE  # an agent under test has no watermark
         if event.batch is not part.checked_batch:
-            check_write_has_single_record(cast("StoredTable", self.table), event)
+            check_write_has_single_record(self.table, event)
             part.checked_batch = event.batch
         return part.late
 
@@ -220,13 +224,13 @@ class GraceWindowWrapper(WindowWrapper):
 
     @callable_from_any_thread
     def _write_open_windows(self, key: Any, value: Any) -> None:
-        part = cast("StoredTable", self.table).part_for_write()
+        part = self.table.part_for_write()
         for cell in self.select_open_cells(part, key, current_record()):
             part.write(cell, value)
 
     @callable_from_any_thread
     def __delitem__(self, key: Any) -> None:
-        table = cast("StoredTable", self.table)
+        table = self.table
         part = cast("GraceWindowPartition", table.part_for_write())
         table.copies.on_write(key)
         for window_range in self.select_open_windows(part, current_record()):

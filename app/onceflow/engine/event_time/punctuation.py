@@ -653,7 +653,7 @@ class DueCallbackPunctuator:
             not (cursors and has_timers_or_ttl(table) and all(e.is_ordered for e in cursors))
             or (is_direct and table.kind.ttl_ms is None)  # The watermark is at the record.
             or context.is_event_time_frozen
-            or table.name in context.upgrade.frozen
+            or table.name in context.upgrade_policy.frozen_tables
         ):
             return None
         uses_others = table.name in self.graph.flow.tables_using_others

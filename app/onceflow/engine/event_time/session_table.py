@@ -390,9 +390,9 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         If the record is late, the table stays unchanged, and the record goes to
         `divert_late_record`.
         """
-        table: Any = self.table
+        table: StoredTable = self.table  # pyright: ignore[reportAssignmentType]
         try:
-            part: SessionTablePartition = table.part_for_write()
+            part: SessionTablePartition = table.part_for_write()  # pyright: ignore[reportAssignmentType] - cast() would cost a call
         except WrongThreadError as wrong:
             wrong.loop.call(self.change, key, event, change)
             return

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial, reduce
+from functools import cached_property, partial, reduce
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from onceflow.decisions.event_time.sliding_windows import (
@@ -355,19 +355,23 @@ class SlidingWindowWrapper(GraceWindowWrapper):
 
     ValueType = MergedWindowSet
 
+    @cached_property
+    def _sliding(self) -> SlidingWindows:
+        return cast("SlidingWindows", self.table.grace)
+
     def read_window_values(self, key: Any, timestamp: float) -> list[Any]:
         """Return a key's unmerged values in the sliding window that ends at ``timestamp``.
 
         Mutable values are still encoded, as `EncodedValue` objects.
         """
         table = self.table
-        part = table.part_for_read()
+        part = cast("SlidingTablePartition | None", table.part_for_read())
         read = (
             _create_committed_block_reader(table, key)
             if part is None
             else part.get_key_blocks(key).read
         )
-        last_ms, size_ms = round(timestamp * 1000), table.grace.size_ms
+        last_ms, size_ms = round(timestamp * 1000), self._sliding.size_ms
         return read_values_between(read, size_ms, last_ms - size_ms, last_ms)
 
     @callable_from_any_thread
@@ -377,7 +381,7 @@ class SlidingWindowWrapper(GraceWindowWrapper):
         Return ABSENT if the window has no values.
         """
         values = self.read_window_values(key, timestamp)
-        return merge_frozen_values(self.table.grace.merge, values) if values else ABSENT
+        return merge_frozen_values(self._sliding.merge, values) if values else ABSENT
 
     def change(self, key: Any, event: Any, change: Callable[[Callable[[], Any]], Any]) -> None:
         """Update the value that ``key`` has at the timestamp of the record ``event``.
@@ -388,7 +392,7 @@ class SlidingWindowWrapper(GraceWindowWrapper):
         """
         table = self.table
         try:
-            part = table.part_for_write()
+            part = cast("SlidingTablePartition", table.part_for_write())
         except WrongThreadError as wrong:
             wrong.loop.call(self.change, key, event, change)
             return
@@ -401,7 +405,7 @@ class SlidingWindowWrapper(GraceWindowWrapper):
             return
 
         def apply_change(present: Any) -> Any:
-            value = part.codec.freeze_value(
+            value = cast("SlidingWindowCodec", part.codec).freeze_value(
                 change(
                     lambda: (
                         table.__missing__(key) if present is None else decode_frozen_value(present)
@@ -419,7 +423,7 @@ class SlidingWindowWrapper(GraceWindowWrapper):
 
     def __setitem__(self, key: Any, value: Any) -> None:
         # A value may be merged into a minimum or maximum any number of times.
-        if admit_assignment(self, key, value, overlaps=self.table.grace.merge not in (min, max)):
+        if admit_assignment(self, key, value, overlaps=self._sliding.merge not in (min, max)):
             self.change(key, current_record(), lambda _: value)
 
     @callable_from_any_thread
@@ -431,7 +435,7 @@ class SlidingWindowWrapper(GraceWindowWrapper):
         )
 
 
-def _create_committed_block_reader(table: Any, key: Any) -> BlockReader:
+def _create_committed_block_reader(table: StoredTable, key: Any) -> BlockReader:
     """Return a function that reads the committed values of ``key`` in one block of time.
 
     The function returns None for a block that is not stored.

@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Protocol
 
+from onceflow.engine.stores.state_source import StateSource
+
 if TYPE_CHECKING:
     from onceflow.engine.stores.table_base import StoredTable
-    from onceflow.engine.stores.window_expiry import EventTimeTable
 
 
 class EventTimeStateView(Protocol):
@@ -20,7 +21,7 @@ class EventTimeStateView(Protocol):
     """
 
     @property
-    def aggregates(self) -> Sequence[EventTimeTable]:
+    def aggregates(self) -> Sequence[StateSource]:
         """The application's windowed aggregates, as declared with ``app.windowed_aggregate()``."""
         ...
 
@@ -28,6 +29,6 @@ class EventTimeStateView(Protocol):
         """Return the tables."""
         ...
 
-    def list_state_sources(self) -> Sequence[EventTimeTable]:
+    def list_state_sources(self) -> Sequence[StateSource]:
         """Return all of the application's tables, followed by its windowed aggregates."""
         ...

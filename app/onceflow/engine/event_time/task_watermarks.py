@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from onceflow.decisions.commit.offset_metadata_codec import MarkerWatermark, OffsetBackupRecord
 from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
@@ -35,6 +35,7 @@ from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS
 from onceflow.engine.event_time.window_timing_settings import get_window_timing
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
+from onceflow.engine.stores.state_source import StateSource
 from onceflow.environment import env
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
 from onceflow.observe import metric_definitions
@@ -47,7 +48,7 @@ if TYPE_CHECKING:
     from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
     from onceflow.engine.execution.record_event import RecordEvent
     from onceflow.engine.stores.task import OpenTasks, Task
-    from onceflow.engine.stores.window_expiry import EventTimeTable, ExpiringPartition
+    from onceflow.engine.stores.window_expiry import ExpiringPartition
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
     from onceflow.ids import Offset
 
@@ -167,13 +168,13 @@ class TaskWatermarks(EpochListener):
         """Return the tasks whose new watermarks have been computed but not yet committed."""
         return [task for task in self.tasks.values() if task.pending is not None]
 
-    def event_time_tables(self, task: Task) -> list[tuple[EventTimeTable, ExpiringPartition]]:
+    def event_time_tables(self, task: Task) -> list[tuple[StateSource, ExpiringPartition]]:
         """Return a task's event-time tables, as (table, table partition) pairs.
 
         The tables are in the order in which their callbacks run. Windowed aggregates come last.
         """
         tables = sorted(self._state.list_tables(), key=attrgetter("firing_rank"))
-        sources: list[EventTimeTable] = [*tables, *self._state.aggregates]
+        sources: list[StateSource] = [*tables, *self._state.aggregates]
         return [
             (table, table.parts[task.id.number])
             for table in sources
@@ -182,7 +183,7 @@ class TaskWatermarks(EpochListener):
             and task.id.number in table.parts
         ]
 
-    def feeding_topics(self, table: Any, task: Task) -> FeedingTopics:
+    def feeding_topics(self, table: StateSource, task: Task) -> FeedingTopics:
         """Return the topics that update ``table``, among the input topics of ``task``.
 
         If no such topic is known, return all input topics of the task.
@@ -190,7 +191,7 @@ class TaskWatermarks(EpochListener):
         topics = frozenset([partition.topic for partition in task.watermarks.inputs])
         return self._graph.get_topics_that_update_table(table) & topics or topics
 
-    def pending_watermark_ms(self, table: Any, number: int) -> int | None:
+    def pending_watermark_ms(self, table: StateSource, number: int) -> int | None:
         """Return the new, uncommitted watermark of a table's partition ``number``.
 
         Return None if the watermark is unknown.
@@ -200,7 +201,9 @@ class TaskWatermarks(EpochListener):
             return None
         return self._table_watermark_ms(table, task, task.pending)
 
-    def _table_watermark_ms(self, table: Any, task: Task, watermarks: WatermarkState) -> int | None:
+    def _table_watermark_ms(
+        self, table: StateSource, task: Task, watermarks: WatermarkState
+    ) -> int | None:
         """Return a table's watermark, based on the watermarks of the table's input topics.
 
         ``watermarks`` holds the input watermarks. In a blue/green upgrade, the standby version
@@ -210,7 +213,9 @@ class TaskWatermarks(EpochListener):
             table, task, watermarks.table_watermark_ms(self.feeding_topics(table, task))
         )
 
-    def limit_to_active_version(self, table: Any, task: Task, reached_ms: int | None) -> int | None:
+    def limit_to_active_version(
+        self, table: StateSource, task: Task, reached_ms: int | None
+    ) -> int | None:
         """Limit a standby's watermark, so that it closes no window ahead of the active version.
 
         The standby is the version of a blue/green upgrade that is not active. ``reached_ms`` is
@@ -223,7 +228,7 @@ class TaskWatermarks(EpochListener):
         limit for a table whose progress the active version does not report.
         """
         upgrade = self._context.upgrade
-        if not upgrade.is_shadow:
+        if not upgrade.policy.is_shadow:
             return reached_ms
         place = task.id.number, table.partition_count
         return upgrade.cap_watermark_ms(table.name, place, get_window_timing(table), reached_ms)
@@ -281,7 +286,7 @@ class TaskWatermarks(EpochListener):
             reader.time_ms = reader.scanner.advance(batch.run.offsets[record.index], reader.time_ms)
         return reader.time_ms
 
-    def record_punctuation(self, table: Any, task: Task, watermark_ms: int) -> None:
+    def record_punctuation(self, table: StateSource, task: Task, watermark_ms: int) -> None:
         """Record that a table's window or timer callbacks have run up to ``watermark_ms``.
 
         Call this method when callbacks have run between two records of the open transaction (see

@@ -41,7 +41,6 @@ from onceflow.decisions.event_time.end_of_input import (
     round_up_to_second,
 )
 from onceflow.decisions.event_time.timer_firing_order import FiringQueue
-from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.event_time.due_entry_scan import MORE_DUE_KEY, DueEntryCollector
 from onceflow.engine.event_time.ttl_expiry import purge_expired_entries
 from onceflow.engine.event_time.ttl_partition import TtlPartition
@@ -141,7 +140,7 @@ def get_wall_clock_timers(context: WorkerContext, state: EventTimeStateView) -> 
     In a blue/green upgrade, only the active version of the application fires such timers.
     Any other version gets an empty list.
     """
-    if context.upgrade.role.stage is not UpgradeStage.ACTIVE:
+    if not context.upgrade_policy.is_active:
         return []
     return [each for each in state.list_tables() if each.kind.time_source is ExpiryTimeSource.WALL]
 

@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Protocol, cast
 
+from onceflow.columns.aggregate_spec import AggregateSpec
 from onceflow.decisions.event_time.window_closing_rules import WindowsWithGracePeriod
 from onceflow.decisions.upgrade.cutover import Windows
+from onceflow.engine.stores.state_source import StateSource
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.window_type import WindowRowFormat
 
 
-def has_sessions(table: Any) -> bool:
+class _Aggregate(Protocol):
+    spec: AggregateSpec
+
+
+def has_sessions(table: StateSource) -> bool:
     """Return whether a table or columnar aggregate uses session windows."""
     if not isinstance(table, StoredTable):
-        return bool(table.spec.gap_ms)
+        return bool(cast("_Aggregate", table).spec.gap_ms)
     return table.kind.window_type.row_format is WindowRowFormat.SESSIONS
 
 
-def get_window_timing(table: Any) -> Windows:
+def get_window_timing(table: StateSource) -> Windows:
     """Return the close delay and the step of the windows of ``table``.
 
     ``table`` is a windowed table or a columnar aggregate. The close delay is the time from a
@@ -25,7 +31,7 @@ def get_window_timing(table: Any) -> Windows:
     consecutive windows.
     """
     if not isinstance(table, StoredTable):
-        spec = table.spec
+        spec = cast("_Aggregate", table).spec
         return Windows((spec.grace_ms or 0) + (spec.gap_ms or 0), spec.step_ms)
     match table.grace:
         case WindowsWithGracePeriod(windows, grace_ms):

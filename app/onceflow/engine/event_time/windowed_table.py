@@ -263,15 +263,15 @@ class WindowSet(FaustWindowSet[Any, V]):
         __isub__ = __iand__ = __ior__ = __ixor__ = __iadd__
         __itruediv__ = __ifloordiv__ = __imod__ = __ipow__ = __ilshift__ = __irshift__ = __imul__
 
-    def __init__(self, key: Any, table: Any, wrapper: Any, event: Any = None) -> None:
+    def __init__(self, key: Any, table: StoredTable, wrapper: Any, event: Any = None) -> None:
         del table  # the wrapper has it
         self.key = key
         self.wrapper = wrapper
         self.event = event
 
     @property
-    def table(self) -> Any:  # pyright: ignore[reportIncompatibleVariableOverride]
-        return self.wrapper.table
+    def table(self) -> StoredTable:  # pyright: ignore[reportIncompatibleVariableOverride]
+        return cast("StoredTable", self.wrapper.table)
 
     data = table
 
@@ -327,7 +327,7 @@ class WindowSet(FaustWindowSet[Any, V]):
             event: The record whose time selects the windows. None uses the current record.
         """
         wrapper: Any = self.wrapper
-        table: Any = wrapper.table
+        table: StoredTable = wrapper.table
         try:
             part: TablePartition = table.part_for_write()
         except WrongThreadError as wrong:
@@ -360,8 +360,8 @@ class WindowSet(FaustWindowSet[Any, V]):
 
     def now(self) -> V:
         """Return the value of the window at the current wall-clock time."""
-        table: Any = self.table
-        return self._read(table._relative_now())  # noqa: SLF001 - Faust's own
+        table = self.table
+        return self._read(table._relative_now())  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - Faust's own
 
     def value(self, event: Any = None) -> V:
         """Return the value of the record's window.
@@ -386,8 +386,8 @@ class WindowSet(FaustWindowSet[Any, V]):
             value = cell.value
             if value is not ABSENT:
                 return value
-        table: Any = self.table
-        return self._read(table._relative_event(event or self.event))  # noqa: SLF001 - Faust's own
+        table = self.table
+        return self._read(table.get_event_time_s(event or self.event))
 
     def delta(self, d: Duration | str, event: Any = None) -> V:
         """Return the value of an earlier window, if that window is still stored.
@@ -411,7 +411,7 @@ class WindowSet(FaustWindowSet[Any, V]):
         return wrapper.table.copies.watch(self.key, self._get_value_at_time(timestamp))
 
     def _get_value_at_time(self, timestamp: float) -> Any:
-        table: Any = self.table
+        table = self.table
         wrapper: Any = self.wrapper
         key = self.key
         try:
@@ -470,6 +470,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         checked_batch: the last batch for which `check_batch` was called.
     """
 
+    table: StoredTable  # pyright: ignore[reportIncompatibleVariableOverride]
     is_by_record: bool
     last_reader: object = None
     checked_batch: object = None
@@ -497,7 +498,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
             wait: float = 2.0,
         ) -> Found[V]: ...
 
-    def __init__(self, table: Any, **options: Any) -> None:
+    def __init__(self, table: StoredTable, **options: Any) -> None:
         super().__init__(table, **options)
         self._ranges: dict[int, list[tuple[float, float]]] = {}
         index: Any = self.key_index_table
@@ -505,7 +506,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
         if index is not None:
             # A key may have windows in several partitions, none of them twice.
             index.split_keys = None
-        self._windows: HoppingWindows = table.windows
+        self._windows = cast("HoppingWindows", table.windows)
         # As a float, because dividing floats by it is faster.
         self.pane_s = float(self._windows.pane_s)
         self.is_tumbling = self._windows.size_s == self._windows.step_s
@@ -594,9 +595,9 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
     def _relative_handler(self, relative_to: Any) -> Any:
         if isinstance(relative_to, datetime):
             relative_to = self._parse_event_time(relative_to)
-        table: Any = self.table
+        table = self.table
         handler = super()._relative_handler(relative_to)
-        self.is_by_record = handler is None or handler == table._relative_event  # noqa: SLF001 - Faust's own
+        self.is_by_record = handler is None or handler == table._relative_event  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - Faust's own
         return None if self.is_by_record else handler
 
     def _parse_event_time(self, value: Any) -> float:
@@ -619,7 +620,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
 
         Raise `DeserializationError` if it would expire windows that do have times in seconds.
         """
-        table = cast("StoredTable", self.table)
+        table = self.table
         part = table.part_for_read() if isinstance(table.kind.grace, ExpiringWindows) else None
         if part is not None and number > 0 and is_plausible_time(part.newest_ms):
             raise DeserializationError(
@@ -647,7 +648,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
             return  # The fast path of `+=`.
         if not admit_assignment(self, key, value, overlaps=self.overlaps):
             return
-        table: Any = self.table
+        table = self.table
         try:
             part = table.part_for_write()
         except WrongThreadError as wrong:
@@ -664,24 +665,22 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
     def check_batch(self, record: RecordEvent) -> None:
         self.checked_batch = record.batch
         if record.channel.is_read:
-            window_diagnostics.check_batch_in_one_pane(
-                cast("StoredTable", self.table), record, self.pane_s
-            )
+            window_diagnostics.check_batch_in_one_pane(self.table, record, self.pane_s)
 
     def on_del_key(self, key: Any) -> None:
-        cast("StoredTable", self.table).copies.on_write(key)
+        self.table.copies.on_write(key)
         super().on_del_key(key)
 
     def _items(self, event: Any = None) -> Iterator[tuple[Any, Any]]:
         return self._iter_items_at_time(self.get_timestamp(event))
 
     def _items_now(self) -> Iterator[tuple[Any, Any]]:
-        table: Any = self.table
-        return self._iter_items_at_time(table._relative_now())  # noqa: SLF001 - Faust's own
+        table = self.table
+        return self._iter_items_at_time(table._relative_now())  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - Faust's own
 
     def _items_current(self, event: Any = None) -> Iterator[tuple[Any, Any]]:
-        table: Any = self.table
-        return self._iter_items_at_time(table._relative_event(event))  # noqa: SLF001 - Faust's own
+        table = self.table
+        return self._iter_items_at_time(table.get_event_time_s(event))
 
     def _items_delta(self, d: Any, event: Any = None) -> Iterator[tuple[Any, Any]]:
         return self._iter_items_at_time(self.get_timestamp(event) - want_seconds(d))
@@ -691,7 +690,7 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
 
         The keys come from the table's key index (``key_index=True``).
         """
-        table: Any = self.table
+        table = self.table
         window = self.find_latest_window(timestamp)
         for key in self._keys():
             if table.default is not None or (key, window) in table:

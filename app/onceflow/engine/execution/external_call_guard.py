@@ -30,7 +30,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from faust.agents import current_agent
 
-from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.execution.channel_event import ChannelEvent
 from onceflow.engine.execution.guarded_io_functions import OPAQUE_DRIVERS, TARGETS, CallDescriber
 from onceflow.engine.execution.record_event import AgentContextMarker, RecordEvent, get_current_ref
@@ -90,7 +89,8 @@ class ExternalCallGuard:
     @property
     def _should_block_calls(self) -> bool:
         # An inactive version processes nothing: calls that it still makes are for its own records.
-        is_standby = self._context.upgrade.role.stage in {UpgradeStage.SHADOW, UpgradeStage.READY}
+        policy = self._context.upgrade_policy
+        is_standby = policy.is_shadow and not policy.is_inactive
         is_repeating = is_standby or self.is_replay or has_name_suffix()
         return is_repeating and self._context.settings.silent_calls is SilentCalls.REFUSE
 
@@ -127,8 +127,7 @@ class ExternalCallGuard:
         needs to build its tables. The other agents are then idle. They cannot duplicate external
         calls, so they need no guard.
         """
-        upgrade = self._context.upgrade
-        return upgrade.is_shadow and agent in upgrade.plan.idle_agents
+        return agent in self._context.upgrade_policy.idle_agents
 
     def check_call_allowed(self, agent: str, operation: str) -> None:
         """Stop the application and raise `ConfigError` if external calls are currently blocked.

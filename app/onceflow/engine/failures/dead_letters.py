@@ -472,7 +472,7 @@ class DeadLetterWriter(EpochListener):
         error: ErrorText,
     ) -> bool:
         """Send a record's original bytes to the DLQ. Return False if the send is rejected."""
-        mode = [{"shadow": True}] if self.context.upgrade.is_shadow else []
+        mode = [{"shadow": True}] if self.context.upgrade_policy.is_shadow else []
         readers = READERS, orjson.dumps([run.topic, *agents, *mode]).decode()
         who = [(TIMESTAMP, str(run.kafka_timestamps[index])), (AGENT, culprit.agent), readers]
         if run.log_offsets is not None:

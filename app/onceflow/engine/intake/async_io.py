@@ -28,7 +28,6 @@ from onceflow.decisions.async_io_scheduling import (
     ResultMemoryBudget,
 )
 from onceflow.decisions.error_policy import ApplyFailureActionNow, FailureKind
-from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.execution.async_io_results import (
     AsyncCallResult,
     PartitionAsyncCalls,
@@ -498,17 +497,17 @@ class AsyncCallManager(EpochListener):
         In a blue/green upgrade, some agents get no records while their version runs in shadow mode.
         These agents are left out.
         """
-        upgrade, calls = self.context.upgrade, self.by_topic.get(topic, [])
-        if not upgrade.is_shadow:
+        idle, calls = self.context.upgrade_policy.idle_agents, self.by_topic.get(topic, [])
+        if not idle:
             return calls
-        return [each for each in calls if each.name not in upgrade.plan.idle_agents]
+        return [each for each in calls if each.name not in idle]
 
     def apply_role(self) -> None:
         """Drop all async I/O calls if a blue/green upgrade has made this app version inactive.
 
         The active version makes those calls instead.
         """
-        if self.context.upgrade.role.stage is UpgradeStage.INACTIVE:
+        if self.context.upgrade_policy.is_inactive:
             partitions = frozenset([each for each in self.inputs if each.topic in self.by_topic])
             self.drop_partitions(partitions)
             for partition in partitions:

@@ -116,8 +116,7 @@ class MergedInputs:
     def _list_merged_cursors(
         self, partition: Partition, members: frozenset[AgentInput]
     ) -> list[SubscriptionCursor]:
-        upgrade, agents = self._context.upgrade, [*self._context.app.agents]
-        idle = upgrade.plan.idle_agents if upgrade.is_shadow else ()
+        idle, agents = self._context.upgrade_policy.idle_agents, [*self._context.app.agents]
         cursors = self._intake.get_cursors(partition)
         found = [
             each

@@ -578,7 +578,7 @@ class RecordIntake(EpochListener):
         - The same agent of the other version dead-lettered the record.
         """
         upgrade = self.context.upgrade
-        excluded = frozenset(upgrade.plan.idle_agents if upgrade.is_shadow else ())
+        excluded = upgrade.policy.idle_agents
         if left_out := upgrade.left_out.get(run.partition):
             return excluded.union(left_out.get(run.offsets[0], ()))
         return excluded

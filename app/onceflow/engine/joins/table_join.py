@@ -331,7 +331,7 @@ class TableJoin(ABC):
         """Return whether the join has output to send even if no records are left to read."""
         return self.state.is_dirty()
 
-    def settle(self) -> None:
+    def on_commit(self) -> None:
         """After a commit, add the join results of that transaction to the metrics."""
         if self._sent is not None:
             self.context.metrics.update(
@@ -433,8 +433,8 @@ class PrimaryKeyJoin(TableJoin):
             mark_attempt_uncommittable(self.left.gate, error)
             raise error
 
-    def settle(self) -> None:
-        super().settle()
+    def on_commit(self) -> None:
+        super().on_commit()
         if self._is_checking_all:
             self._set_checked_writes(is_checking_all=False)
 

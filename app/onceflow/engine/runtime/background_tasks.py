@@ -15,7 +15,6 @@ from contextvars import ContextVar
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Final
 
-from onceflow.decisions.upgrade.cutover import UpgradeStage
 from onceflow.engine.clients.faust_internals import app_tasks
 from onceflow.monkey_patching import FunctionPatcher
 
@@ -67,7 +66,7 @@ class BackgroundTaskController:
     @property
     def _is_active(self) -> bool:
         # A draining version is not the leader: the other version may learn of the cutover first.
-        return self._upgrade.role.stage is UpgradeStage.ACTIVE
+        return self._upgrade.policy.is_active
 
     def restrict_leader_to_active_version(self) -> None:
         """Let ``on_leader=True`` tasks run only while this application version is active.

@@ -29,7 +29,6 @@ from onceflow.engine.commit.open_epoch_effects import OpenEpoch
 from onceflow.engine.commit.partition_takeover import PartitionTakeoverDriver
 from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
 from onceflow.engine.commit.sends_without_assignment import UnassignedSendCommitter
-from onceflow.engine.commit.upgrade_listener import StandbyEpochListener
 from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
 from onceflow.engine.delivery.outbox_sinks import OutboxSinks
 from onceflow.engine.delivery.prepared_txn_resolution import InDoubtTransactionResolver
@@ -55,19 +54,20 @@ from onceflow.engine.intake.topic_registry import TopicRegistry
 from onceflow.engine.output.sender import OutputRecordSender
 from onceflow.engine.runtime.app_id_conflict import AppIdConflictDetector
 from onceflow.engine.runtime.fatal_error_handler import exit_on_fatal_error
-from onceflow.engine.runtime.other_version_progress import PeerVersionTracker
 from onceflow.engine.runtime.strong_read_probe_partition import ProbePartitionSelector
 from onceflow.engine.runtime.topic_watcher import TopicChangeWatcher
-from onceflow.engine.runtime.upgrade_planner import StandbyPlanner
-from onceflow.engine.runtime.upgrade_role_watcher import UpgradeRoleWatcher
 from onceflow.engine.stores.changelog_guard import ChangelogGuard
 from onceflow.engine.stores.global_table_replica import GlobalReplicaManager
 from onceflow.engine.stores.store_manager import StoreManager
 from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 from onceflow.engine.tasks.task_manager import TaskManager
-from onceflow.engine.tasks.upgrade_table_copier import UpgradeTableCopier
 from onceflow.engine.topology.dataflow_graph import DataflowGraph
 from onceflow.engine.topology.edge_observer import EdgeObserver
+from onceflow.engine.upgrade.epoch_listener import StandbyEpochListener
+from onceflow.engine.upgrade.other_version_progress import PeerVersionTracker
+from onceflow.engine.upgrade.planner import StandbyPlanner
+from onceflow.engine.upgrade.role_watcher import UpgradeRoleWatcher
+from onceflow.engine.upgrade.table_copier import UpgradeTableCopier
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk
 from onceflow.ids import AttemptId, new_worker_instance_id
@@ -409,7 +409,8 @@ class EngineComponents:
             sender=self.sender,
             intake=self.intake,
             outbox_sinks=self.outbox_sinks,
-            get_epochs=self.get_epochs,
+            wait_until_claimed=lambda: self.epochs.ready.wait(),  # noqa: PLW0108
+            has_in_doubt_txns=lambda: bool(self.epochs.two_phase.in_doubt),
             planner=planner,
             peer=peer,
         )

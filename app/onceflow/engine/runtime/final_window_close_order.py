@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from onceflow.decisions.event_time.watermarks import FeedingTopics
+from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 
 if TYPE_CHECKING:
@@ -106,7 +107,7 @@ class DownstreamWatermarkLimiter:
         return limits_ms
 
 
-def _emit_delay_ms(table: Any) -> int:
+def _emit_delay_ms(table: StoredTable | WindowedAggregate) -> int:
     """Return the delay between a window's end and the emission of the window's result.
 
     For a table with windows, this is the grace period, or 0 if the table has none.

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from onceflow.decisions.upgrade.table_manifest import TableDefinition
 from onceflow.engine.clients.offset_backup import find_known_topics
 from onceflow.engine.clients.upgrade_metadata import find_manifest, infer_manifest
-from onceflow.engine.runtime.upgrade_manifest import build_table_definitions, map_value_fields
 from onceflow.engine.stores.table_base import StoredTable
+from onceflow.engine.upgrade.manifest import build_table_definitions, map_value_fields
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.observe.diagnostics import DiagnosticReporter

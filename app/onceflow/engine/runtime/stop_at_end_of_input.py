@@ -23,7 +23,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.decisions.event_time.end_of_input import (
@@ -39,6 +39,7 @@ from onceflow.engine.clients.unread_record_detection import EndOffsetTracker
 from onceflow.engine.event_time.session_table import SessionTablePartition
 from onceflow.engine.runtime.final_window_close_order import DownstreamWatermarkLimiter
 from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
+from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
@@ -129,7 +130,7 @@ class DownstreamWindowFinder:
                         found.add(_get_closing_schedule(table))
         return frozenset(found)
 
-    def _is_used_by_single_agent(self, table: Any, owner: str) -> bool:
+    def _is_used_by_single_agent(self, table: StoredTable | WindowedAggregate, owner: str) -> bool:
         """Return whether ``table`` is used only by the agent ``owner``, for a single topic.
 
         The result is False if ``owner`` reads several topics. It is also False if the engine
@@ -150,13 +151,13 @@ class DownstreamWindowFinder:
         return len(topics) == len(self.graph.flow.get_processors(Access.USES, table.name)) == 1
 
 
-def _get_output_topics(table: Any) -> list[str]:
+def _get_output_topics(table: StoredTable | WindowedAggregate) -> list[str]:
     """Return a table's topic for late records, and an aggregate's topics for results."""
     outputs = table.outputs.values() if isinstance(table, WindowedAggregate) else ()
     return [*[each.topic_name for each in outputs], *filter(None, [table.late])]
 
 
-def _get_closing_schedule(table: Any) -> WindowClosingSchedule:
+def _get_closing_schedule(table: StoredTable | WindowedAggregate) -> WindowClosingSchedule:
     """Return the event times at which a table's windows can close.
 
     Fixed-size windows with a grace period close at regular intervals, one window step apart.
@@ -213,7 +214,7 @@ class BoundedRunDriver:
         self.context.is_bounded = True
         await self._wait_until_input_is_read()
         # A standby must not advance its stream time: the records after the cutover would be late.
-        may_close = self.context.has_event_time and not self.context.upgrade.is_shadow
+        may_close = self.context.has_event_time and not self.context.upgrade_policy.is_shadow
         if self.until is WorkerExitCondition.CLOSED and may_close:
             await self._close_all_windows()
         while left := await self._find_pending_sinks():

@@ -16,10 +16,10 @@ from onceflow.engine.stores.table_lookup import Found, FoundRow, LookupRequest
 from onceflow.engine.stores.window_type import WindowRowFormat, WindowType
 from onceflow.engine.tables.row_decoders import (
     SET_LAYOUTS,
-    AggregateRowDecoder,
     create_row_decoder,
     make_decoder_return_hex_values,
 )
+from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.errors import Unanswered
 from onceflow.http.query_api import InputPosition, StateQuery
 from onceflow.limits import STATE_RESPONSE_MARGIN_S, STATE_ROWS_MAX
@@ -28,7 +28,9 @@ from onceflow.state.restore import StoreKeyLayout
 
 
 async def look_up_key(
-    execute: Callable[[StateQuery], Awaitable[dict[str, Any]]], source: Any, request: LookupRequest
+    execute: Callable[[StateQuery], Awaitable[dict[str, Any]]],
+    source: StoredTable | WindowedAggregate,
+    request: LookupRequest,
 ) -> Found:
     window_ms, after, window_type = _to_ms(request.window), request.after, _window_type(source)
     query = StateQuery(
@@ -70,7 +72,7 @@ async def look_up_key(
 
 async def _query_other_key_encodings(
     execute: Callable[[StateQuery], Awaitable[dict[str, Any]]],
-    source: Any,
+    source: StoredTable | WindowedAggregate,
     key: Any,
     query: StateQuery,
 ) -> dict[str, Any] | None:
@@ -79,7 +81,7 @@ async def _query_other_key_encodings(
     Equal keys can be stored with different encodings, such as 1.5 and 1.50. Return None if
     ``key`` can have no other encoding.
     """
-    if isinstance(create_row_decoder(source), AggregateRowDecoder):
+    if isinstance(source, WindowedAggregate):
         return None
     if UnwindowedTableCodec(source).variety(key) is not KeyEncodingCount.MANY:
         return None
@@ -104,8 +106,8 @@ def _window_to_seconds(window: dict[str, int] | None) -> tuple[float, float] | N
     return None if window is None else (window["start_ms"] / 1000, window["end_ms"] / 1000)
 
 
-def _encode_key(source: Any, key: Any) -> bytes:
-    if isinstance(create_row_decoder(source), AggregateRowDecoder):
+def _encode_key(source: StoredTable | WindowedAggregate, key: Any) -> bytes:
+    if isinstance(source, WindowedAggregate):
         return key if isinstance(key, bytes) else str(key).encode()
     codec = UnwindowedTableCodec(source)
     if source.layout is StoreKeyLayout.PLAIN:
@@ -114,10 +116,10 @@ def _encode_key(source: Any, key: Any) -> bytes:
     return of_key.encode_inner_key(key)
 
 
-def _get_value_decoder(source: Any) -> Callable[[Any], Any]:
+def _get_value_decoder(source: StoredTable | WindowedAggregate) -> Callable[[Any], Any]:
     """Return a function that decodes the values of a response into the application's types."""
     shape = create_row_decoder(source)
-    if make_decoder_return_hex_values(shape) is shape:
+    if isinstance(source, WindowedAggregate) or make_decoder_return_hex_values(shape) is shape:
         return lambda shown: shown
     codec = UnwindowedTableCodec(source)
     if _window_type(source).row_format is WindowRowFormat.BLOCK:

@@ -28,7 +28,9 @@ from onceflow.engine.clients.topic_creation import (
 from onceflow.engine.clients.worker_context import DeclaredJoin
 from onceflow.engine.commit.replay_checkpointer import COMPACTION_LAG_CONFIG, plan_checkpoint_topic
 from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
+from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.tables.versioned_table import VersionedTable
+from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.ids import LEADER_SUFFIX
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.limits import ADMIN_ATTEMPT_S
@@ -402,11 +404,11 @@ class _TopologyBuilder:
             config,
         )
 
-    def _add_table(self, source: Any) -> TableNode:
+    def _add_table(self, source: StoredTable | WindowedAggregate) -> TableNode:
         changelog = str(source.changelog_topic_name)
         end = self._add_topic(changelog, TopicRole.CHANGELOG)
         self._edges.add(TopologyEdge(f"table:{source.name}", end, EdgeKind.LOGS))
-        is_aggregate = source in self._runtime.state_registry.aggregates
+        is_aggregate = isinstance(source, WindowedAggregate)
         for name in self._runtime.graph.get_output_topics(source):
             start = f"table:{source.name}"
             self._edges.add(
@@ -485,8 +487,8 @@ def _get_aggregate_windows(spec: AggregateSpec) -> WindowDimensions | None:
     return WindowDimensions(spec.size_ms / 1000, spec.step_ms / 1000, expires_s)
 
 
-def _get_table_windows(table: Any) -> WindowDimensions | None:
-    window = table.window
+def _get_table_windows(table: StoredTable) -> WindowDimensions | None:
+    window: Any = table.window
     if window is None:
         return None
     retention_s = window.expires if table.grace is None else table.grace.grace_ms / 1000

@@ -28,7 +28,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING
 
 from onceflow.engine.clients.changelog_inspection import DELETE_RETENTION_MS, ChangelogInspector
 from onceflow.engine.clients.component_registry import get_component_registry
@@ -38,6 +38,7 @@ from onceflow.engine.clients.topic_creation import (
     has_finite_retention,
 )
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.stores.state_source import StateSource
 from onceflow.engine.stores.static_member_id import StaticMemberId
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, TopologyError
@@ -64,20 +65,6 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 
-class ChangelogBackedState(Protocol):
-    """A table or aggregate, whose state is backed by a changelog topic."""
-
-    @property
-    def name(self) -> str:
-        """The name of the table or aggregate."""
-        ...
-
-    @property
-    def changelog_topic_name(self) -> str:
-        """The name of the changelog topic."""
-        ...
-
-
 class StoreManager:
     """Opens and validates the state stores of one application."""
 
@@ -86,7 +73,7 @@ class StoreManager:
         context: WorkerContext,
         clients: KafkaClients,
         topic_creator: TopicCreator,
-        sources: Callable[[], Sequence[ChangelogBackedState]],
+        sources: Callable[[], Sequence[StateSource]],
     ) -> None:
         """Create the manager. ``sources`` returns the application's tables and aggregates."""
         self.restored = 0
@@ -158,7 +145,7 @@ class StoreManager:
     async def create_inspector(self) -> ChangelogInspector:
         """Return an inspector for the application's changelogs."""
         ids = (await self.fetch_cluster_and_topic_ids()).changelog_topic_ids
-        sources: list[Any] = [each for each in self._sources() if each.name in ids]
+        sources = [each for each in self._sources() if each.name in ids]
         return ChangelogInspector(
             self._clients,
             {each.changelog_topic_name: each.layout for each in sources},
@@ -246,7 +233,7 @@ _SET_LAYOUTS = frozenset({StoreKeyLayout.SETS, StoreKeyLayout.WINDOWED_SETS})
 
 
 def validate_changelog_configs(
-    sources: Iterable[Any], configs: Mapping[str, Mapping[str, str]], bootstrap: str
+    sources: Iterable[StateSource], configs: Mapping[str, Mapping[str, str]], bootstrap: str
 ) -> int:
     """Validate all changelog configs, and return the shortest ``delete.retention.ms``.
 

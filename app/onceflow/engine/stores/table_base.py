@@ -66,6 +66,7 @@ from onceflow.observe.source_lines import find_calling_line
 from onceflow.serialization.tables.unknown_fields import UnknownFieldKeeper
 from onceflow.serialization.topics.json_codec import is_json_serializer
 from onceflow.state.restore import StoreKeyLayout
+from onceflow.state.ttl_index import TtlIndexLayout
 from onceflow.state.window_key_codec import BOUNDS_BYTES
 
 if TYPE_CHECKING:
@@ -339,6 +340,13 @@ class StoredTable(TableMapping[K, V]):
         return self.kind.layout
 
     @property
+    def ttl_index_layout(self) -> TtlIndexLayout | None:
+        """The layout of the table's TTL index; None if it has no TTL."""
+        if self.kind.ttl_ms is None:
+            return None
+        return TtlIndexLayout.SINGLE_KEYS if self.closes_windows() else TtlIndexLayout.BLOCKS
+
+    @property
     def partition_count(self) -> int:
         """Number of partitions of the changelog."""
         return self.sender.topic_creator.planned_partition_count(str(self.changelog_topic_name))
@@ -507,7 +515,7 @@ class StoredTable(TableMapping[K, V]):
             and record.__class__ is RecordEvent
             and self.name in record.channel.used_tables
         ):
-            part: Any = self.parts.get(record.batch.number)
+            part = self.parts.get(record.batch.number)
             if part is not None and part.is_plain and get_ident() == self.gate.loop.thread_id:
                 cell = part.cells.get(key) or part.cell_to_read(key)
                 if part.__class__ is not TablePartition and cell.row:  # It may have expired.
@@ -520,10 +528,10 @@ class StoredTable(TableMapping[K, V]):
         reference = get_current_ref(None)
         record: Any = reference() if reference is not None else None
         if record.__class__ is RecordEvent and key.__class__ is str:
-            part: Any = self.parts.get(record.batch.number)
-            cell = part.cells.get(key) if part.__class__ is TablePartition else None
+            part = self.parts.get(record.batch.number)
             if (
-                cell is not None
+                type(part) is TablePartition
+                and (cell := part.cells.get(key)) is not None
                 and cell.value is not ABSENT
                 and self.name in record.channel.used_tables
             ):
@@ -565,6 +573,8 @@ class StoredTable(TableMapping[K, V]):
         if event.__class__ is RecordEvent:
             return cast("RecordEvent", event).timestamp
         return super()._relative_event(event)
+
+    get_event_time_s = _relative_event
 
     def _relative_now(self, event: Any = None) -> float:
         """Return the wall-clock time in seconds, which a windowed table uses for ``now()``."""
@@ -703,13 +713,13 @@ class StoredTable(TableMapping[K, V]):
         """Return whether the table has changes to commit."""
         return any(part.is_dirty for part in self.parts.values())
 
-    def settle(self) -> None:
+    def on_commit(self) -> None:
         """Mark the table's pending changes as committed, after the transaction commits."""
         self.unknown_fields.clear()
         for part in self.parts.values():
             part.on_commit()
 
-    def drop(self) -> None:
+    def on_abort(self) -> None:
         """Discard the table's uncommitted changes, after the transaction aborts."""
         self.copies.watched.clear()
         self.unknown_fields.clear()

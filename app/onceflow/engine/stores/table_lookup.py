@@ -78,7 +78,7 @@ class LookupClient:
     """
 
     loop: WorkerEventLoop
-    look_up: Callable[[LookupMixin, LookupRequest], Awaitable[Found]]
+    look_up: Callable[[Any, LookupRequest], Awaitable[Found]]
 
     async def fetch(self, source: LookupMixin, request: LookupRequest) -> Found:
         """Run an interactive query on a table or aggregate, and return the matching entries."""

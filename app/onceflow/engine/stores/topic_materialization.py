@@ -23,6 +23,7 @@ from onceflow.engine.clients.worker_context import get_compatibility
 from onceflow.engine.intake.table_catch_up_wait import TableWaitTracker, get_table_wait_tracker
 from onceflow.engine.output.oversized_records import RecordTooLarge, find_large_records
 from onceflow.engine.serde.topic_codecs import TopicCodecs, build_topic_codecs
+from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.topology.agent_inspection import find_agent_connections
 from onceflow.errors import ConfigError, DeserializationError
 from onceflow.ids import Partition
@@ -67,7 +68,7 @@ def materialize_topic(
         channel.key_type if _declares_key_type(channel) else table.key_type
     )
 
-    def apply_changes(part: Any, batch: RecordBatch) -> None:
+    def apply_changes(part: TablePartition, batch: RecordBatch) -> None:
         write_batch(table, part, batch, table.get_source_codecs())
         if table.is_foreign_key_target:
             _check_key_partitioning(table, batch)
@@ -156,7 +157,7 @@ def build_misplaced_key_error(table: StoredTable, key: Any, number: int) -> Conf
 
 
 def write_latest_values(
-    table: StoredTable, part: Any, batch: RecordBatch, codecs: TopicCodecs
+    table: StoredTable, part: TablePartition, batch: RecordBatch, codecs: TopicCodecs
 ) -> None:
     """Write each key's last value in a batch to the table. A tombstone deletes the key.
 

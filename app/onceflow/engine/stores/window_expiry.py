@@ -12,11 +12,11 @@ not step over deleted entries.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from enum import Enum
 from functools import cached_property
 from itertools import islice
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple
 
 import orjson
 
@@ -49,6 +49,11 @@ class ExpiringPartition:
     __slots__ = ()
 
     expiry: ExpiryScanner
+
+    @property
+    def event_time_s(self) -> float | None:
+        """The newest event time written to a window, in Unix seconds; None if it is unknown."""
+        return None
 
     @abstractmethod
     def set_watermark(self, watermark_ms: int | None) -> None:
@@ -88,34 +93,6 @@ class ExpiringPartition:
         Later expiry scans then skip that range of keys.
         """
         self.expiry.skip_scans_to(self.horizon_key(watermark_ms))
-
-
-class EventTimeTable(Protocol):
-    """A table or columnar aggregate whose entries may expire or fire by event time."""
-
-    name: str
-
-    @property
-    def partition_count(self) -> int:
-        """Number of partitions of the changelog."""
-        ...
-
-    @property
-    def follows_clock(self) -> bool:
-        """Whether the table's entries expire or fire when the task's watermark advances."""
-        ...
-
-    @property
-    def parts(self) -> Mapping[int, ExpiringPartition]:
-        """The table's partitions that are open on this worker, by partition number."""
-        ...
-
-    def closes_windows(self) -> bool:
-        """Return whether anything must be done when a window closes or a timer fires.
-
-        This is true if the table then calls a callback, or sends a result to an output topic.
-        """
-        ...
 
 
 _RANGE_ROWS_MIN = 16

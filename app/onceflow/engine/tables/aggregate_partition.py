@@ -324,7 +324,6 @@ class FixedWindowPartition(AggregatePartition):
 class SessionAggregatePartition(AggregatePartition):
     """One partition of an aggregate with session windows."""
 
-    event_time_s = None
     """Always None: the newest event time is unknown for a partition of session windows.
 
     Sessions are stored in the order of their keys, not in the order of time.

@@ -207,9 +207,9 @@ class DeduplicationTable(Table[bytes, int]):
         """
         return [*filter_inherited_headers(headers), (LATE_TABLE_HEADER, self.name.encode())]
 
-    def settle(self) -> None:
+    def on_commit(self) -> None:
         """Mark the pending changes as committed, and update the metric of dropped duplicates."""
-        super().settle()
+        super().on_commit()
         if self._duplicate_count:
             env.reach("duplicate_dropped")
             self.context.metrics.update(
@@ -217,7 +217,7 @@ class DeduplicationTable(Table[bytes, int]):
             )
             self._duplicate_count = 0
 
-    def drop(self) -> None:
+    def on_abort(self) -> None:
         """Discard the uncommitted changes and the count of duplicates, after an abort."""
-        super().drop()
+        super().on_abort()
         self._duplicate_count = 0

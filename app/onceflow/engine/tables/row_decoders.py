@@ -32,6 +32,7 @@ from onceflow.columns.window_state_codec import (
 )
 from onceflow.decisions.event_time.versioned_values import VersionTreeHead
 from onceflow.decisions.joins.stream_join import JoinInterval, JoinSide
+from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.window_type import WindowRowFormat
 from onceflow.engine.tables.timers import Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
@@ -551,7 +552,7 @@ def _parse_window_bounds(store_key: bytes) -> WindowBounds:
     return WindowBounds(round(parts.start_s * 1000), round(parts.end_s * 1000))
 
 
-def create_row_decoder(source: Any) -> RowDecoder:
+def create_row_decoder(source: StoredTable | WindowedAggregate) -> RowDecoder:
     """Return the decoder for the rows of a table or an aggregate."""
     if isinstance(source, WindowedAggregate):
         is_session = source.spec.gap_ms is not None

@@ -454,13 +454,13 @@ class WindowedSetsOfKey(WindowSet, faust_sets.SetWindowSet):  # pyright: ignore[
 
     def _get_value_at_time(self, timestamp: float) -> Any:
         wrapper: Any = self.wrapper
-        table: Any = self.table
+        table = self.table
         return table[(self.key, wrapper.find_latest_window(timestamp))]
 
     @callable_from_any_thread
     def _apply_set_operation(self, op: str, element: Any, event: Any = None) -> None:
         wrapper: Any = self.wrapper
-        table: Any = self.table
+        table = self.table
         part = table.part_for_write()
         timestamp = wrapper.get_timestamp(event or self.event)
         for window_range in wrapper.find_windows(timestamp):

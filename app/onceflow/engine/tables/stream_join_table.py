@@ -463,17 +463,17 @@ class StreamJoinBufferTable(Table):
         }
         return {number: rows for number, rows in sealed.items() if len(rows)}
 
-    def settle(self) -> None:
+    def on_commit(self) -> None:
         """Mark the pending changes as committed, and update the metric of joined pairs."""
-        super().settle()
+        super().on_commit()
         if self._pair_count:
             self.context.metrics.update(
                 metric_definitions.PAIRS_JOINED, self._pair_count, self.name
             )
             self._pair_count = 0
 
-    def drop(self) -> None:
-        super().drop()
+    def on_abort(self) -> None:
+        super().on_abort()
         self._pair_count = 0
 
 

@@ -294,7 +294,9 @@ class ExpiredVersionRows(ClosedWindowCollector):
             self.part.purge_deleted_key(text, address.end_ms)
 
 
-def write_versions(table: StoredTable, part: Any, batch: RecordBatch, codecs: TopicCodecs) -> None:
+def write_versions(
+    table: StoredTable, part: VersionedPartition, batch: RecordBatch, codecs: TopicCodecs
+) -> None:
     """Add each record of a batch as a version at its timestamp. A tombstone deletes its key."""
     encode = part.codec.row_of
     by_key: dict[bytes, tuple[Any, list[ValueVersion]]] = {}

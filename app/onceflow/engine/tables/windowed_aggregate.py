@@ -169,6 +169,7 @@ class WindowedAggregate(LookupMixin):
     """
 
     layout = StoreKeyLayout.PLAIN
+    ttl_index_layout = None
     alike: frozenset[str] = frozenset()
 
     def __init__(
@@ -301,7 +302,12 @@ class WindowedAggregate(LookupMixin):
                 source = batch.topic, batch.partition
                 raise error.attribute_to(source, index, batch.offsets[index])
 
-    def _divert_late_records(self, batch: RecordBatch, late: list[int], part: Any) -> None:
+    def _divert_late_records(
+        self,
+        batch: RecordBatch,
+        late: list[int],
+        part: FixedWindowPartition | SessionAggregatePartition,
+    ) -> None:
         """Count late records and send them unchanged to the late topic."""
         self._context.count_late_records(self.name, len(late))
         if self.late is None:
@@ -322,6 +328,10 @@ class WindowedAggregate(LookupMixin):
     def follows_clock(self) -> bool:
         """Whether windows close as the watermark advances, which requires a grace period."""
         return self.spec.grace_ms is not None
+
+    @property
+    def callback_delay_ms(self) -> int:
+        return self.spec.grace_ms or 0
 
     def closes_windows(self) -> bool:
         """Return whether a final result is emitted for each window that closes."""
@@ -469,7 +479,7 @@ class WindowedAggregate(LookupMixin):
                     changed[number].add(key, key, row)
         return changed
 
-    def settle(self) -> None:
+    def on_commit(self) -> None:
         """Mark the aggregate's pending changes as committed, after the transaction commits."""
         for part in self.parts.values():
             part.on_commit()
@@ -477,7 +487,7 @@ class WindowedAggregate(LookupMixin):
         self._touched.clear()
         self._sealed.clear()
 
-    def drop(self) -> None:
+    def on_abort(self) -> None:
         for part in self.parts.values():
             part.on_abort()
         self._touched.clear()

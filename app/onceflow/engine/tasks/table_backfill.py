@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from faust.exceptions import DecodeError
 
@@ -28,6 +28,7 @@ from onceflow.engine.failures.dead_letters import (
     is_for_other_app,
     pop_readers_header,
 )
+from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.topic_materialization import materializer_agent_name
 from onceflow.environment import Event, env
 from onceflow.errors import DeserializationError, SerializationError
@@ -60,7 +61,7 @@ class BackfillRange(NamedTuple):
     The range covers the offsets ``[since, until)`` of one input partition.
     """
 
-    tables: list[Any]
+    tables: list[StoredTable]
     since: int
     until: int
 
@@ -164,7 +165,7 @@ class TableBackfill(EpochListener):
             for table in tables:
                 await _backfill_table(table, partition, pieces)
 
-    def is_pending(self, table: Any, partition: Partition) -> bool:
+    def is_pending(self, table: StoredTable, partition: Partition) -> bool:
         """Return whether ``table`` still has to be backfilled from ``partition``.
 
         A backfill stays pending until the transaction that writes it has committed.
@@ -180,7 +181,7 @@ class TableBackfill(EpochListener):
 
 
 async def _backfill_table(
-    table: Any, partition: Partition, pieces: Iterable[BackfillChunk]
+    table: StoredTable, partition: Partition, pieces: Iterable[BackfillChunk]
 ) -> None:
     """Fill a new table with the records of ``partition`` that the table has missed.
 
@@ -202,7 +203,7 @@ async def _backfill_table(
         )
 
 
-def _write_batch(table: Any, batch: RecordBatch) -> int:
+def _write_batch(table: StoredTable, batch: RecordBatch) -> int:
     """Write a batch to a table, skipping the records that cannot be decoded.
 
     Return the number of skipped records.

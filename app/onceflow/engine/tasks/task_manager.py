@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.decisions.changelog_loss import RecordFingerprint
 from onceflow.decisions.commit.copartition import find_fully_assigned_tasks as tasks_of
@@ -24,11 +24,12 @@ from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.event_time.task_watermarks import TaskWatermarks
 from onceflow.engine.event_time.upstream_watermarks import UpstreamWatermarks
 from onceflow.engine.stores.changelog_guard import ChangelogGuard, StoredChangelog
+from onceflow.engine.stores.state_source import StateSource
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.task import OpenTasks, Task
-from onceflow.engine.stores.window_expiry import EventTimeTable
 from onceflow.engine.tables.interactive_query_reads import has_keys_in_wrong_partition
 from onceflow.engine.tables.row_decoders import RowDecoder, create_row_decoder
+from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
 from onceflow.engine.tasks.table_backfill import TableBackfill
 from onceflow.environment import env
 from onceflow.errors import ConfigError, DeserializationError, invariant
@@ -42,7 +43,6 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.state.restore import RestoreLoader
 from onceflow.state.task_store import TableChanges, TaskStore
-from onceflow.state.ttl_index import TtlIndexLayout
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
@@ -116,7 +116,7 @@ class TaskManager:
         self._shapes: dict[str, RowDecoder] = {}
 
     def record_if_keys_misplaced(
-        self, table: Any, number: int, store_keys: Iterable[bytes]
+        self, table: StoredTable | WindowedAggregate, number: int, store_keys: Iterable[bytes]
     ) -> None:
         """Add a table's name to ``scattered`` if it has a key in the wrong partition.
 
@@ -131,7 +131,7 @@ class TaskManager:
             if has_keys_in_wrong_partition(shape, store_keys, number, table.partition_count):
                 self.scattered.add(name)
 
-    def _get_tables_of_task(self, task: TaskId) -> dict[str, Any]:
+    def _get_tables_of_task(self, task: TaskId) -> dict[str, StoredTable | WindowedAggregate]:
         """Return the task's tables and aggregates, keyed by name.
 
         These are the tables and aggregates whose partition count equals ``task.partition_count``.
@@ -170,7 +170,7 @@ class TaskManager:
                 fenced=sorted(fenced),
             )
 
-    def _get_materialized_tables(self, partition: Partition) -> list[Any]:
+    def _get_materialized_tables(self, partition: Partition) -> list[StoredTable]:
         count = self._context.partition_counts[partition.topic]
         return [
             table
@@ -190,7 +190,7 @@ class TaskManager:
 
     def find_tables_to_backfill(
         self, partition: Partition, complete: Collection[str] | None
-    ) -> list[Any]:
+    ) -> list[StoredTable]:
         """Return the tables that are materialized from ``partition`` but have missed records.
 
         ``complete`` names the tables that are known to be complete. A table has missed records
@@ -206,7 +206,7 @@ class TaskManager:
         return [
             table
             for table in self._get_materialized_tables(partition)
-            if table.name not in self._context.upgrade.frozen
+            if table.name not in self._context.upgrade_policy.frozen_tables
             # A table without any row is new, or its changelog was deleted.
             if not store.changelog_position(table.name)
             or (complete is not None and table.name not in complete)
@@ -562,15 +562,14 @@ class ChangelogRestoreJob:
         self._left = {p: max(0, high[p] - reader.position(p)) for p in self._positions}
 
 
-async def _prepare_ttl_index(store: TaskStore, table: EventTimeTable) -> None:
+async def _prepare_ttl_index(store: TaskStore, table: StateSource) -> None:
     """Open the index that tracks when a table's entries expire (the TTL index).
 
     If the table has no TTL, delete any index that is left from an earlier configuration.
     """
-    if not isinstance(table, StoredTable) or table.kind.ttl_ms is None:
+    if (layout := table.ttl_index_layout) is None:
         store.delete_ttl_index(table.name)
         return
-    layout = TtlIndexLayout.SINGLE_KEYS if table.closes_windows() else TtlIndexLayout.BLOCKS
     for _ in store.open_ttl_index(table.name, layout, now_ms=wall_ms()):
         env.reach("ttl_index_rebuilt")
         await asyncio.sleep(0)

@@ -8,7 +8,7 @@ ones that occur at run time, and shares them with the other workers.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from faust.types import AppT
 
@@ -38,6 +38,7 @@ from onceflow.engine.topology.agent_inspection import (
 )
 from onceflow.engine.topology.code_hints import may_call
 from onceflow.engine.topology.expected_edges import ExpectedEdges, is_onceflow_function
+from onceflow.engine.topology.table_declaration import AggregateDeclaration, TableDeclaration
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX
 
@@ -49,7 +50,7 @@ class TableAndAggregateProvider(Protocol):
     """Lists tables and aggregates; implemented by `StatefulOperatorRegistry`."""
 
     @property
-    def aggregates(self) -> Sequence[object]:
+    def aggregates(self) -> Sequence[AggregateDeclaration]:
         """The application's aggregates, which process records in columnar batches."""
         ...
 
@@ -106,13 +107,13 @@ class DataflowGraph:
         """Return the topics and tables that an agent uses, according to its code."""
         return find_agent_connections(agent, self._state.list_state_sources())
 
-    def get_output_topics(self, source: Any) -> list[str]:
+    def get_output_topics(self, source: TableDeclaration) -> list[str]:
         """Return the topics to which a table or aggregate sends results or late records.
 
         A table sends its results from its window-close or timer callback.
         """
         sent_to = (
-            [name for each in source.outputs.values() for name in get_topic_names(each.topic)]
+            self._list_result_topics(source)
             if source in self._state.aggregates
             else find_callback_topics(source)
         )
@@ -136,10 +137,14 @@ class DataflowGraph:
             for name in self._agents
         }
 
-    def _get_written_topics(self, source: Any) -> set[str]:
-        outputs = source.outputs if source in self._state.aggregates else {}
-        sent_to = [name for each in outputs.values() for name in get_topic_names(each.topic)]
-        return {str(source.changelog_topic_name), *sent_to}
+    def _list_result_topics(self, source: TableDeclaration) -> list[str]:
+        outputs = (
+            o for each in self._state.aggregates if each is source for o in each.outputs.values()
+        )
+        return [name for each in outputs for name in get_topic_names(each.topic)]
+
+    def _get_written_topics(self, source: TableDeclaration) -> set[str]:
+        return {str(source.changelog_topic_name), *self._list_result_topics(source)}
 
     def map_tables_to_input_topics(self) -> dict[str, set[str]]:
         """Map each table or aggregate to the input topics of the agents that use it.
@@ -292,15 +297,15 @@ class DataflowGraph:
             observed_ms = {each: 0 for each in self.expected.origins if each.access is Access.SENDS}
         return Dataflow(edges, tables, frozenset(read), origins, awaited, observed_ms)
 
-    def _describe_table(self, source: Any) -> TableFacts:
+    def _describe_table(self, source: TableDeclaration) -> TableFacts:
         if source in self._state.aggregates:
-            read = self._context.partition_counts
-            results = frozenset(each for each in read if source.sends_results_to({each}))
+            read, aggregate = self._context.partition_counts, cast("AggregateDeclaration", source)
+            results = frozenset(each for each in read if aggregate.sends_results_to({each}))
             return TableFacts(source.follows_clock, results=results)
         fed_by = source.materialized_topics.union(source.fed_by or ()) or None
         return TableFacts(source.follows_clock, fed_by, source.callback_delay_ms)
 
-    def find_tables_used_by_callback(self, table: Any) -> list[Any]:
+    def find_tables_used_by_callback(self, table: TableDeclaration) -> list[Any]:
         """Return the other tables that a table's callback is known to use."""
         used = self.flow.get_targets(CALLBACK + table.name, Access.USES)
         return [each for each in self._state.list_tables() if each.name in used]
@@ -383,7 +388,7 @@ class DataflowGraph:
         of_joins = [each for each in self._state.list_tables() if each.unmatched_join is not None]
         return self.flow.result_topics.union(*map(find_callback_topics, of_joins))
 
-    def get_topics_that_update_table(self, table: Any) -> frozenset[str]:
+    def get_topics_that_update_table(self, table: TableDeclaration) -> frozenset[str]:
         """Return the topics whose watermarks close a table's windows; all if none is known."""
         return self.flow.get_feeds(table.name)
 

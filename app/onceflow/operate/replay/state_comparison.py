@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from onceflow.decisions.rescale_plan import KeyPartitioningChecker
 from onceflow.engine.event_time.window_timing_settings import get_window_timing
@@ -227,12 +227,12 @@ def _compute_entry_expiry_cutoff_ms(
         current_ms = table.parts[number].newest_ms
     elif table.follows_clock and task is not None:
         current_ms = task.watermarks.table_watermark_ms(
-            runtime.tasks.watermarks.feeding_topics(table, task)
+            runtime.tasks.watermarks.feeding_topics(cast("StoredTable", table), task)
         )
     if current_ms is None or isinstance(table, Timers):
         return current_ms
     lookback_ms: int = 0 if time_source is None else table.kind.window_type.lookback_ms
-    return current_ms - lookback_ms - get_window_timing(table).lag_ms
+    return current_ms - lookback_ms - get_window_timing(cast("StoredTable", table)).lag_ms
 
 
 def _is_same_value(decoder: RowDecoder, stored: Any, replayed: Any) -> bool:

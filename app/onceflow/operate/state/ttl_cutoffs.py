@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
+from typing import cast
 
 from onceflow.decisions.replay_checkpoints import ReplayCheckpoint, find_replay_start
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
@@ -39,7 +40,9 @@ async def fetch_ttl_cutoffs_ms(
         return dict.fromkeys(range(partition_count), wall_ms() - ttl_ms)
     watermarks_ms = await _fetch_committed_watermarks_ms(runtime, partition_count)
     topics = {partition.topic for partition in watermarks_ms}
-    feeding = runtime.graph.get_topics_that_update_table(table) & topics or topics
+    feeding = (
+        runtime.graph.get_topics_that_update_table(cast("StoredTable", table)) & topics or topics
+    )
     by_number: dict[int, list[int]] = defaultdict(list)
     for partition, watermark_ms in watermarks_ms.items():
         if partition.topic in feeding:
@@ -93,7 +96,7 @@ def find_past_ttl_cutoffs_ms(
         return {}
     if not table.follows_clock:
         return dict.fromkeys(numbers, timestamp_ms - ttl_ms)
-    feeding = runtime.graph.get_topics_that_update_table(table)
+    feeding = runtime.graph.get_topics_that_update_table(cast("StoredTable", table))
     by_number: dict[int, list[int]] = defaultdict(list)
     for task, watermarks_ms in find_replay_start(checkpoints, timestamp_ms).reached.items():
         by_number[task.number] += [

@@ -44,7 +44,7 @@ from onceflow.engine.clients.upgrade_role_enforcement import find_role
 from onceflow.engine.delivery.sink_baselines import build_baseline_requests
 from onceflow.engine.delivery.sink_loss_detection import find_recorded_sinks, iter_sink_history_keys
 from onceflow.engine.runtime.topology_description import may_be_internal_topic
-from onceflow.engine.runtime.upgrade_dead_letter_reader import DeadLetterReader
+from onceflow.engine.upgrade.dead_letter_reader import DeadLetterReader
 from onceflow.environment import env
 from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import OffsetReadConsistency

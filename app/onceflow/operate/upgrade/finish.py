@@ -56,8 +56,8 @@ from onceflow.engine.clients.worker_context import (
     offset_backup_topic_name,
     replay_checkpoint_topic,
 )
-from onceflow.engine.runtime.retired_version_check import strip_version_suffix
 from onceflow.engine.runtime.topology_description import describe_topology
+from onceflow.engine.upgrade.retired_version_check import strip_version_suffix
 from onceflow.errors import ConfigError, DataAtRisk
 from onceflow.ids import LEADER_SUFFIX, POSITIONS_SUFFIX, Partition
 from onceflow.kafka.admin import delete_group

@@ -35,7 +35,7 @@ from onceflow.engine.clients.upgrade_role_enforcement import (
     find_worker_reports,
 )
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
-from onceflow.engine.runtime.retired_version_check import check_not_retired
+from onceflow.engine.upgrade.retired_version_check import check_not_retired
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX, Partition

@@ -17,11 +17,11 @@ MUTATIONS = (
         "skipped-offsets-stay",
         "A standby does not adopt the offsets of skipped input, and a cutover does not require it.",
         Edit(
-            "engine.commit.upgrade_listener",
+            "engine.upgrade.epoch_listener",
             "offsets.update(self._get_skip_offsets(offsets))",
             "pass",
         ),
-        Edit("engine.commit.upgrade_listener", " or self._get_skip_offsets(committed)", ""),
+        Edit("engine.upgrade.epoch_listener", " or self._get_skip_offsets(committed)", ""),
         Edit(
             BACKLOG,
             "        else:\n            work =",
@@ -42,7 +42,7 @@ MUTATIONS = (
     Mutation(
         "copy-misses-tombstones",
         "A copy resumes although compaction has removed tombstones since its position.",
-        Edit("engine.tasks.upgrade_table_copier", "return is_old and ", "return False and "),
+        Edit("engine.upgrade.table_copier", "return is_old and ", "return False and "),
         scenario="rollback_after_tombstones_expired",
     ),
 )

@@ -44,7 +44,7 @@ from onceflow.demo.topic_and_table_names import (
     list_partitions,
 )
 from onceflow.engine.clients.upgrade_role_enforcement import ShadowProducer, UpgradeState
-from onceflow.engine.tasks import upgrade_table_copier
+from onceflow.engine.upgrade import table_copier
 from onceflow.errors import DataAtRisk, Unreachable
 from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
 from onceflow.operate.rescale import row_migration
@@ -355,8 +355,8 @@ def test_the_misplacement_fault_takes_effect_in_a_full_and_in_a_quick_run(monkey
 
 def test_the_miscopy_fault_skips_the_first_records_of_one_table(monkeypatch):
     name = "_build_row_changes_from_records"
-    monkeypatch.setattr(upgrade_table_copier, name, lambda _copy, runs: runs)
+    monkeypatch.setattr(table_copier, name, lambda _copy, runs: runs)
     fault_injection.skip_copied_records()
-    copy = getattr(upgrade_table_copier, name)
+    copy = getattr(table_copier, name)
     copied = [copy(SimpleNamespace(table=each), ["run"]) for each in ("skies", "hourly", "hourly")]
     assert copied == [["run"], [], ["run"]]

@@ -16,7 +16,7 @@ from onceflow.decisions.upgrade.standby_planning import (
 )
 from onceflow.decisions.upgrade.table_manifest import Manifest, TableTreatment
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.runtime.upgrade_manifest import (
+from onceflow.engine.upgrade.manifest import (
     build_dataflow_processors,
     build_table_definitions,
 )

@@ -23,11 +23,11 @@ from onceflow.decisions.upgrade.standby_planning import (
 from onceflow.decisions.upgrade.table_manifest import Manifest
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
-from onceflow.engine.runtime.upgrade_manifest import (
+from onceflow.engine.tables.deduplication_table import extract_record_keys
+from onceflow.engine.upgrade.manifest import (
     build_dataflow_processors,
     build_table_definitions,
 )
-from onceflow.engine.tables.deduplication_table import extract_record_keys
 from onceflow.errors import ConfigError
 from onceflow.observe.log_events import LogEvent
 from onceflow.operate.target_app import prepare_runtime

@@ -10,8 +10,8 @@ from confluent_kafka import KafkaError
 import onceflow
 from onceflow.engine.clients import client_factories, worker_context
 from onceflow.engine.delivery import outbox_applier
-from onceflow.engine.runtime import upgrade_role_watcher
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.upgrade import role_watcher
 from onceflow.kafka.errors import classify_error
 from onceflow.sinks import SQLite
 from onceflow.testing import TopologyDriver
@@ -24,7 +24,7 @@ DENIED = classify_error(KafkaError(KafkaError.TOPIC_AUTHORIZATION_FAILED))
 def app(tmp_path, monkeypatch):
     monkeypatch.setattr(outbox_applier, "OUTBOX_MEASURE_S", 0.005)
     monkeypatch.setattr(outbox_applier, "PARTICIPANT_RETRY_S", 0.001)
-    monkeypatch.setattr(upgrade_role_watcher, "ROLE_POLL_S", 0.005)
+    monkeypatch.setattr(role_watcher, "ROLE_POLL_S", 0.005)
     monkeypatch.setattr(client_factories, "TAKEOVER_RETRY_S", 0.001)
     monkeypatch.setattr(worker_context, "DENIAL_S_MAX", 3600)
     app = onceflow.App("shop", topic_partitions=1)

@@ -29,7 +29,7 @@ from onceflow.engine.failures.dead_letters import (
     resolve_recipients,
 )
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.runtime.upgrade_dead_letter_reader import read_version_history
+from onceflow.engine.upgrade.dead_letter_reader import read_version_history
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.testing import TopologyDriver

@@ -9,9 +9,9 @@ import pytest
 import onceflow
 from onceflow.decisions.rescale_plan import RescaledTopic, RescaleStage, RescaleState
 from onceflow.engine.clients.offset_backup import OffsetBackup
-from onceflow.engine.runtime import table_rebuild_checks
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.runtime.table_rebuild_checks import (
+from onceflow.engine.upgrade import table_rebuild_checks
+from onceflow.engine.upgrade.table_rebuild_checks import (
     check_no_input_before_rescale,
     check_no_wall_timers,
 )

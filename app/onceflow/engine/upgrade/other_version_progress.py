@@ -23,7 +23,7 @@ from onceflow.engine.clients.upgrade_role_enforcement import (
     merge_closed_windows,
 )
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
-from onceflow.engine.runtime.upgrade_dead_letter_reader import StandbySkippedRecordTracker
+from onceflow.engine.upgrade.dead_letter_reader import StandbySkippedRecordTracker
 from onceflow.ids import Offset, Partition, TaskId
 from onceflow.kafka.committed_offsets import (
     CommittedOffsetReader,
@@ -38,11 +38,11 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.upgrade_metadata import MetadataRecords
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.intake.record_intake import RecordIntake
-    from onceflow.engine.runtime.upgrade_planner import StandbyPlanner
     from onceflow.engine.stores.global_table_replica import GlobalReplicaManager
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
-    from onceflow.engine.tasks.upgrade_table_copier import UpgradeTableCopier
+    from onceflow.engine.upgrade.planner import StandbyPlanner
+    from onceflow.engine.upgrade.table_copier import UpgradeTableCopier
 
 
 class _PendingReadLimits(NamedTuple):

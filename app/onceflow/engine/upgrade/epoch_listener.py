@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from onceflow.engine.output.sender import OutputRecordSender
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
-    from onceflow.engine.tasks.upgrade_table_copier import (
+    from onceflow.engine.upgrade.table_copier import (
         CopiedChangelogRecords,
         UpgradeTableCopier,
     )
@@ -66,7 +66,7 @@ class StandbyEpochListener(EpochListener):
 
     def __post_init__(self) -> None:
         self._upgrade = self.context.upgrade
-        self._frozen = self._upgrade.frozen
+        self._frozen = self._upgrade.policy.frozen_tables
         self._published: list[MetadataRecord] = []
         self._publishing: list[MetadataRecord] = []
         self._encoded: tuple[StandbyPlan, MetadataRecord] | None = None
@@ -83,7 +83,7 @@ class StandbyEpochListener(EpochListener):
         The set is empty except in the standby version of a blue/green upgrade. There, it names
         the state that is copied from the active version, or that stays empty until the cutover.
         """
-        return self._upgrade.frozen
+        return self._upgrade.policy.frozen_tables
 
     async def begin_epoch(self) -> None:
         """At the start of a transaction, adapt the tables to a changed blue/green upgrade role.
@@ -91,7 +91,7 @@ class StandbyEpochListener(EpochListener):
         The role determines whether a table is copied from the other version, or written by this
         version's agents.
         """
-        before, self._frozen = self._frozen, self._upgrade.frozen
+        before, self._frozen = self._frozen, self._upgrade.policy.frozen_tables
         self.copier.sync_with_tasks()
         if before == self._frozen:
             return
@@ -134,7 +134,7 @@ class StandbyEpochListener(EpochListener):
 
     def _get_skip_offsets(self, offsets: Mapping[Partition, Offset]) -> dict[Partition, Offset]:
         upgrade = self._upgrade
-        if not upgrade.is_shadow or upgrade.latest_role is not upgrade.role:
+        if not upgrade.policy.is_shadow or upgrade.latest_role is not upgrade.role:
             return {}
         topics = upgrade.plan.expendable_topics
         return {
@@ -161,7 +161,7 @@ class StandbyEpochListener(EpochListener):
         offsets.update(self._get_skip_offsets(offsets))
         self.tasks.watermarks.advance_watermarks(offsets)
         self._has_adopted_watermarks = False
-        if upgrade.is_shadow and upgrade.latest_role is upgrade.role:
+        if upgrade.policy.is_shadow and upgrade.latest_role is upgrade.role:
             # Carried windows were closed by the active version's watermarks, even on input read
             # here.
             is_final = upgrade.role.stage is UpgradeStage.READY and bool(self._frozen)
@@ -196,7 +196,7 @@ class StandbyEpochListener(EpochListener):
         cursors = self.sender.gate.cursors
         busy = {c.owner for c in cursors if c.in_progress or c.batch or c.batches or c.collected}
         found = [f"records of agent {name}" for name in sorted(busy)]
-        continuing = self.state_registry.list_state_with_pending_work(upgrade.frozen)
+        continuing = self.state_registry.list_state_with_pending_work(upgrade.policy.frozen_tables)
         found += [f"changes of table {name}" for name in continuing]
         if any(task.has_due_left for task in self.tasks.watermarks.tasks_with_pending_watermarks()):
             found.append("windows or timers that are due")
@@ -228,7 +228,7 @@ class StandbyEpochListener(EpochListener):
 
         In a blue/green upgrade, the standby version copies them from the active version.
         """
-        return self._upgrade.is_shadow and self.copier.has_backlog()
+        return self._upgrade.policy.is_shadow and self.copier.has_backlog()
 
     def has_effects(self) -> bool:
         """Return whether the current transaction has blue/green upgrade data to commit.
@@ -255,7 +255,7 @@ class StandbyEpochListener(EpochListener):
         """
         if self._upgrade.is_changing:
             return False
-        if not self._upgrade.is_shadow:
+        if not self._upgrade.policy.is_shadow:
             return True
         return not (
             self._is_plan_unpublished()
@@ -264,7 +264,7 @@ class StandbyEpochListener(EpochListener):
         )
 
     def _is_plan_unpublished(self) -> bool:
-        return self._upgrade.is_shadow and self._build_plan_records() != self._published
+        return self._upgrade.policy.is_shadow and self._build_plan_records() != self._published
 
     def _build_plan_records(self) -> list[MetadataRecord]:
         """Return the metadata records that describe the standby in a blue/green upgrade.
@@ -288,7 +288,7 @@ class StandbyEpochListener(EpochListener):
         If this version is not in shadow mode, do nothing and return an empty list.
         """
         self._copied, self._publishing = [], []
-        if not self._upgrade.is_shadow:
+        if not self._upgrade.policy.is_shadow:
             return []
         self._copied, records = self.copier.collect_records_to_commit()
         await self._require_copies_to_fit()
@@ -350,8 +350,8 @@ class StandbyEpochListener(EpochListener):
             upgrade.is_delivered = False
             upgrade.outputs_while_draining += 1
         for source in self.state_registry.list_state_sources():
-            if source.name in upgrade.frozen:
-                source.drop()  # what agents wrote in shadow mode
+            if source.name in upgrade.policy.frozen_tables:
+                source.on_abort()  # what agents wrote in shadow mode
 
     def on_commit(self, ended: EpochEnded) -> None:
         """Mark the upgrade's progress report and metadata as committed.

@@ -32,18 +32,18 @@ from onceflow.engine.clients.upgrade_role_enforcement import (
 from onceflow.engine.clients.upgrade_role_writer import acquire_role_writer, write_roles
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
 from onceflow.engine.execution.input_partition import DeliveryWaitReason
-from onceflow.engine.runtime.other_version_progress import PeerVersionTracker
-from onceflow.engine.runtime.retired_version_check import (
+from onceflow.engine.upgrade.dead_letter_reader import load_version_history
+from onceflow.engine.upgrade.manifest import expand_renames
+from onceflow.engine.upgrade.other_version_progress import PeerVersionTracker
+from onceflow.engine.upgrade.planner import StandbyPlanner
+from onceflow.engine.upgrade.retired_version_check import (
     check_new_id_not_retired,
     check_not_retired,
 )
-from onceflow.engine.runtime.table_rebuild_checks import (
+from onceflow.engine.upgrade.table_rebuild_checks import (
     check_no_input_before_rescale,
     check_no_wall_timers,
 )
-from onceflow.engine.runtime.upgrade_dead_letter_reader import load_version_history
-from onceflow.engine.runtime.upgrade_manifest import expand_renames
-from onceflow.engine.runtime.upgrade_planner import StandbyPlanner
 from onceflow.environment import env
 from onceflow.errors import ApplicationEnded, ConfigError, OnceflowError
 from onceflow.ids import Partition
@@ -59,7 +59,6 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.topic_creation import TopicCreator
     from onceflow.engine.clients.upgrade_metadata import MetadataRecords
     from onceflow.engine.clients.worker_context import WorkerContext
-    from onceflow.engine.commit.epoch_driver import EpochDriver
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
@@ -128,7 +127,8 @@ class UpgradeRoleWatcher:
     sender: OutputRecordSender
     intake: RecordIntake
     outbox_sinks: OutboxSinks
-    get_epochs: Callable[[], EpochDriver]
+    wait_until_claimed: Callable[[], Awaitable[object]]
+    has_in_doubt_txns: Callable[[], bool]
     planner: StandbyPlanner
     peer: PeerVersionTracker
 
@@ -295,7 +295,7 @@ class UpgradeRoleWatcher:
             )  # The takeover depends on the plan.
         former = upgrade.version_info.after or get_original_app_id(str(self.context.app.conf.id))
         if former and not self.offset_backup.known_topics:
-            if upgrade.is_shadow:
+            if upgrade.policy.is_shadow:
                 check_no_wall_timers(self.context, self.state_registry, former)
             await check_no_input_before_rescale(
                 self.context,
@@ -315,7 +315,7 @@ class UpgradeRoleWatcher:
         Takeovers are numbered, and ``claim`` is the number of this takeover. If a newer takeover
         has started in the meantime, processing stays paused.
         """
-        await self.get_epochs().ready.wait()
+        await self.wait_until_claimed()
         await self._retry_while_offsets_pending(
             lambda: self.clients.retry_transient_errors(self.poll_role)
         )
@@ -425,7 +425,7 @@ class UpgradeRoleWatcher:
         """
         upgrade = self._upgrade
         outputs = upgrade.outputs_while_draining
-        is_delivered = not self.get_epochs().two_phase.in_doubt and all(
+        is_delivered = not self.has_in_doubt_txns() and all(
             [await each.is_drained() for each in self.outbox_sinks.appliers.values()]
         )
         upgrade.is_delivered = is_delivered and outputs == upgrade.outputs_while_draining

@@ -38,7 +38,7 @@ from onceflow.engine.clients.upgrade_metadata import (
 )
 from onceflow.engine.clients.upgrade_role_enforcement import find_version_info
 from onceflow.engine.delivery.two_phase_participants import collect_sinks
-from onceflow.engine.runtime.upgrade_manifest import (
+from onceflow.engine.upgrade.manifest import (
     build_dataflow_processors,
     build_table_definitions,
 )

@@ -265,12 +265,12 @@ class UpgradeTableCopier(EpochListener):
         Call this method between two transactions.
         """
         upgrade = self.context.upgrade
-        if not (upgrade.is_shadow or self._copies):
+        if not (upgrade.policy.is_shadow or self._copies):
             return
         # Until the metadata records were read after a claim, they may lack the last owner's
         # position.
         is_settled = upgrade.is_role_verified and upgrade.latest_role is upgrade.role
-        carried = upgrade.plan.carried if upgrade.is_shadow else {}
+        carried = upgrade.plan.carried if upgrade.policy.is_shadow else {}
         sources = {source.name: source for source in self.state_registry.list_state_sources()}
         global_tables = {
             table.name for table in self.state_registry.list_tables() if table.is_global
