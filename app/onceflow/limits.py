@@ -417,12 +417,6 @@ OFFSETS_S_MAX = 5.0
 A read that takes longer is assumed to be blocked by an open transaction.
 """
 
-REPLICA_POLL_RECORDS = 10_000
-"""Maximum changelog records per poll when a worker updates its copy of a GlobalTable.
-
-The records are written to the local store in smaller chunks.
-"""
-
 REPLICA_POLL_S = 0.2
 """Poll timeout of the GlobalTable reader. Stopping the reader takes up to this long."""
 

@@ -448,6 +448,21 @@ class Settings(BaseModel):
     and log a warning, but can silently lose records or state if one of the application's topics is
     deleted and recreated. Topic ids are always used if the brokers report them."""
 
+    standby_replicas: Annotated[int, Field(ge=0)] = 0
+    """With 1, another worker keeps a warm copy of each task's state, so that a task moves without a
+    long restore. Higher values count as 1. Faust's table_standby_replicas sets this too."""
+
+    failure_domain: str | None = None
+    """A name for the workers that can fail together, such as a machine or a zone. Standby replicas
+    are kept in another domain, if there is one. The default is the host name."""
+
+    warm_up_timeout_s: Annotated[float, Field(ge=0)] = 600
+    """With standby replicas: how long a starting worker waits for warm state before it joins the
+    consumer group anyway."""
+
+    state_cleanup_delay_s: Annotated[float, Field(ge=1, le=1e9)] = 600
+    """How long a worker keeps the store of a task that it neither runs nor has a replica of."""
+
     strict: bool = False
     """Whether diagnostics are errors instead of warnings. A worker then exits with code 2 before it
     commits the affected transaction."""
@@ -524,6 +539,13 @@ class Settings(BaseModel):
     def model_post_init(self, context: object, /) -> None:
         """Remember where each value came from; pydantic calls it."""
         self._sources = dict(cast("Mapping[str, Source] | None", context) or {})
+
+    @property
+    def standby_obstacle(self) -> str:
+        """Why the assignment cannot be predicted, as standby replicas require; empty if it can."""
+        if self.group_protocol is GroupProtocol.CLASSIC or self.is_explicit("worker_id"):
+            return ""
+        return "With group_protocol=consumer, standby replicas need a worker_id for each worker."
 
     @field_validator("kafka")
     @classmethod

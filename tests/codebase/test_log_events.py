@@ -43,7 +43,7 @@ LEVELS_KEPT = {
         compatibility_assumed compatibility_differs
         past_not_kept state_memory_low timestamp_near_retention timestamp_replaced
         topic_settings_unknown coordinator_unreachable http_port_taken web_port_taken
-        size_limit_not_inherited
+        size_limit_not_inherited warm_up_timed_out standby_unavailable standby_misplaced
         agent_replaced callback_never_called web_server_exposed value_not_assigned
         entry_used_as_value overlapping_windows_assigned closed_window_read window_written_for_batch
         late_records_dropped lookup_without_wait key_format_mismatch state_abandoned
@@ -52,7 +52,7 @@ LEVELS_KEPT = {
     """,
     "info, warning": "transaction_forgotten",
     "info, debug": """
-        epoch_size_limited
+        epoch_size_limited task_deferred warming_up store_deleted
         compatibility_kept
         topic_created worker_started worker_stopping worker_stopped partitions_assigned
         partitions_revoked task_taken_over task_restoring task_restored task_running

@@ -36,13 +36,14 @@ VALUES = {
 }
 
 SOURCE = f"""
+import asyncio
 import os
 import time
 from datetime import timedelta
 from pathlib import Path
 
 import onceflow
-from onceflow.engine.tasks.task_manager import ChangelogRestoreJob
+from onceflow.engine.stores.changelog_follower import ChangelogFollower
 from onceflow.errors import HistoryGone
 from onceflow.sinks import PostgreSQL, SQLite
 
@@ -70,21 +71,14 @@ followed = SQLite(os.environ["FILE"], table="seen", create_table=COLUMNS, name="
 
 # Brokers that deliver nothing to a restore that runs while a file is there.
 withheld = Path(os.environ["WITHHELD"])
-read = ChangelogRestoreJob._read_for_interval
+poll = ChangelogFollower.poll
 
 
-def poll_in_vain(max_records, timeout_s):
-    time.sleep(timeout_s)
-    return []
+async def poll_unless_withheld(self, *arguments):
+    return await (asyncio.sleep(0.1, []) if withheld.exists() else poll(self, *arguments))
 
 
-def read_unless_withheld(self, reader):
-    if withheld.exists():
-        reader.poll = poll_in_vain
-    read(self, reader)
-
-
-ChangelogRestoreJob._read_for_interval = read_unless_withheld
+ChangelogFollower.poll = poll_unless_withheld
 
 
 @app.agent(words, sink=[prepared, followed])

@@ -18,6 +18,7 @@ GROUPS = {
     "record_bound_s",
     "Workers and the consumer group": "processes worker_id on_stop session_timeout_ms "
     "revoke_bound_s group_protocol log_format",
+    "Standby replicas": "standby_replicas failure_domain warm_up_timeout_s state_cleanup_delay_s",
     "Diagnostics": "strict ignore_diagnostics",
     "Event time": "idle_after_ms clock_ahead_ms",
     "Memory and backpressure": "state_memory_bytes in_flight_records in_flight_bytes run_records",

@@ -213,6 +213,12 @@ def _describe_diagnostic(found: Diagnostic) -> StatusProblem:
 
 def _find_cluster_problems(document: WorkerStatusDocument) -> Iterator[StatusProblem]:
     """Yield the problems of the consumer group and of the coordinator cluster."""
+    if document.standby is not None and (count := document.standby.tasks_without_standby):
+        yield StatusProblem(
+            ProblemSeverity.NOTE,
+            f"{_pluralize(count, 'task')} without a warm standby replica",
+            "run a worker in another failure domain, and search its log for standby_unavailable",
+        )
     if document.crew is not None and document.crew.why:
         yield StatusProblem(
             ProblemSeverity.NOTE, "the consumer group could not be queried", document.crew.why

@@ -73,6 +73,7 @@ class HealthReason(StrEnum):
     LOOP_STALLED = "event_loop_stalled"
     FATAL = "fatal_error"
     NOT_ASSIGNED = "no_assignment_yet"
+    WARMING_UP = "warming_up"
     TASK_NOT_RUNNING = "task_not_running"
     STALLED = "stands_still"
     STOPPING = "stopping"
@@ -94,6 +95,7 @@ _ADVICE = {
         "read the error in the log; after exit code 4, fix the cause before you restart (see "
         "app/docs/troubleshooting.md)"
     ),
+    HealthReason.WARMING_UP: "wait; the worker joins its group within warm_up_timeout_s",
     HealthReason.NOT_ASSIGNED: (
         "the consumer group has not assigned partitions to this worker yet: check that the broker "
         "is reachable"
@@ -175,6 +177,7 @@ class _ReportedHealth:
     fatal: str | None = None
     stands: str = ""
     disconnected: str = ""
+    warm_up: str = ""
     outbox_stalls: dict[str, str] = field(default_factory=dict[str, str])
     role: UpgradeRole | None = None
 
@@ -286,6 +289,11 @@ class WorkerHealth:
         """Record why an outbox sink makes no progress; "" if it does."""
         with self._lock:
             self._facts.outbox_stalls[sink] = why
+
+    def set_warm_up_progress(self, progress: str) -> None:
+        """Say what a starting worker waits for; "" ends the warm-up."""
+        with self._lock:
+            self._facts.warm_up = progress
 
     def set_outage_reason(self, why: str) -> None:
         """Record why the worker is waiting for Kafka. Pass "" if there is no outage."""
@@ -435,7 +443,11 @@ class WorkerHealth:
             for sink, why in facts.outbox_stalls.items()
             if why
         ]
-        if not facts.assigned:
+        if facts.warm_up:
+            reasons.append(
+                _build_health_reason_entry("worker", HealthReason.WARMING_UP, facts.warm_up)
+            )
+        elif not facts.assigned:
             why = f"no partitions assigned yet, worker is {facts.worker_state.value}"
             reasons.append(_build_health_reason_entry("worker", HealthReason.NOT_ASSIGNED, why))
         for task, health in sorted(facts.tasks.items()):

@@ -147,6 +147,35 @@ class LogEvent(StrEnum):
     """info: The state stores of ``tasks`` have been restored from their changelogs, which took
     ``elapsed_s`` seconds."""
 
+    TASK_DEFERRED = "task_deferred"
+    """info: The ``tasks`` need a long restore. It runs in the background, while the worker
+    processes its other tasks."""
+
+    WARMING_UP = "warming_up"
+    """info: The worker joins its group when ``cold_stores`` standby replicas, on any worker, have
+    caught up. Its own lack ``remaining`` changelog records."""
+
+    WARM_UP_TIMED_OUT = "warm_up_timed_out"
+    """warning: The worker joins its group although not all standby replicas are warm.
+
+    Action: Raise ``warm_up_timeout_s``, or look for a worker that cannot catch up."""
+
+    STANDBY_UNAVAILABLE = "standby_unavailable"
+    """warning: The worker cannot keep some or all of its standby replicas. Processing continues,
+    but a failover may need a full restore.
+
+    Action: Remove the cause that the line names. The worker tries again every 30 seconds."""
+
+    STANDBY_MISPLACED = "standby_misplaced"
+    """warning: Kafka has assigned other tasks to the worker than predicted, so standby replicas may
+    be on the wrong workers.
+
+    Action: Remove ``client.rack``, and let all workers read the same topics."""
+
+    STORE_DELETED = "store_deleted"
+    """info: The worker has deleted the store of a ``task`` that it has not needed for
+    ``state_cleanup_delay_s``."""
+
     TASK_RUNNING = "task_running"
     """info: ``task`` has started to process records."""
 

@@ -333,6 +333,15 @@ COPY_LAG = define_metric(
     "Changelog offsets of the active version that this standby has yet to copy into a carried "
     "table, in a blue/green upgrade.",
 )
+STANDBY_LAG = define_metric(
+    "onceflow_standby_lag_records{task}",
+    "Changelog offsets that this worker's standby replica of a task lacks.",
+)
+TASKS_WITHOUT_STANDBY = define_metric(
+    "onceflow_tasks_without_standby",
+    "Running tasks of this worker that have no warm standby replica in another failure domain. "
+    "Always 0 if standby replicas are disabled.",
+)
 STORE_BYTES = define_metric(
     "onceflow_store_bytes{task,store}", "Size of the state store of a table on disk."
 )

@@ -312,6 +312,23 @@ class TableRestoreProgressRow:
 
 
 @dataclass(frozen=True, slots=True)
+class StandbyReplicaRow:
+    """One standby replica on this worker."""
+
+    task: str
+    lag_records: int
+    is_warm: bool
+
+
+@dataclass(frozen=True, slots=True)
+class StandbyStatus:
+    """A worker's standby replicas, and how many of its own tasks have no warm one elsewhere."""
+
+    replicas: TruncatedRows[StandbyReplicaRow]
+    tasks_without_standby: int
+
+
+@dataclass(frozen=True, slots=True)
 class DeadLetterCountRow:
     """A status page row that counts the dead-lettered records of one topic.
 
@@ -499,6 +516,7 @@ class WorkerStatusDocument:
     role: str | None = None
     other_version: str = ""
     diagnostics: tuple[Diagnostic, ...] = ()
+    standby: StandbyStatus | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -516,6 +534,7 @@ class WorkerStatusTracker:
 
     def __init__(self, health: WorkerHealth, *, clock: Callable[[], float] | None = None) -> None:
         self.get_diagnostics: Callable[[], tuple[Diagnostic, ...]] = tuple
+        self.standby: StandbyStatus | None = None
         self._health = health
         self._clock = clock = clock or env.monotonic
         self._started_s = clock()
@@ -621,6 +640,7 @@ class WorkerStatusTracker:
             role=cast("str | None", readiness["role"]),
             other_version=str(readiness["other_version"]),
             diagnostics=self.get_diagnostics()[:PAGE_ROWS_MAX],
+            standby=self.standby,
         )
 
     def _build_restore_rows(self) -> TruncatedRows[TableRestoreProgressRow]:

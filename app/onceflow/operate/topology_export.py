@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from onceflow.engine.clients.kafka_clients import transactional_id
+from onceflow.engine.clients.standby_topic import STANDBY_TOPIC_CONFIG, standby_topic_name
 from onceflow.engine.clients.upgrade_role_writer import role_writer_txn_id
 from onceflow.engine.clients.worker_context import dead_letter_topic_name, offset_backup_topic_name
 from onceflow.engine.runtime.topology_description import EdgeKind, TopicNode, TopicRole, Topology
@@ -129,7 +130,17 @@ def list_required_resources(topology: Topology, settings: Settings) -> KafkaReso
         for topic in topology.topics
         if TopicRole.DEAD_LETTER in topic.roles
     ]
-    topics = (*topology.topics, *receipt_topics)
+    standby_topics = [
+        replace(
+            each,
+            name=standby_topic_name(topology.app),
+            roles=(TopicRole.STANDBYS,),
+            config=STANDBY_TOPIC_CONFIG,
+        )
+        for each in receipt_topics
+        if settings.standby_replicas
+    ]
+    topics = (*topology.topics, *receipt_topics, *standby_topics)
     needs = {**_OPERATIONS, **_HISTORY_OPERATIONS} if settings.keep_past_ms else _OPERATIONS
     return KafkaResources(
         topics,
@@ -172,6 +183,7 @@ _OPERATIONS: _OperationsByRole = {
     TopicRole.MOMENTS: (("READ", "WRITE", "ALTER_CONFIGS"), "state history for 'onceflow replay'"),
     TopicRole.LEADER: (("READ",), "leader election; not needed with topic_disable_leader"),
     TopicRole.REPLAYED: (("READ", "WRITE"), "'onceflow dlq' tracks replayed records"),
+    TopicRole.STANDBYS: (("READ", "WRITE"), "placement of standby replicas"),
     TopicRole.SOURCE: (("READ",), "input"),
     TopicRole.OUTPUT: (("WRITE",), "output"),
     TopicRole.NAMED: (("READ", "WRITE"), "declared; unknown whether it is input or output"),

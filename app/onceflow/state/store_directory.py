@@ -386,6 +386,13 @@ class StoreDirectory:
             self.path.rmdir()
         self.release()
 
+    def move_and_release(self, target: Path) -> None:
+        """Rename the directory while it is locked, and unlock it."""
+        try:
+            self.path.rename(target)
+        finally:
+            self.release()
+
     def release(self) -> None:
         """Release the lock. Idempotent."""
         if self._marker_fd >= 0:

@@ -36,7 +36,7 @@ from msgspec.structs import replace
 from rocksdict import WriteBatch
 
 from onceflow.decisions.changelog_loss import ChangelogCheckpoint, ChangelogCopy, RecordFingerprint
-from onceflow.errors import TaskCorrupted, invariant
+from onceflow.errors import OnceflowError, TaskCorrupted, invariant
 from onceflow.limits import RESTORE_CHUNK_RECORDS, STORE_FLUSH_MS
 from onceflow.serialization.stored_value import build_index_keys
 from onceflow.state import ttl_index
@@ -105,6 +105,8 @@ class TaskStore(StoreReader):
     ) -> None:
         super().__init__(directory, files.database)
         self.rebuild_reasons: Final[dict[str, RebuildReason]] = dict(files.reasons)
+        self.is_standby = False
+        """Whether the store only follows its changelogs, so that no expiry trims its TTL index."""
         self._metadata = files.metadata
         self.checkpoints: Final = read_checkpoints(directory.path)
         self._topic_ids: Mapping[str, str] = {}
@@ -340,6 +342,12 @@ class TaskStore(StoreReader):
         if since_ms is not None and not 0 <= now_ms - since_ms < STORE_FLUSH_MS:
             self.flush()
 
+    def leave_memory_budget(self) -> None:
+        """Start a flush, and keep other stores' writes from touching this one while it closes."""
+        self._budget.unregister(self.flush)
+        with suppress(OnceflowError):  # `close` tries again, and raises.
+            self.flush()
+
     def close(self) -> None:
         """Flush and close the store, end its scans, and unlock its directory. Idempotent."""
         if self._closed:
@@ -412,6 +420,10 @@ class TaskStore(StoreReader):
     def _stage_ttl_index(self, batch: WriteBatch, table: str, change: TableChanges) -> None:
         index, keys = self._database.handles[ttl_index.ttl_index_name(table)], change.ttl_index_keys
         layout = self._ttl_tables[table]
+        if self.is_standby:
+            replaced = [key for key, _ in change.rows]
+            for key in build_index_keys(zip(replaced, self.get_many(table, replaced), strict=True)):
+                batch.delete(key, index)
         if keys is None:  # Restored rows have scattered times, so blocks would soon be split.
             ttl_index.stage_index_keys(batch, index, build_index_keys(change.rows))
         elif layout is ttl_index.TtlIndexLayout.BLOCKS:

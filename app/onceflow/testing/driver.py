@@ -181,6 +181,7 @@ class TopologyDriver:
             update={
                 "http": "off",
                 "keep_past": "off",
+                "standby_replicas": 0,
                 "commit_interval_ms": _COMMIT_INTERVAL_MS,
                 "commit_interval_max_ms": _COMMIT_INTERVAL_MS,
                 "commit_early_ms": _COMMIT_INTERVAL_MS,

@@ -102,7 +102,15 @@ def draw_plan(seed: int) -> Plan:
         plan = with_ttls(rng, plan)
     else:
         plan = with_sink_loss(rng, _draw_extended_plan(rng, seed))
-    return with_small_capacities(rng, plan)
+    return _with_standby_replicas(rng, with_small_capacities(rng, plan))
+
+
+def _with_standby_replicas(rng: Random, plan: Plan) -> Plan:
+    """Return a plan that may have standby replicas, and may delete unneeded stores at once."""
+    settings = {"state_cleanup_delay_s": 2} if plan.workers > 1 and rng.random() < 0.3 else {}
+    if rng.random() < (0.4 if plan.workers > 1 else 0.05):
+        settings |= {"table_standby_replicas": 1, "warm_up_timeout_s": rng.choice((1, 600))}
+    return replace(plan, settings=plan.settings | settings)
 
 
 def _draw_extended_plan(rng: Random, seed: int, feature: str = "") -> Plan:

@@ -118,7 +118,7 @@ def is_stale_event(event: EpochEvent, attempt_id: AttemptId, begun: CommitEpoch)
     match event:
         case ev.RecordFailed() | ev.RewindRequested():
             return event.attempt_id != attempt_id
-        case ev.TakeoverCompleted():
+        case ev.TakeoverCompleted() | ev.TakeoverDeferred():
             return event.assignment != attempt_id.assignment
         case ev.EpochScopedEvent():
             invariant(

@@ -31,6 +31,8 @@ class PendingAssignmentChanges:
     """The partition assignments, revocations and stop request that a worker has yet to apply."""
 
     def __init__(self) -> None:
+        self.deferred: set[Partition] = set()
+        """Assigned partitions that are not taken over until their stores are warm."""
         self.joining: set[Partition] = set()
         """The newly assigned partitions that this worker has yet to take over.
 
@@ -81,7 +83,8 @@ class PendingAssignmentChanges:
             assigned=partitions,
             held=mine,
         )
-        self.joining |= partitions
+        self.joining |= partitions | self.deferred  # Their tasks may have gained partitions.
+        self.deferred.clear()
         self.membership = membership
 
     def on_revoked(
@@ -99,6 +102,7 @@ class PendingAssignmentChanges:
         )
         # A claim under way cannot be taken back; its partitions are released after it.
         self.joining -= partitions - in_transaction
+        self.deferred -= partitions
         self.leaving = partitions
 
     def on_lost(self, partitions: frozenset[Partition], held: AbstractSet[Partition]) -> None:
@@ -109,9 +113,21 @@ class PendingAssignmentChanges:
         """
         self.lost |= partitions & held
         self.joining -= partitions
+        self.deferred -= partitions
         if self.leaving is not None:
             # A partition that is lost while a revoke waits may join again before the revoke ends.
             self.leaving -= partitions
+
+    def defer(self, partitions: frozenset[Partition]) -> None:
+        self.deferred |= self.joining & partitions
+        self.joining -= partitions
+
+    def end_deferral(self, partitions: frozenset[Partition]) -> bool:
+        """Schedule the takeover of those that are still deferred. Return whether any are."""
+        due = self.deferred & partitions
+        self.joining |= due
+        self.deferred -= due
+        return bool(due)
 
     def schedule_repeated_takeover(self, claimed: AbstractSet[Partition]) -> None:
         """Schedule a fenced worker to drop its partitions and then take them over again.

@@ -186,6 +186,11 @@ class CommitStateMachine:
         """The committed offset of every partition that this worker owns."""
         return {partition: at.offset for partition, at in self._claimed.items()}
 
+    @property
+    def deferred(self) -> frozenset[Partition]:
+        """The assigned partitions whose takeover waits for `DeferredTakeoverDue`."""
+        return frozenset(self._requests.deferred)
+
     def owns_partitions(self, partitions: Iterable[Partition]) -> bool:
         """Return whether this worker owns all of these partitions.
 
@@ -497,6 +502,14 @@ class CommitStateMachine:
         self._is_txn_open = True
         self.commit_epoch = CommitEpoch(self.commit_epoch + 1)
         return [fx.BeginTransaction(self.commit_epoch)]
+
+    def _on_takeover_deferred(self, event: ev.TakeoverDeferred) -> list[EpochEffect]:
+        self._requests.defer(event.partitions)
+        return self._handle_rebalance_or_stop()
+
+    def _on_deferred_takeover_due(self, event: ev.DeferredTakeoverDue) -> list[EpochEffect]:
+        is_due = self._requests.end_deferral(event.partitions)
+        return self._handle_rebalance_or_stop() if is_due else []
 
     def _on_takeover_completed(self, event: ev.TakeoverCompleted) -> list[EpochEffect]:
         invariant(
@@ -836,6 +849,8 @@ class CommitStateMachine:
         (LIVE, ev.StopRequested, _on_stop_requested),
         (LIVE, ev.StoreDamaged, _on_store_damaged),
         ((EpochState.TAKING_OVER,), ev.TakeoverCompleted, _on_takeover_completed),
+        ((EpochState.TAKING_OVER,), ev.TakeoverDeferred, _on_takeover_deferred),
+        (LIVE, ev.DeferredTakeoverDue, _on_deferred_takeover_due),
         ((EpochState.OPEN,), ev.CommitDue, _start_drain),
         ((EpochState.OPEN,), ev.SingleRecordAttemptDue, _on_single_record_attempt_due),
         ((EpochState.DRAINING,), ev.RecordsDrained, _on_records_drained),

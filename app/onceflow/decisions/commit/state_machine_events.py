@@ -195,6 +195,19 @@ class PartitionStartPosition(Struct, frozen=True):
     """Whether the group has never committed an offset for the partition."""
 
 
+class TakeoverDeferred(Struct, frozen=True):
+    """The takeover must be repeated without ``partitions``, which need a long restore first."""
+
+    assignment: int
+    partitions: frozenset[Partition]
+
+
+class DeferredTakeoverDue(Struct, frozen=True):
+    """Deferred partitions can be taken over. Those that were revoked meanwhile are ignored."""
+
+    partitions: frozenset[Partition]
+
+
 class TakeoverCompleted(Struct, frozen=True):
     """The worker is ready to make its first commit on newly assigned partitions.
 
@@ -410,6 +423,8 @@ EpochEvent = (
     | StopRequested
     | StoreDamaged
     | RewindRequested
+    | TakeoverDeferred
+    | DeferredTakeoverDue
     | TakeoverCompleted
     | CommitDue
     | SingleRecordAttemptDue

@@ -103,7 +103,7 @@ class Consumer(FaustConsumer):
             if not names:
                 log.info(LogEvent.NOTHING_SUBSCRIBED)
                 return
-            await self.runtime.membership.subscribe(names)
+            await self.runtime.join_group(names)
 
     def on_group_assigned(self, assignment: PartitionAssignment) -> None:
         """Start to apply a new partition assignment to Faust's agents, in the background.

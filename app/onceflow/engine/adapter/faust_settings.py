@@ -68,6 +68,7 @@ TRANSLATIONS: Mapping[str, SettingTranslation] = {
         "record_bound_s", lambda seconds: min(seconds, RECORD_BOUND_S_MAX)
     ),
     "consumer_group_instance_id": SettingTranslation("worker_id", str),
+    "table_standby_replicas": SettingTranslation("standby_replicas", int),
     "broker_heartbeat_interval": SettingTranslation("kafka.heartbeat.interval.ms", _to_ms),
     "broker_max_poll_interval": SettingTranslation("kafka.max.poll.interval.ms", _to_ms),
     "broker_check_crcs": SettingTranslation("kafka.check.crcs", _format_bool_option),
@@ -126,8 +127,6 @@ IGNORED_SETTINGS: Mapping[str, str] = {
     "timeout",
     "table_cleanup_interval": "windows expire by event time, a limited number per commit",
     "table_key_index_size": "keys are read from the state store",
-    "table_standby_replicas": "there are no standby replicas; a new owner restores state from the "
-    "changelog",
     "tabledir": "state stores are always below datadir; Faust's own stores are left untouched",
 }
 """The Faust settings that onceflow accepts but ignores, as ``{name: reason}``."""

@@ -22,6 +22,7 @@ from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset, par
 from onceflow.engine.clients.client_factories import AdminClientProvider
 from onceflow.engine.clients.concurrent_requests import run_concurrently
 from onceflow.engine.clients.hanging_txn_repair_triggers import HangingTxnRepairer
+from onceflow.engine.clients.standby_topic import standby_topic_name
 from onceflow.engine.clients.upgrade_role_enforcement import (
     ShadowPlainProducer,
     unwrap_producer,
@@ -192,7 +193,11 @@ class KafkaClients(AdminClientProvider):
         A topic always gets the same producer. Otherwise a second producer could overtake records
         that the first producer has queued.
         """
-        if self._context.upgrade_policy.is_shadow and topic not in self._context.own_topics:
+        context = self._context
+        if context.upgrade_policy.is_shadow and topic not in {
+            *context.own_topics,
+            standby_topic_name(context.app.conf.id),
+        }:
             return cast("NonTransactionalProducer", ShadowPlainProducer())
         producer = self._plain_of.get(topic)
         if producer is None:

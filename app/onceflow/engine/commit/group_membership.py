@@ -399,7 +399,9 @@ class GroupMembership:
             partitions=[f"{p.topic}-{p.number}" for p in sorted(partitions)],
         )
         started_s = env.monotonic()
+        deferred = self.inbox.machine.deferred
         await self.revoke(left, self.context.settings.revoke_bound_s)
+        await self.tasks.release_standbys(deferred & left)
         await self.hooks.revoked(partitions)
         self.context.metrics.record_rebalance(RebalanceKind.REVOKED, env.monotonic() - started_s)
 

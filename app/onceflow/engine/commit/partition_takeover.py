@@ -158,8 +158,9 @@ class PartitionTakeoverDriver:
                 return await self._read_log_bounds(partitions)
             case td.RestoreStateStores(partitions):
                 self.tasks.log_takeover_done(partitions, self._fenced)
-                await self.tasks.restore(partitions)
-                return td.StateStoresRestored()
+                if not (deferred := await self.tasks.restore(partitions)):
+                    return td.StateStoresRestored()
+                self.membership.inbox.post(ev.TakeoverDeferred(self.effect.assignment, deferred))
             case td.TakeoverReadyToCommit() | td.TakeoverFailed():
                 await self._complete_or_fail_takeover(effect)
             case (

@@ -29,6 +29,7 @@ from onceflow.engine.commit.open_epoch_effects import OpenEpoch
 from onceflow.engine.commit.partition_takeover import PartitionTakeoverDriver
 from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
 from onceflow.engine.commit.sends_without_assignment import UnassignedSendCommitter
+from onceflow.engine.commit.standby_manager import StandbyManager
 from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
 from onceflow.engine.delivery.outbox_sinks import OutboxSinks
 from onceflow.engine.delivery.prepared_txn_resolution import InDoubtTransactionResolver
@@ -112,6 +113,7 @@ class EngineComponents:
         self._create_input_components()
         self._create_tasks()
         self._connect_record_order()
+        self.standbys = StandbyManager(self.membership, self.topic_creator)
         self._create_sinks()
         self._create_upgrade_watcher()
         self._create_watchers()
@@ -537,6 +539,7 @@ class EngineComponents:
             take_over=self._create_takeover,
             replace_incarnation=self._replace_incarnation,
         )
+        self.tasks.get_deferred = lambda: self.epochs.machine.deferred
         return self.epochs
 
     def _create_open_epoch(

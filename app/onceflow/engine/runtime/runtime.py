@@ -45,7 +45,7 @@ from onceflow.engine.stores.table_lookup import LookupClient
 from onceflow.engine.stores.topic_materialization import make_agent_wait_for_tables
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.environment import env
-from onceflow.errors import ApplicationEnded, ConfigError, DataAtRisk
+from onceflow.errors import ApplicationEnded, ConfigError, DataAtRisk, OnceflowError
 from onceflow.http.access_control import HttpSecurity
 from onceflow.http.query_api import QueryClient
 from onceflow.http.query_thread_bridge import WorkerQueryReceiver
@@ -179,8 +179,7 @@ class EngineRuntime(EngineComponents):
         self.state_registry.declare_hidden_state()
         for table in self.state_registry.list_tables():
             table.validate_declaration()
-        name = self.stores.static_member_id.acquire(self.context.settings.worker_id)
-        self.context.settings = self.context.settings.model_copy(update={"worker_id": name})
+        self._acquire_worker_id()
         self.bind_log_context()
         check_declarations(self)
         self.context.diagnostics.raise_if_strict()
@@ -239,6 +238,28 @@ class EngineRuntime(EngineComponents):
         print_to_console(
             f"{self.app.conf.id} is running against Kafka at {where}.{page}  Press Ctrl-C to stop."
         )
+
+    def _acquire_worker_id(self) -> None:
+        settings = self.context.settings
+        domain = (settings.failure_domain or env.hostname()) if settings.standby_replicas else ""
+        name = self.stores.static_member_id.acquire(settings.worker_id, domain)
+        self.context.settings = settings.model_copy(update={"worker_id": name})
+
+    async def join_group(self, topics: list[str]) -> None:
+        """Subscribe to ``topics``, after a warm-up if the application has standby replicas."""
+        if await self.standbys.start():
+            if self.context.is_stopping:
+                return
+            # Commands cannot see a worker that is no member yet. Takeovers check the topics.
+            rescale = await self.clients.retry_transient_errors(
+                self.offset_backup.read_rescale_state
+            )
+            if rescale != self.context.rescale:
+                raise OnceflowError(
+                    f"A rescale of {self.app.conf.id} ran while this worker was warming up. No "
+                    "records were processed. Start the worker again."
+                )
+        await self.membership.subscribe(topics)
 
     def _configure_agents(self) -> None:
         """Apply the options of each agent.

@@ -70,6 +70,8 @@ class TopicRole(StrEnum):
 
     Only CLI commands use this topic.
     """
+    STANDBYS = "standbys"
+    """The topic in which workers say which standby replicas they have."""
     SOURCE = "source"
     OUTPUT = "output"
     NAMED = "named"
@@ -86,6 +88,7 @@ OWN_ROLES = frozenset(
         TopicRole.MOMENTS,
         TopicRole.LEADER,
         TopicRole.REPLAYED,
+        TopicRole.STANDBYS,
     }
 )
 """Roles of internal topics, which belong to the application alone."""

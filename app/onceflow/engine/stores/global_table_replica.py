@@ -23,22 +23,20 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections.abc import Callable, Container, Iterator
-from concurrent.futures import Executor
+from contextlib import AsyncExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from onceflow.decisions.changelog_loss import may_miss_tombstones
 from onceflow.engine.clients.changelog_inspection import fingerprint_record
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.stores.changelog_follower import ChangelogEnds, ChangelogFollower
 from onceflow.engine.stores.changelog_guard import ChangelogGuard, StoredChangelog
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, invariant
 from onceflow.ids import Partition
-from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import (
-    REPLICA_POLL_RECORDS,
     REPLICA_POLL_S,
     REPLICA_ROWS_CACHED_MAX,
     STORE_HEARTBEAT_S,
@@ -65,11 +63,6 @@ class ReplicaSpec(NamedTuple):
     topic: str
     partition_count: int
     layout: StoreKeyLayout
-
-
-class _ChangelogEnds(NamedTuple):
-    offsets: dict[Partition, int]
-    measured_ms: int
 
 
 class GlobalTableReplica:
@@ -205,8 +198,7 @@ class GlobalReplicaManager:
         self._fail = fail
         self.by_table: dict[str, GlobalTableReplica] = {}
         self._by_topic: dict[str, GlobalTableReplica] = {}
-        self._reader: ChangelogReader | None = None
-        self._thread: Executor | None = None
+        self._exit_stack = AsyncExitStack()
         self._tail_task: asyncio.Task[None] | None = None
         self._progress = asyncio.Event()
         self._stored_to: dict[Partition, int] = {}
@@ -215,8 +207,6 @@ class GlobalReplicaManager:
         The consumer may have read further.
         """
         self._heartbeat_s = 0.0
-        self._reached = _ChangelogEnds({}, 0)
-        """The last measured ends up to which the replicas are known to have every tombstone."""
         self.complete_ms: int | None = None
         """When the replicas were last fully caught up; None if they never were."""
 
@@ -241,17 +231,14 @@ class GlobalReplicaManager:
             each: StoredChangelog(self._by_topic[each.topic].store, str(each.number))
             for each in self.partitions
         }
-        await self._clients.retry_transient_errors(partial(self._changelogs.admit, tables))
+        statuses = await self._clients.retry_transient_errors(
+            partial(self._changelogs.admit, tables)
+        )
         self._changelogs.replicated = tables
         for replica in self.by_table.values():
             replica.log_rebuilt_partitions()
-        positions = {
-            p: store.changelog_position(n) or LOG_START for p, (store, n) in tables.items()
-        }
-        self._reached = _ChangelogEnds(positions, wall_ms())
-        self._thread = env.executor(1, "onceflow-replicas")
-        reader: ChangelogReader = await self._run_on_thread(self._clients.open_reader, positions)
-        self._reader = reader
+        reader = ChangelogFollower.for_admitted(self._clients, tables, statuses)
+        await self._exit_stack.enter_async_context(reader)
         self._tail_task = asyncio.ensure_future(self._tail_changelogs(reader))
         self._tail_task.add_done_callback(self._on_tail_done)
 
@@ -264,13 +251,10 @@ class GlobalReplicaManager:
             numbers,
         )
 
-    async def _run_on_thread(self, call: Any, *args: Any) -> Any:
-        return await asyncio.get_running_loop().run_in_executor(self._thread, call, *args)
-
-    async def _tail_changelogs(self, reader: ChangelogReader) -> None:
+    async def _tail_changelogs(self, reader: ChangelogFollower) -> None:
         """Copy changelog records into the stores forever, retrying while brokers are down."""
         retry, poll = self._clients.retry_transient_errors, partial(self._poll, reader)
-        target: _ChangelogEnds | None = _ChangelogEnds(reader.high_watermarks, wall_ms())
+        target: ChangelogEnds | None = ChangelogEnds(reader.first_ends, wall_ms())
         while True:
             for run in await retry(poll):
                 replica = self._by_topic[run.topic]
@@ -279,28 +263,24 @@ class GlobalReplicaManager:
                 replica.store.advance_checkpoint(
                     str(run.number), run.offsets[-1] + 1, fingerprint_record(run, -1)
                 )
-            age_s = abs(wall_ms() - self._reached.measured_ms) / 1000
+            age_s = abs(wall_ms() - reader.reached.measured_ms) / 1000
             if target is None and age_s > TOPICS_CHECK_INTERVAL_S:
-                target = await retry(self._measure_ends)
-            if target and all(reader.position(p) >= end for p, end in target.offsets.items()):
-                await retry(partial(self._record_caught_up, target))
+                target = await retry(reader.measure_ends)
+            if target and reader.has_reached(target.offsets):
+                await retry(partial(self._record_caught_up, reader, target))
                 target = None
             self._stored_to = {each: reader.position(each) for each in self.partitions}
-            if not reader.count_remaining():
+            if reader.has_reached(reader.first_ends):
                 self.complete_ms = wall_ms()
             self._progress.set()
 
-    async def _poll(self, reader: ChangelogReader) -> list[RecordRun]:
+    async def _poll(self, reader: ChangelogFollower) -> list[RecordRun]:
         try:
-            return await self._run_on_thread(reader.poll, REPLICA_POLL_RECORDS, REPLICA_POLL_S)
+            return await reader.poll(REPLICA_POLL_S)
         except DataAtRisk:
             # If this worker owns the truncated partition, the next owner must learn of the loss.
             await self._changelogs.check_owned()
             raise
-
-    async def _measure_ends(self) -> _ChangelogEnds:
-        now_ms = wall_ms()
-        return _ChangelogEnds(await self._clients.admin.fetch_end_offsets(self.partitions), now_ms)
 
     async def _delete_compacted_keys(self, partition: Partition) -> None:
         """Delete the keys of a replica's partition that have no record in the changelog."""
@@ -316,12 +296,12 @@ class GlobalReplicaManager:
                 )
 
         await self._changelogs.require_head(partition)
-        await self._run_on_thread(discard_present_keys, low, high)
+        await asyncio.to_thread(discard_present_keys, low, high)
         # Meanwhile, compaction may have replaced records with later ones, and this worker may have
         # committed keys.
         end = (await self._clients.admin.fetch_end_offsets([partition]))[partition]
         while absent and (end := max(end, replica.position(partition.number))) > high:
-            await self._run_on_thread(discard_present_keys, high, end)
+            await asyncio.to_thread(discard_present_keys, high, end)
             high = end
         tombstones = TableChanges([(key, None) for key in sorted(absent)])
         replica.store.replay(table, tombstones, now_ms=wall_ms())
@@ -335,14 +315,12 @@ class GlobalReplicaManager:
         if not tail.cancelled():
             self._fail(tail.exception())
 
-    async def _record_caught_up(self, ends: _ChangelogEnds) -> None:
+    async def _record_caught_up(self, reader: ChangelogFollower, ends: ChangelogEnds) -> None:
         """Record that the replicas have reached ``ends``, and make up for expired tombstones."""
-        if may_miss_tombstones(self._reached.measured_ms, wall_ms(), self._stores.trusted_for_ms):
-            for partition, end in ends.offsets.items():
-                has_sets = self._by_topic[partition.topic].spec.layout.has_sets
-                if end > self._reached.offsets[partition] and not has_sets:
-                    await self._delete_compacted_keys(partition)
-        self._reached = ends
+        for partition in reader.find_outdated(ends, self._stores.trusted_for_ms):
+            if not self._by_topic[partition.topic].spec.layout.has_sets:
+                await self._delete_compacted_keys(partition)
+        reader.reached = ends
         for replica in self.by_table.values():
             replica.store.save_checkpoints()
         if env.monotonic() - self._heartbeat_s < STORE_HEARTBEAT_S:
@@ -359,7 +337,7 @@ class GlobalReplicaManager:
         The target is the high watermark of each partition. An open transaction therefore delays the
         wait, at most until that transaction times out.
         """
-        if self._reader is None:
+        if self._tail_task is None:
             return
         for replica in self.by_table.values():
             replica.clear_read_cache()
@@ -396,10 +374,7 @@ class GlobalReplicaManager:
             self._tail_task.cancel()
             await asyncio.gather(self._tail_task, return_exceptions=True)
             self._tail_task = None
-        if self._thread is not None:
-            if self._reader is not None:
-                await self._run_on_thread(self._reader.close)
-            self._thread.shutdown()
+        await self._exit_stack.aclose()
         for replica in self.by_table.values():
             replica.store.save_checkpoints()
             replica.store.close()

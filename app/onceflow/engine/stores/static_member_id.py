@@ -20,9 +20,10 @@ counts. An id that is configured in the settings gets a file too, for this purpo
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
+from zlib import crc32
 
 import msgspec
 from msgspec import Struct
@@ -54,14 +55,15 @@ class StaticMemberId:
     def __init__(self, directory: Path, app: str) -> None:
         self._directory = directory / "names"
         self._app = app
-        self._file = -1
+        self._file, self._name = -1, ""
         self._contents = _MemberIdFile("", {})
 
-    def acquire(self, configured_id: str | None) -> str | None:
+    def acquire(self, configured_id: str | None, domain: str = "") -> str | None:
         """Choose this worker's static member id, lock its file, and return the id.
 
         ``configured_id`` is used if it is given. Return None if no id is configured and the data
-        directory cannot store a generated one.
+        directory cannot store a generated one. The generated ids of one failure ``domain`` sort
+        next to each other, so that fewer standby replicas are needed.
         """
         with suppress(OSError):
             self._directory.mkdir(parents=True, exist_ok=True)
@@ -71,8 +73,9 @@ class StaticMemberId:
             for path in sorted(self._directory.glob(f"{_GENERATED_PREFIX}*")):
                 if self._try_lock_id_file(path):
                     return path.name
+            common = f"{crc32(domain.encode()):08x}-" if domain else ""
             while True:
-                path = self._directory / f"{_GENERATED_PREFIX}{token_hex(4)}"
+                path = self._directory / f"{_GENERATED_PREFIX}{common}{token_hex(4)}"
                 if self._try_lock_id_file(path):
                     return path.name
         return configured_id
@@ -95,11 +98,16 @@ class StaticMemberId:
             pass
         finally:
             if is_ours:
-                self._file = file
+                self._file, self._name = file, path.name
                 self._write_subscription(self._contents.topics)
             else:
                 os.close(file)
         return is_ours
+
+    def is_directory_shared(self, workers: Iterable[str]) -> bool:
+        """Return whether another one of these workers has its id in this data directory."""
+        others = {each.name for each in self._directory.glob("*")} - {self._name}
+        return any(each in others or _CONFIGURED_PREFIX + each in others for each in workers)
 
     def begin_subscription(self, topics: Mapping[str, int]) -> bool:
         """Return whether the group may hand this worker an outdated partition assignment.

@@ -21,11 +21,12 @@ until the worker's process ends. An unlocked file therefore identifies a dead wo
 
 from __future__ import annotations
 
+import asyncio
 import math
 import os
 import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -42,7 +43,7 @@ from onceflow.engine.stores.state_source import StateSource
 from onceflow.engine.stores.static_member_id import StaticMemberId
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, TopologyError
-from onceflow.ids import Incarnation
+from onceflow.ids import Incarnation, TaskId
 from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -86,6 +87,7 @@ class StoreManager:
         self._identity: StoreIdentity | None = None
         self._delete_retention_ms = DELETE_RETENTION_MS
         self._opened: dict[str, TaskStore] = {}
+        self._closing: list[asyncio.Future[None]] = []
         self._stores_max = 1
         self._families_max = 1
         self._warned_index_bytes = 0
@@ -151,6 +153,28 @@ class StoreManager:
             {each.changelog_topic_name: each.layout for each in sources},
             {each.changelog_topic_name: ids[each.name] for each in sources},
         )
+
+    def list_sources(self, task: TaskId) -> list[StateSource]:
+        """Return the tables and aggregates in a task's store."""
+        return [each for each in self._sources() if each.partition_count == task.partition_count]
+
+    def get_task_directory(self, task: TaskId) -> Path:
+        return self.directory / f"{task.partition_count}-{task.number}"
+
+    async def close_stores(self, stores: list[TaskStore]) -> None:
+        """Close stores on a thread. Each takes about 0.1 s, and longer on a slow disk."""
+        if stores:
+            for store in stores:
+                store.leave_memory_budget()
+            job = asyncio.ensure_future(asyncio.to_thread(_close_stores, stores))
+            self._closing.append(job)
+            job.add_done_callback(self._closing.remove)
+            await asyncio.shield(job)
+
+    async def wait_until_closed(self) -> None:
+        """Wait for the stores that are being closed to release their directory locks."""
+        while self._closing:
+            await asyncio.wait(self._closing[:1])
 
     def flush_open_stores(self) -> None:
         """Write all open stores to disk, as far as the disk allows."""
@@ -222,6 +246,12 @@ class StoreManager:
                     action=f"set state_memory_bytes={math.ceil(4 * index_bytes / 2**20)}MiB, or "
                     "start more workers",
                 )
+
+
+def _close_stores(stores: list[TaskStore]) -> None:
+    with ExitStack() as stack:  # One that fails does not leave the others locked.
+        for store in reversed(stores):
+            stack.callback(store.close)
 
 
 def get_store_manager(app: AppT) -> StoreManager:

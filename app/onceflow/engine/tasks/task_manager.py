@@ -2,46 +2,36 @@
 
 A task covers one partition number of co-partitioned topics and tables. Each task has one RocksDB
 database, with one column family per table.
-
-A restore runs on a thread, outside the consumer's rebalance callbacks. It first fetches the high
-watermark of each changelog. It ends when the consumer's *position* has reached all of these
-offsets. Waiting for a record at the last offset would not work, because transactions end in control
-records that consumers never receive.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Mapping
-from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Collection, Iterable
+from typing import TYPE_CHECKING
 
 from onceflow.decisions.changelog_loss import RecordFingerprint
 from onceflow.decisions.commit.copartition import find_fully_assigned_tasks as tasks_of
-from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.engine.clients.changelog_inspection import fingerprint_record
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.event_time.task_watermarks import TaskWatermarks
 from onceflow.engine.event_time.upstream_watermarks import UpstreamWatermarks
-from onceflow.engine.stores.changelog_guard import ChangelogGuard, StoredChangelog
-from onceflow.engine.stores.state_source import StateSource
+from onceflow.engine.stores.changelog_guard import ChangelogGuard
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.stores.task import OpenTasks, Task
 from onceflow.engine.tables.interactive_query_reads import has_keys_in_wrong_partition
 from onceflow.engine.tables.row_decoders import RowDecoder, create_row_decoder
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
+from onceflow.engine.tasks.restore import RestoringStore, StoreRestorer
+from onceflow.engine.tasks.standby_stores import StandbyStores
 from onceflow.engine.tasks.table_backfill import TableBackfill
 from onceflow.environment import env
-from onceflow.errors import ConfigError, DeserializationError, invariant
-from onceflow.ids import Partition, TaskId
-from onceflow.kafka.blocking_admin_requests import LogStartAndEndOffsets
-from onceflow.kafka.changelog_reader import LOG_START, ChangelogReader
-from onceflow.limits import RESTORE_POLL_RECORDS, RESTORE_POLL_S, STORE_HEARTBEAT_S
+from onceflow.errors import invariant
+from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
+from onceflow.limits import STORE_HEARTBEAT_S
 from onceflow.observe import metric_definitions
 from onceflow.observe.health import TaskState, WorkerState, format_task_name
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.state.restore import RestoreLoader
 from onceflow.state.task_store import TableChanges, TaskStore
 
 if TYPE_CHECKING:
@@ -57,15 +47,8 @@ if TYPE_CHECKING:
 
 log = EventLogger(__name__)
 
-RESTORE_PROGRESS_S = 1.0
-"""How often the progress of a restore is reported."""
-
-
-class _TablePartitionBeingRestored(NamedTuple):
-    task: TaskId
-    table: str
-    loader: RestoreLoader
-    store: TaskStore
+DEFERRED_LAG_MIN = 100_000
+"""The lag in offsets from which a restore takes longer than a second takeover."""
 
 
 class TaskManager:
@@ -79,6 +62,8 @@ class TaskManager:
         changelogs: Checks that the changelogs have lost no records.
         watermarks: Tracks how far event time has advanced in each task.
         backfill: Fills a new materialized table with the earlier records of its source topic.
+        has_deferred: Is set when a takeover defers tasks; see `commit.standby_manager`.
+        undeferrable: The deferred tasks that the next takeover must restore, however long it takes.
         scattered: The names of the tables in which a misplaced key was found. A key is
             misplaced if it is stored in one partition, but hashes to another.
     """
@@ -111,7 +96,12 @@ class TaskManager:
         self.backfill = TableBackfill(
             clients.open_reader, topic_registry.time_extractors, str(context.app.conf.id), inputs
         )
-        self._closing: set[asyncio.Future[None]] = set()
+        self.restorer = StoreRestorer(context, clients, stores, changelogs)
+        self.standbys = StandbyStores(self.restorer)
+        self.get_deferred: Callable[[], Iterable[Partition]] = tuple
+        self.has_deferred = asyncio.Event()
+        self.undeferrable: set[TaskId] = set()
+        self._has_run = False
         self.scattered: set[str] = set()
         self._shapes: dict[str, RowDecoder] = {}
 
@@ -154,7 +144,7 @@ class TaskManager:
     def report_takeover_started(self, partitions: Iterable[Partition]) -> None:
         """Add the tasks of newly assigned partitions to the worker's health status."""
         self._context.health.set_assigned_tasks(
-            [*self.open, *self._group_partitions_by_task(partitions)]
+            [*self.open, *self._group_partitions_by_task({*partitions, *self.get_deferred()})]
         )
 
     def log_takeover_done(self, partitions: Iterable[Partition], fenced: Iterable[str]) -> None:
@@ -233,7 +223,8 @@ class TaskManager:
         """Mark all newly restored tasks as running. Return whether there were any."""
         claimed = [task for _, task in sorted(self.open.items()) if not task.is_running]
         for task in claimed:
-            task.is_running = True
+            task.is_running = self._has_run = True
+            self.undeferrable.discard(task.id)
             if task.store is not None:
                 task.store.checkpoints.owner = self._context.incarnation
                 task.store.save_checkpoints()
@@ -251,28 +242,31 @@ class TaskManager:
         """The worker's static member id, which is stored in its data directory."""
         return self._store_manager.static_member_id
 
-    async def restore(self, partitions: Iterable[Partition]) -> None:
-        """Open the tasks of these input partitions and restore their stores."""
+    async def restore(self, partitions: Iterable[Partition]) -> frozenset[Partition]:
+        """Open the tasks of these input partitions and restore their stores.
+
+        If some should be deferred, restore nothing, and return their partitions.
+        """
         identity = await self._store_manager.fetch_cluster_and_topic_ids()
-        await self._wait_for_closing_stores()
         opened = self._group_partitions_by_task(partitions)
         self._context.report_state(WorkerState.RESTORING)
-        restoring: dict[Partition, _TablePartitionBeingRestored] = {}
         for task, inputs in opened.items():
             self.open[task] = Task(task, inputs, applied_s=env.monotonic())
             self._context.health.task(task, TaskState.RESTORING)
-            tables = self._get_tables_of_task(task)
-            if not tables:
-                continue
-            name = f"{task.partition_count}-{task.number}"
-            store = self._store_manager.open_store(name, identity, list(tables))
-            self.open[task].store = store
-            for name, table in tables.items():
-                changelog = Partition(table.changelog_topic_name, task.number)
-                loader = RestoreLoader(store, name, table.layout)
-                restoring[changelog] = _TablePartitionBeingRestored(task, name, loader, store)
+        await self.standbys.release(opened)
+        await self._store_manager.wait_until_closed()
+        restoring: list[RestoringStore] = []
+        for task in filter(self._get_tables_of_task, opened):
+            self.clear_reports(task)
+            restoring.append(self.restorer.open(task, identity))
+            self.open[task].store = restoring[-1].store
         if restoring:
-            await self._restore_changelogs(restoring)
+            await self.restorer.admit(restoring)
+            if deferred := self._find_tasks_to_defer(restoring):
+                log.info(LogEvent.TASK_DEFERRED, tasks=[*map(format_task_name, deferred)])
+                self.has_deferred.set()
+                return frozenset(each for task in deferred for each in opened[task])
+            await self.restorer.restore(restoring)
         await self._replicas.wait_until_caught_up()
         for task in opened:
             store = self.open[task].store
@@ -285,90 +279,18 @@ class TaskManager:
         for table in self._state_registry.list_tables():
             await table.call_recover_callbacks()
         await self._context.app.on_rebalance_complete.send()
+        return frozenset()
 
-    def _report_rebuilt_stores(self, task: TaskId, store: TaskStore) -> None:
-        for name, reason in store.rebuild_reasons.items():
-            log.warning(
-                LogEvent.STORE_REBUILT,
-                task=format_task_name(task),
-                table=name,
-                reason=str(reason),
-                meaning="the local state is discarded, and the table is restored from its "
-                "changelog",
-            )
+    def _find_tasks_to_defer(self, restoring: list[RestoringStore]) -> list[TaskId]:
+        """Return the tasks whose restore would hold up other tasks.
 
-    async def _restore_changelogs(
-        self, restoring: dict[Partition, _TablePartitionBeingRestored]
-    ) -> None:
-        """Load changelog partitions into their state stores, up to the high watermarks."""
-        started_s = env.monotonic()
-        positions: dict[Partition, int] = {}
-        tables = {p: StoredChangelog(each.store, each.table) for p, each in restoring.items()}
-        statuses = await self.changelogs.admit(tables)
-        marks = {p: LogStartAndEndOffsets(at.low, at.high) for p, at in statuses.items()}
-        for task, store in {each.task: each.store for each in restoring.values()}.items():
-            self._report_rebuilt_stores(task, store)
-        for partition, each in restoring.items():
-            await _prepare_ttl_index(each.store, self._get_tables_of_task(each.task)[each.table])
-            position = each.store.changelog_position(each.table)
-            positions[partition] = LOG_START if position is None else position
-            begin = max(position or 0, marks[partition].low)
-            self._context.status_board.update_restore_progress(
-                format_task_name(each.task), each.table, marks[partition].high - begin
-            )
-        loaders = {partition: each.loader for partition, each in restoring.items()}
-        open_reader = partial(self._clients.open_reader, watermarks=marks)
-        job = ChangelogRestoreJob(
-            open_reader, positions, loaders, self._context.crash_if_configured
-        )
-        stores = self._store_manager
-        before = stores.restored
-
-        def on_progress() -> None:
-            stores.restored = before + job.records
-            self._report_progress(job, restoring)
-
-        try:
-            await job.run(on_progress)
-        except DeserializationError as error:  # a retry would read the same records
-            raise ConfigError(str(error)) from error
-        for partition, last in job.last_records.items():
-            tables[partition].store.advance_checkpoint(tables[partition].table, *last)
-        self.changelogs.owned |= tables
-        for each in restoring.values():
-            each.loader.mark_caught_up(now_ms=wall_ms())
-            self._report_offsets_left_to_restore(each, 0)
-        log.info(
-            LogEvent.TASK_RESTORED,
-            tasks=_list_task_names(restoring),
-            records=job.records,
-            changelogs=len(restoring),
-            elapsed_s=env.monotonic() - started_s,
-        )
-
-    def _report_progress(
-        self, job: ChangelogRestoreJob, restoring: dict[Partition, _TablePartitionBeingRestored]
-    ) -> None:
-        left = job.get_remaining_offsets()
-        log.info(
-            LogEvent.TASK_RESTORING,
-            tasks=_list_task_names(restoring),
-            records=job.records,
-            remaining=sum(left.values()),
-        )
-        of_tasks: dict[TaskId, int] = {}
-        for partition, each in restoring.items():
-            self._report_offsets_left_to_restore(each, left[partition])
-            of_tasks[each.task] = of_tasks.get(each.task, 0) + left[partition]
-        for task, remaining in of_tasks.items():
-            self._context.health.task(task, TaskState.RESTORING, remaining)
-
-    def _report_offsets_left_to_restore(
-        self, restoring: _TablePartitionBeingRestored, remaining: int
-    ) -> None:
-        task, table = format_task_name(restoring.task), restoring.table
-        self._context.metrics.update(metric_definitions.RESTORE_REMAINING, remaining, task, table)
-        self._context.status_board.update_restore_progress(task, table, remaining)
+        The first takeover defers nothing, because the application's background tasks start after
+        it, and may expect complete tables.
+        """
+        cold = {each.task for each in restoring if each.lag >= DEFERRED_LAG_MIN} - self.undeferrable
+        others = (p for task in self.open.values() if task.id not in cold for p in task.partitions)
+        has_others = any(not each.topic.endswith(LEADER_SUFFIX) for each in others)
+        return sorted(cold) if self._has_run and has_others and not self._context.is_bounded else []
 
     def update_metrics(self) -> None:
         """Update each task's metrics for state store sizes and event-time watermarks."""
@@ -457,119 +379,25 @@ class TaskManager:
                 table.close_part(task.id.number)
             if task.store is not None:
                 closing.append(task.store)
-            self._context.metrics.remove_gauges(task=format_task_name(task.id))
-            self._context.status_board.remove_task_restores(format_task_name(task.id))
+            self.clear_reports(task.id)
             log.info(LogEvent.TASK_CLOSED, task=format_task_name(task.id))
         self.changelogs.forget_stores(closing)
         self.watermarks.progress.inputs.drop_partitions(gone)
         self.watermarks.drop_partitions(gone)
         self._replicas.on_partitions_changed()
-        self._context.health.set_assigned_tasks(list(self.open))
-        if closing:
-            # Closing a store takes about 0.1 s, and longer on a slow disk.
-            job = asyncio.ensure_future(asyncio.to_thread(_close_stores, closing))
-            self._closing.add(job)
-            job.add_done_callback(self._closing.discard)
-            await asyncio.shield(job)
+        self.report_takeover_started(())
+        await self._store_manager.close_stores(closing)
 
-    async def _wait_for_closing_stores(self) -> None:
-        """Wait for the stores that are being closed to release their directory locks."""
-        if self._closing:
-            await asyncio.wait(self._closing)
+    def clear_reports(self, task: TaskId) -> None:
+        """Remove a task from the metrics and the status page."""
+        self._context.metrics.remove_gauges(task=format_task_name(task))
+        self._context.status_board.remove_task_restores(format_task_name(task))
+
+    async def release_standbys(self, partitions: Iterable[Partition]) -> None:
+        """Close the stores of deferred tasks, as a worker in the same directory may get them."""
+        await self.standbys.release(self._group_partitions_by_task(partitions))
 
     async def close_all(self) -> None:
         await self.close([p for task in self.open.values() for p in task.partitions])
-        await self._wait_for_closing_stores()
-
-
-def _list_task_names(restoring: Mapping[Partition, _TablePartitionBeingRestored]) -> list[str]:
-    return [format_task_name(task) for task in sorted({each.task for each in restoring.values()})]
-
-
-def _close_stores(stores: list[TaskStore]) -> None:
-    for store in stores:
-        store.close()
-
-
-class ChangelogRestoreJob:
-    """Restores a set of changelog partitions. ``records`` counts the records read so far."""
-
-    def __init__(
-        self,
-        open_reader: Callable[[Mapping[Partition, int]], ChangelogReader],
-        positions: Mapping[Partition, int],
-        loaders: Mapping[Partition, RestoreLoader],
-        crash: Callable[[CrashPoint], None],
-    ) -> None:
-        self.records = 0
-        self.last_records: dict[Partition, tuple[int, RecordFingerprint]] = {}
-        """The offset after the last restored record of each partition, and that record."""
-        self._open_reader = open_reader
-        self._positions = positions
-        self._loaders = loaders
-        self._crash = crash
-        self._stopping = env.event()
-        self._left: dict[Partition, int] = dict.fromkeys(positions, 0)
-
-    async def run(self, show_progress: Callable[[], None]) -> None:
-        """Run the restore on a thread, calling ``show_progress`` about once a second."""
-        thread = asyncio.ensure_future(asyncio.to_thread(self._read_to_end))
-        try:
-            while not thread.done():
-                await asyncio.wait({thread}, timeout=RESTORE_PROGRESS_S)
-                if not thread.done():
-                    show_progress()
-        except asyncio.CancelledError:
-            self._stopping.set()
-            await asyncio.wait({thread})
-            raise
-        await thread
-
-    def get_remaining_offsets(self) -> dict[Partition, int]:
-        """Return the number of offsets left to restore in each changelog partition.
-
-        The restore thread updates these numbers periodically.
-        """
-        return self._left
-
-    def _read_to_end(self) -> None:
-        reader = self._open_reader(self._positions)
-        try:
-            self._update_remaining_offsets(reader)
-            while reader.count_remaining() and not self._stopping.is_set():
-                self._read_for_interval(reader)
-        finally:
-            reader.close()
-
-    def _read_for_interval(self, reader: ChangelogReader) -> None:
-        until_s = env.monotonic() + RESTORE_PROGRESS_S
-        while (
-            reader.count_remaining() and env.monotonic() < until_s and not self._stopping.is_set()
-        ):
-            for run in reader.poll(RESTORE_POLL_RECORDS, RESTORE_POLL_S):
-                self._crash(CrashPoint.DURING_RESTORE)
-                pieces = self._loaders[run.partition].write_changelog_in_chunks(
-                    run.keys, run.values, run.offsets, now_ms=wall_ms()
-                )
-                for _ in pieces:
-                    pass
-                self.records += len(run)
-                self.last_records[run.partition] = run.offsets[-1] + 1, fingerprint_record(run, -1)
-        self._update_remaining_offsets(reader)
-
-    def _update_remaining_offsets(self, reader: ChangelogReader) -> None:
-        high = reader.high_watermarks
-        self._left = {p: max(0, high[p] - reader.position(p)) for p in self._positions}
-
-
-async def _prepare_ttl_index(store: TaskStore, table: StateSource) -> None:
-    """Open the index that tracks when a table's entries expire (the TTL index).
-
-    If the table has no TTL, delete any index that is left from an earlier configuration.
-    """
-    if (layout := table.ttl_index_layout) is None:
-        store.delete_ttl_index(table.name)
-        return
-    for _ in store.open_ttl_index(table.name, layout, now_ms=wall_ms()):
-        env.reach("ttl_index_rebuilt")
-        await asyncio.sleep(0)
+        await self.standbys.release_others(frozenset())
+        await self._store_manager.wait_until_closed()

@@ -25,7 +25,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -52,10 +52,11 @@ from onceflow.engine.clients.upgrade_metadata import (
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
+from onceflow.engine.stores.changelog_follower import ChangelogFollower
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.ids import Partition, is_same_topic
-from onceflow.limits import CUTOVER_S_MAX, REPLICA_POLL_S, RESTORE_POLL_RECORDS
+from onceflow.limits import CUTOVER_S_MAX, REPLICA_POLL_S
 from onceflow.observe import metric_definitions
 from onceflow.observe.health import format_task_name
 from onceflow.observe.log_events import LogEvent
@@ -70,12 +71,10 @@ if TYPE_CHECKING:
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
     from onceflow.engine.stores.task import OpenTasks, Task
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
-    from onceflow.kafka.changelog_reader import ChangelogReader
     from onceflow.kafka.records import RecordRun
 
 log = EventLogger(__name__)
 
-T = TypeVar("T")
 
 EPOCH_RECORDS_MAX: Final = 50_000
 EPOCH_BYTES_MAX: Final = 16_000_000
@@ -399,16 +398,8 @@ class UpgradeTableCopier(EpochListener):
         return inspector, await inspector.fetch_statuses(marks, metadata)
 
     async def _read_changelogs(self, copies: Mapping[Partition, _ChangelogPartitionCopy]) -> None:
-        thread, loop = env.executor(1, "onceflow-copies"), asyncio.get_running_loop()
-        opened: list[ChangelogReader] = []
-
-        def run_on_reader_thread(call: Callable[[], T]) -> asyncio.Future[T]:
-            return loop.run_in_executor(thread, call)
-
-        try:
-            starts = {source: copy.read_to for source, copy in copies.items()}
-            await run_on_reader_thread(lambda: opened.append(self.clients.open_reader(starts)))
-            reader, measured_s = opened[0], float("-inf")
+        starts, measured_s = {p: copy.read_to for p, copy in copies.items()}, float("-inf")
+        async with ChangelogFollower(self.clients, starts) as reader:
             while True:
                 if env.monotonic() - measured_s > _MEASURE_S:
                     await self._measure_lag(copies)
@@ -416,18 +407,12 @@ class UpgradeTableCopier(EpochListener):
                 while self._count_buffered_epochs() >= 2:  # noqa: PLR2004 - epochs
                     self._has_space.clear()
                     await self._has_space.wait()
-                runs = await run_on_reader_thread(
-                    lambda: reader.poll(RESTORE_POLL_RECORDS, REPLICA_POLL_S)
-                )
-                for run in runs:
+                for run in await reader.poll(REPLICA_POLL_S):
                     copies[run.partition].runs.append(run)
                 for source, copy in copies.items():
                     copy.read_to = reader.position(source)
                 if self.has_effects():
                     self.wake()
-        finally:
-            thread.submit(lambda: [each.close() for each in opened])
-            thread.shutdown(wait=False)
 
     async def _measure_lag(self, copies: Mapping[Partition, _ChangelogPartitionCopy]) -> None:
         """Update the lag metric of each table copy, and flag the copies that must start over.

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
 
+from onceflow.engine.clients.standby_topic import standby_topic_name
 from onceflow.engine.clients.topic_creation import OUTBOX_CONFIG
 from onceflow.engine.runtime.topology_description import TableNode, TopicNode, TopicRole, Topology
 from onceflow.engine.stores.topic_materialization import materializer_agent_name
@@ -721,7 +722,8 @@ def _format_missing_acls(facts: AppKafkaState, user: AclNeededBy) -> str:
     # `check_optional_broker_features` reports these.
     optional = {feature.operation for feature in BrokerFeature}
     lacking: list[str] = []
-    for acl in facts.resources.rights:
+    hints = standby_topic_name(facts.topology.app)  # It has its own check.
+    for acl in [each for each in facts.resources.rights if each.name != hints]:
         known = granted.get((acl.resource, acl.name))
         missing = [] if known is None else sorted(set(acl.operations) - known - optional)
         if missing and acl.needed_by is user:

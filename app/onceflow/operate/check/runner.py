@@ -57,6 +57,7 @@ from onceflow.operate.check.diagnostics import check_program
 from onceflow.operate.check.key_partitioning import check_key_placement
 from onceflow.operate.check.rules import AppKafkaState, CheckFindingFactory, CheckReport, Finding
 from onceflow.operate.check.schema_compatibility import check_schema_compatibility
+from onceflow.operate.check.standby_replicas import check_standby_replicas
 from onceflow.operate.dlq.dead_letters import DeadLetter, parse_dead_letters
 from onceflow.operate.progress_reporting import pluralize
 from onceflow.operate.target_app import CommandTarget
@@ -368,6 +369,8 @@ class _PreflightCheckRunner:
             frozenset(runtime.topic_registry.time_extractors),
         )
         self.findings += rules.check_app_kafka_resources(facts)
+        if self.target.settings.standby_replicas:
+            self.findings.append(check_standby_replicas(self.target.settings, facts))
         if topology.tables or topology.joins:
             read = [each.name for each in topology.topics if each.roles[0] is TopicRole.SOURCE]
             sources = [topics[name] for name in read if name in topics]

@@ -10,6 +10,7 @@ from collections.abc import Container, Iterable, Iterator
 from types import CodeType
 from typing import Any, Final
 
+from onceflow.engine.clients.standby_topic import standby_topic_name
 from onceflow.engine.failures.dead_letters import ERROR, STACK, TOPIC
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.runtime.topology_description import TopicRole, Topology, describe_topology
@@ -67,7 +68,7 @@ class RunResultCollector:
         self, runtime: EngineRuntime, databases: Iterable[SimulatedDatabase], step: int
     ) -> None:
         """Collect the records and sink rows committed since the last call, tagged with ``step``."""
-        self._internal |= runtime.context.own_topics
+        self._internal |= {*runtime.context.own_topics, standby_topic_name(runtime.app.conf.id)}
         for topic in self._kafka.topics():
             records = self._kafka.records(topic)
             new, self._seen[topic] = records[self._seen[topic] :], len(records)

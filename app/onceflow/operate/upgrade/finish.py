@@ -38,6 +38,7 @@ from onceflow.engine.clients.offset_backup import (
     encode_backup_record,
     find_known_topics,
 )
+from onceflow.engine.clients.standby_topic import standby_topic_name
 from onceflow.engine.clients.topic_creation import (
     PAIRS_SUFFIX,
     REPARTITION_SUFFIX,
@@ -262,6 +263,7 @@ def _list_internal_topics(
     found = {
         offset_backup_topic_name(version),
         replay_checkpoint_topic(version),
+        standby_topic_name(version),
         queue,
         receipt_topic_name(queue),
     }

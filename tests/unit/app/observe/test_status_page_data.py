@@ -57,6 +57,7 @@ WORKER_FIELDS = {
     "role": None,
     "other_version": None,
     "diagnostics": None,
+    "standby": None,
 }
 """The interface of ``/status.json``: names are added, never taken away without a new format."""
 

@@ -232,11 +232,11 @@ def test_a_setting_of_none_counts_as_unset(name):
 
 
 async def test_settings_without_effect_are_logged_when_a_worker_starts(tmp_path, caplog):
-    app = app_with(producer_acks=1, store="rocksdb://", table_standby_replicas=2)
+    app = app_with(producer_acks=1, store="rocksdb://", table_key_index_size=2)
     caplog.set_level(logging.INFO)
     async with TopologyDriver(app, tmp_path):
         told = re.findall(r"setting_without_effect setting=(\w+) reason=['\"]", caplog.text)
-    assert sorted(told) == ["producer_acks", "store", "table_standby_replicas"]
+    assert sorted(told) == ["producer_acks", "store", "table_key_index_size"]
 
 
 def test_a_custom_sensor_is_reported():

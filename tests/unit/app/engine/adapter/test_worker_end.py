@@ -15,6 +15,7 @@ from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.adapter import worker as worker_module
 from onceflow.engine.adapter.worker import Worker
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.stores import store_manager
 from onceflow.engine.tasks import task_manager
 from onceflow.errors import TopologyError
 from onceflow.ids import Partition
@@ -89,7 +90,7 @@ async def test_a_stopped_worker_leaves_no_task_behind():
 async def test_a_worker_that_fails_in_a_rebalance_leaves_no_store_open(tmp_path, monkeypatch):
     """A partition that comes back while its store is still being closed."""
     closing, ending = threading.Event(), threading.Event()
-    close_stores, close_all = task_manager._close_stores, task_manager.TaskManager.close_all
+    close_stores, close_all = store_manager._close_stores, task_manager.TaskManager.close_all
 
     def close_late(stores):
         closing.set()
@@ -100,7 +101,7 @@ async def test_a_worker_that_fails_in_a_rebalance_leaves_no_store_open(tmp_path,
         ending.set()
         await close_all(self)
 
-    monkeypatch.setattr(task_manager, "_close_stores", close_late)
+    monkeypatch.setattr(store_manager, "_close_stores", close_late)
     monkeypatch.setattr(task_manager.TaskManager, "close_all", end)
 
     def counting():
