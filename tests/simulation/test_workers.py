@@ -46,6 +46,10 @@ def test_generated_programs_give_exact_results_under_faults(outcomes):
     check_passed(outcomes.values())
 
 
+def test_a_record_that_has_read_the_write_of_a_failed_record_is_not_dead_lettered():
+    check_passed(run_seeds([82261]))
+
+
 def test_the_new_seeds_of_this_commit_give_exact_results():
     first = int(revision()[:7], 16)
     check_passed(run_seeds(range(first, first + NEW_SEEDS)))

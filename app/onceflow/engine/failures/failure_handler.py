@@ -184,6 +184,7 @@ class FailureHandler(EpochListener):
         self.aborts = 0
         self.handled: list[BaseException] = []
         self.handled_at: AttemptId | None = None
+        self._failed_writes: dict[int, AttemptId] = {}
         self.undo_until_s: dict[str, float] = {}
         self.seals_failed = 0
         self.skipper = FailedRecordSkipper(
@@ -402,7 +403,18 @@ class FailureHandler(EpochListener):
             self.back_off_partition(failure.partition)
             self._abort_attempt(failure.partition, fault.suspected.attempt_id, AbortAndRetry())
         else:
-            self._report_and_abort(fault.suspected, error)
+            self._blame_unless_misled(fault, record)
+
+    def _blame_unless_misled(self, fault: AgentRecordFailure, record: RecordEvent) -> None:
+        """Report a failure, unless the record may have read the writes of a failed record.
+
+        Those writes stay visible until the abort, which is then already under way.
+        """
+        number, attempt_id = record.batch.partition.number, fault.suspected.attempt_id
+        if self._failed_writes.get(number) is not attempt_id:
+            if attempt_id is self.gate.attempt_id and not record.has_no_sends_or_writes:
+                self._failed_writes[number] = attempt_id
+            self._report_and_abort(fault.suspected, fault.error)
 
     def _roll_back_effects(
         self, record: RecordEvent, held: SuspectedFailureRecords, *, is_restarted_alone: bool
