@@ -2,5 +2,6 @@
 
 from simulation.workers import directed
 from simulation.workers.directed_sink_loss import SINK_LOSS_SCENARIOS
+from simulation.workers.directed_standbys import STANDBY_SCENARIOS
 
-SCENARIOS = directed.SCENARIOS | SINK_LOSS_SCENARIOS
+SCENARIOS = directed.SCENARIOS | SINK_LOSS_SCENARIOS | STANDBY_SCENARIOS

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from simulation.workers.mutations import (
     past_faults,
     protocol_variants,
+    standby_variants,
     ttl_variants,
     upgrade_variants,
 )
@@ -23,7 +24,7 @@ from simulation.workers.sweep import Outcome, run_requests, upgrade_seeds
 
 MUTATIONS = {
     each.name: each
-    for module in (past_faults, protocol_variants, ttl_variants, upgrade_variants)
+    for module in (past_faults, protocol_variants, standby_variants, ttl_variants, upgrade_variants)
     for each in module.MUTATIONS
 }
 

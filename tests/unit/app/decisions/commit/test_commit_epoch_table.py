@@ -24,6 +24,7 @@ PAIRS = sorted(
 )
 REPORTS_OF_ONE_STATE = {
     ev.TakeoverCompleted: {EpochState.TAKING_OVER},
+    ev.TakeoverDeferred: {EpochState.TAKING_OVER},
     ev.RecordsDrained: {EpochState.DRAINING},
     ev.EpochOutputsProduced: {EpochState.SEALING},
     ev.SinkTxnPrepared: {EpochState.PREPARING},
@@ -120,6 +121,11 @@ def event_of(kind: type, machine: CommitStateMachine):
         ev.TakeoverCompleted: lambda: ev.TakeoverCompleted(
             machine.attempt_id.assignment, {P: ev.PartitionStartPosition(Offset(3))}
         ),
+        ev.TakeoverDeferred: lambda: ev.TakeoverDeferred(
+            machine.attempt_id.assignment, frozenset([P])
+        ),
+        ev.DeferredTakeoverDue: lambda: ev.DeferredTakeoverDue(frozenset([P])),
+        ev.RewindRequested: lambda: ev.RewindRequested(machine.attempt_id),
         ev.CommitDue: lambda: ev.CommitDue(ev.CommitReason.BYTES),
         ev.SingleRecordAttemptDue: lambda: ev.SingleRecordAttemptDue(P),
         ev.RecordsDrained: lambda: ev.RecordsDrained(number, {P: Offset(5)}, has_effects=False),
@@ -214,6 +220,31 @@ def test_a_timed_out_revoke_never_waits_for_the_commit_response(state):
     if machine.state == EpochState.ABORTING and not effects_finish(effects):
         effects += machine.handle(ev.AbortCompleted(machine.commit_epoch))
     assert effects_finish(effects)
+
+
+def machine_with_deferred_partition() -> CommitStateMachine:
+    machine = machine_in(EpochState.UNASSIGNED)
+    machine.handle(ev.PartitionsAssigned(frozenset([P, Q]), 1))
+    machine.handle(ev.TakeoverDeferred(machine.attempt_id.assignment, frozenset([Q])))
+    for kind in (ev.TakeoverCompleted, ev.TransactionEnded):
+        machine.handle(event_of(kind, machine))
+    return machine
+
+
+def test_a_deferred_partition_is_not_owned_while_the_others_are_processed():
+    machine = machine_with_deferred_partition()
+    assert machine.state is EpochState.OPEN
+    assert (machine.committed_offsets, machine.deferred) == ({P: 3}, {Q})
+    machine.handle(ev.DeferredTakeoverDue(frozenset([Q])))
+    assert (machine.state, machine.deferred) == (EpochState.DRAINING, set())
+
+
+@pytest.mark.parametrize("kind", [ev.RevokeRequested, ev.PartitionsLost], ids=name_of)
+def test_a_deferred_partition_that_has_left_is_not_taken_over(kind):
+    machine = machine_with_deferred_partition()
+    machine.handle(kind(frozenset([Q])))
+    assert machine.handle(ev.DeferredTakeoverDue(frozenset([Q]))) == []
+    assert not machine.deferred
 
 
 def effects_finish(effects: list) -> bool:
