@@ -97,6 +97,7 @@ nav:
           - managed-kafka.md
       - Deploy and operate:
           - running.md
+          - standby-replicas.md
           - containers.md
           - operating.md
           - settings.md

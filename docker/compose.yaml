@@ -66,6 +66,13 @@ x-worker: &worker
   stop_grace_period: 40s
   mem_limit: 1g
   cpus: 1.0
+  # Healthy means ready, so `up --wait` waits for a warm-up. Compose never kills an unhealthy
+  # container.
+  healthcheck:
+    test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:9464/health/ready', timeout=2)"]
+    interval: 10s
+    timeout: 5s
+    start_period: 720s # longer than warm_up_timeout_s
   depends_on: &all-healthy
     kafka-1: { condition: service_healthy }
     kafka-2: { condition: service_healthy }
@@ -78,6 +85,9 @@ x-worker-environment: &worker-environment
   ONCEFLOW_DEMO_BROKER: onceflow://kafka-1:9092,kafka-2:9092,kafka-3:9092
   ONCEFLOW_DEMO_SINKS: /var/lib/onceflow-shared
   ONCEFLOW_COORDINATOR: meta-1:7401,meta-2:7401,meta-3:7401
+  # Each worker keeps a warm copy of the other's state, and takes over as soon as the other stops.
+  ONCEFLOW_STANDBY_REPLICAS: "1"
+  ONCEFLOW_ON_STOP: leave
   # Reachable only from containers on this network.
   ONCEFLOW_HTTP: 0.0.0.0:9464
   ONCEFLOW_HTTP_EXPOSURE: allow
@@ -150,14 +160,17 @@ services:
     <<: *worker
     environment:
       <<: *worker-environment
-      # Static membership: restarting the worker causes no rebalance.
+      # Static membership: a quick restart after a crash causes no rebalance.
       ONCEFLOW_WORKER_ID: worker-1
+      # In production, the name of the machine or zone.
+      ONCEFLOW_FAILURE_DOMAIN: zone-a
     volumes: ["worker-1:/var/lib/onceflow", "shared:/var/lib/onceflow-shared"]
   worker-2:
     <<: *worker
     environment:
       <<: *worker-environment
       ONCEFLOW_WORKER_ID: worker-2
+      ONCEFLOW_FAILURE_DOMAIN: zone-b
     volumes: ["worker-2:/var/lib/onceflow", "shared:/var/lib/onceflow-shared"]
 
   producer:

@@ -35,10 +35,21 @@ services:
     cap_drop: [ALL]
     mem_limit: 1g
     cpus: 1.0
+    # Healthy means ready, so `up --wait` waits for a warm-up. Compose never kills an unhealthy
+    # container.
+    healthcheck:
+      test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:9464/health/ready', timeout=2)"]
+      interval: 10s
+      timeout: 5s
+      start_period: 720s # longer than warm_up_timeout_s
     environment:
       ONCEFLOW_BROKER: kafka:9092
       # Each worker has its own name and its own volume.
       ONCEFLOW_WORKER_ID: worker
+      # With two or more workers (app/docs/standby-replicas.md):
+      # ONCEFLOW_STANDBY_REPLICAS: "1"
+      # ONCEFLOW_FAILURE_DOMAIN: machine-1
+      # ONCEFLOW_ON_STOP: leave
     volumes: ["worker:/var/lib/onceflow"]
 
 volumes:

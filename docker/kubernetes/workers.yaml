@@ -23,7 +23,11 @@ metadata:
 spec:
   serviceName: shop-workers
   replicas: 2 # at most the number of partitions of the topics
+  # New pods warm up together. Scale in by one pod at a time, because each task has one replica.
   podManagementPolicy: Parallel
+  # Replaces one pod at a time, and waits until it has been ready for minReadySeconds.
+  updateStrategy: { type: RollingUpdate }
+  minReadySeconds: 10
   selector: { matchLabels: *labels }
   template:
     metadata:
@@ -53,15 +57,22 @@ spec:
           args: [worker, "shop:app"]
           env:
             - { name: ONCEFLOW_BROKER, value: "kafka:9092" }
-            # The pod keeps its name, so a restart within session_timeout_ms causes no rebalance.
+            # The pod keeps its name, so a quick restart after a crash causes no rebalance.
             - name: ONCEFLOW_WORKER_ID
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            # Keeps a warm copy of each task's state on another node (app/docs/standby-replicas.md).
+            - { name: ONCEFLOW_STANDBY_REPLICAS, value: "1" }
+            - name: ONCEFLOW_FAILURE_DOMAIN
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+            # A stopping pod hands its tasks to the replicas. Remove this if you disable them.
+            - { name: ONCEFLOW_ON_STOP, value: leave }
             - { name: ONCEFLOW_HTTP, value: "0.0.0.0:9464" }
             # Restrict access with a NetworkPolicy, or else use TLS and a token.
             - { name: ONCEFLOW_HTTP_EXPOSURE, value: allow }
             # For two-phase-commit sinks (PostgreSQL, MySQL, files), with the cluster in group.yaml:
             # - { name: ONCEFLOW_COORDINATOR, value: "meta-1.meta:7401,meta-2.meta:7401,meta-3.meta:7401" }
           ports: [{ name: http, containerPort: 9464 }]
+          # A worker that warms up is live. With /health/ready, this probe would kill it.
           startupProbe:
             httpGet: { path: /health/live, port: http }
             periodSeconds: 2
@@ -72,7 +83,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # Not ready while the worker restores its tables, so that a rolling update waits for it.
+          # Not ready while the worker warms up or restores, so that a rolling update waits for it.
           readinessProbe:
             httpGet: { path: /health/ready, port: http }
             periodSeconds: 5
@@ -93,7 +104,7 @@ spec:
     - metadata: { name: state }
       spec:
         accessModes: [ReadWriteOnce]
-        resources: { requests: { storage: 10Gi } }
+        resources: { requests: { storage: 20Gi } } # for tasks and standby replicas
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

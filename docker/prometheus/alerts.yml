@@ -255,6 +255,16 @@ groups:
           summary: "{{ $labels.instance }}: assigned tasks have not been running for 15 minutes"
           runbook_url: app/docs/alerts.md#onceflowtasksnotrunning
 
+      # After a rebalance, new replicas need time to catch up. The metric is always 0 if standby
+      # replicas are disabled.
+      - alert: OnceflowTasksWithoutStandby
+        expr: onceflow_tasks_without_standby > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: tasks have had no warm standby replica for 15 minutes"
+          runbook_url: app/docs/alerts.md#onceflowtaskswithoutstandby
+
       # A deployment causes one or two rebalances per worker.
       - alert: OnceflowRebalanceStorm
         expr: sum by (job, instance) (increase(onceflow_rebalances_total[15m])) > 12

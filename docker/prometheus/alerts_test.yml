@@ -601,6 +601,30 @@ tests:
       - eval_time: 30m
         alertname: OnceflowTasksNotRunning
         exp_alerts: []
+  - name: "OnceflowTasksWithoutStandby fires: replicas that never catch up"
+    interval: 1m
+    input_series:
+      - series: 'onceflow_tasks_without_standby{job="w", instance="a:1"}'
+        values: "2x30"
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: OnceflowTasksWithoutStandby
+        exp_alerts:
+          - exp_labels: {severity: "warning", job: "w", instance: "a:1"}
+            exp_annotations:
+              summary: "a:1: tasks have had no warm standby replica for 15 minutes"
+              runbook_url: "app/docs/alerts.md#onceflowtaskswithoutstandby"
+  - name: "OnceflowTasksWithoutStandby is silent: a recent rebalance, and disabled replicas"
+    interval: 1m
+    input_series:
+      - series: 'onceflow_tasks_without_standby{job="w", instance="a:1"}'
+        values: "0x10 2x10 0x10"
+      - series: 'onceflow_tasks_without_standby{job="w", instance="b:1"}'
+        values: "0x30"
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: OnceflowTasksWithoutStandby
+        exp_alerts: []
   - name: "OnceflowRebalanceStorm fires: one each minute"
     interval: 1m
     input_series:

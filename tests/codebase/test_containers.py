@@ -28,6 +28,7 @@ from onceflow.settings import BROKER_VARIABLE, Settings
 DOCKER = ROOT / "docker"
 COMPOSE = DOCKER / "compose.yaml"
 OBSERVABILITY = DOCKER / "compose.observability.yaml"
+EXAMPLE = DOCKER / "example" / "compose.yaml"
 DOCKERFILE = DOCKER / "Dockerfile"
 KUBERNETES = sorted((DOCKER / "kubernetes").glob("*.yaml"))
 VERSIONS_OF_KUBERNETES = ("1.29", "1.37")
@@ -181,7 +182,9 @@ def test_the_locks_of_the_image_are_parts_of_the_lock(lock, extras):
     assert "hatchling" in pins(DOCKER / "build.lock")
 
 
-@pytest.mark.parametrize("path", [COMPOSE, OBSERVABILITY], ids=lambda path: path.name)
+@pytest.mark.parametrize(
+    "path", [COMPOSE, OBSERVABILITY, EXAMPLE], ids=["demo", "monitoring", "example"]
+)
 def test_compose_files_are_what_the_specification_allows(path):
     command = [sys.executable, "-m", "check_jsonschema", "--builtin-schema", "vendor.compose-spec"]
     done = subprocess.run([*command, path], capture_output=True, text=True, check=False)
@@ -245,6 +248,21 @@ def test_workers_get_the_time_that_draining_takes():
     for service in ours().values():
         if service["command"][0] == "worker":
             assert int(service["stop_grace_period"].removesuffix("s")) > bound_s
+
+
+def test_compose_workers_keep_replicas_in_different_failure_domains():
+    workers = [each for each in ours().values() if each["command"][0] == "worker"]
+    settings = [Settings.load({}, each["environment"]) for each in workers]
+    assert {(each.standby_replicas, each.on_stop) for each in settings} == {(1, "leave")}
+    assert len({each.failure_domain for each in settings}) == len(workers) > 1
+
+
+@pytest.mark.parametrize("name", ["worker", "worker-1", "worker-2"])
+def test_compose_waits_for_a_warm_up(name):
+    service = services(COMPOSE, EXAMPLE)[name]
+    check, settings = service["healthcheck"], Settings.load({}, service["environment"])
+    assert "/health/ready" in check["test"][-1]
+    assert int(check["start_period"].removesuffix("s")) > settings.warm_up_timeout_s
 
 
 def test_what_is_mounted_exists_and_what_is_awaited_has_a_health_check():
@@ -396,6 +414,26 @@ def test_pods_are_started_with_what_the_code_reads():
         assert not pod["enableServiceLinks"]
     bound_s = 2 * Settings.load({}, {}).record_bound_s
     assert pods()["worker"]["terminationGracePeriodSeconds"] > bound_s
+
+
+def test_pods_keep_replicas_on_other_nodes():
+    [container] = pods()["worker"]["containers"]
+    settings = Settings.load({}, service_of(container)["environment"])
+    assert (settings.standby_replicas, settings.on_stop) == (1, "leave")
+    [domain] = [each for each in container["env"] if each["name"] == "ONCEFLOW_FAILURE_DOMAIN"]
+    assert domain["valueFrom"] == {"fieldRef": {"fieldPath": "spec.nodeName"}}
+
+
+def test_a_rolling_update_waits_for_a_warm_up_and_no_probe_kills_it():
+    objects = {each["kind"]: each for each in manifests(DOCKER / "kubernetes" / "workers.yaml")}
+    assert objects["StatefulSet"]["spec"]["updateStrategy"] == {"type": "RollingUpdate"}
+    [container] = pods()["worker"]["containers"]
+    paths = {name: each["httpGet"]["path"] for name, each in container.items() if "Probe" in name}
+    assert paths == {
+        "startupProbe": "/health/live",
+        "livenessProbe": "/health/live",
+        "readinessProbe": "/health/ready",
+    }
 
 
 def test_autoscaling_goes_by_a_metric_that_is_exported():

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import re
 
+import msgspec
+
 from codebase.sources import ROOT, expect_none
 from onceflow.decisions.event_time.window_closing_rules import (
     LATE_TABLE_HEADER,
     LATE_WINDOWS_HEADER,
 )
+from onceflow.decisions.standby_placement import StandbyHint
 from onceflow.engine.clients import topic_creation, worker_context
 from onceflow.engine.clients.offset_backup import OFFSET_BACKUP_PLAN
+from onceflow.engine.clients.standby_topic import STANDBY_TOPIC_CONFIG, standby_topic_name
 from onceflow.engine.execution.output_timestamp_policy import EVENT_TIME
 from onceflow.engine.execution.record_event import DELIVERY_HEADER
 from onceflow.engine.failures.dead_letters import HEADERS
@@ -31,6 +35,7 @@ def test_internal_topics_are_listed_with_their_settings():
         receipt_topic_name(dead_letters),
         worker_context.offset_backup_topic_name("<app>"),
         worker_context.replay_checkpoint_topic("<app>"),
+        standby_topic_name("<app>"),
         topic_creation.outbox_topic_name("<app>", "<sink>"),
         f"<app>{LEADER_SUFFIX}",
         f"<app>-<join>{topic_creation.PAIRS_SUFFIX}",
@@ -39,11 +44,21 @@ def test_internal_topics_are_listed_with_their_settings():
     ]
     settings = [
         f"{name}={value}"
-        for config in (topic_creation.OUTBOX_CONFIG, OFFSET_BACKUP_PLAN.config)
+        for config in (
+            topic_creation.OUTBOX_CONFIG,
+            OFFSET_BACKUP_PLAN.config,
+            STANDBY_TOPIC_CONFIG,
+        )
         for name, value in config.items()
     ]
     expect_none(each for each in (*names, *settings) if f"`{each}`" not in PAGE)
     expect_none(name for name in topic_creation.REPARTITION_CONFIG if f"`{name}" not in PAGE)
+
+
+def test_the_example_of_a_standby_hint_is_what_workers_write():
+    [example] = re.findall(r'^\{"domain".*', PAGE, re.MULTILINE)
+    hint = msgspec.json.decode(example, type=StandbyHint)
+    assert msgspec.json.encode(hint, order="deterministic").decode() == example
 
 
 def test_record_headers_are_listed():

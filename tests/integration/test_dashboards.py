@@ -167,6 +167,9 @@ class Scene:
             "ONCEFLOW_COORDINATOR_CLUSTER": "watched",
             "ONCEFLOW_ON_ERROR": "dead_letter",
             "ONCEFLOW_SESSION_TIMEOUT_MS": "6000",
+            "ONCEFLOW_STANDBY_REPLICAS": "1",
+            # The third worker must join without state, so that its restore can stall.
+            "ONCEFLOW_WARM_UP_TIMEOUT_S": "0",
         }
         self.is_feeding = True
         self.topic = f"{app_id}-words"
