@@ -67,11 +67,13 @@ class StandbyPlacement:
         return [*found.values()] if len(found) > 1 else [{name} for name in members]
 
     def _predict_after_any_loss(self, worker: str, members: frozenset[str]) -> set[TaskId]:
-        survivors = [members - lost for lost in self._list_domains(members)]
+        # For this worker, the loss of any single one equals that of the first or the last.
+        single = [{pick(members, default="")} for pick in (min, max)]
+        survivors = [members - lost for lost in (*self._list_domains(members), *single)]
         return set[TaskId]().union(*(self.predict_tasks(worker, e) for e in [members, *survivors]))
 
     def find_tasks_to_keep(self, worker: str) -> set[TaskId]:
-        """Return what a worker has or gets if any one domain fails, with or without the joiners."""
+        """Return what a worker has or gets if a worker or domain fails, with or without joiners."""
         now = self._predict_after_any_loss(worker, self.members)
         return now | self._predict_after_any_loss(worker, self.members | self.joiners)
 

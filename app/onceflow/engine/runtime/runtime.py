@@ -16,7 +16,7 @@ from typing import Any
 from faust.types import AppT
 
 from onceflow.columns.lazy_pyarrow import preload_arrow_if_imported
-from onceflow.decisions.rescale_plan import RescaleStage
+from onceflow.decisions.rescale_plan import RescaleStage, RescaleState
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.concurrent_requests import run_concurrently
 from onceflow.engine.clients.topic_creation import DEAD_LETTER_PLAN
@@ -245,15 +245,17 @@ class EngineRuntime(EngineComponents):
         name = self.stores.static_member_id.acquire(settings.worker_id, domain)
         self.context.settings = settings.model_copy(update={"worker_id": name})
 
+    async def _read_rescale_before_joining(self) -> RescaleState | None:
+        self.context.health.record_heartbeat(HeartbeatSource.POLL)  # Nothing polls yet.
+        return await self.offset_backup.read_rescale_state()
+
     async def join_group(self, topics: list[str]) -> None:
         """Subscribe to ``topics``, after a warm-up if the application has standby replicas."""
         if await self.standbys.start():
             if self.context.is_stopping:
                 return
             # Commands cannot see a worker that is no member yet. Takeovers check the topics.
-            rescale = await self.clients.retry_transient_errors(
-                self.offset_backup.read_rescale_state
-            )
+            rescale = await self.clients.retry_transient_errors(self._read_rescale_before_joining)
             if rescale != self.context.rescale:
                 raise OnceflowError(
                     f"A rescale of {self.app.conf.id} ran while this worker was warming up. No "

@@ -154,6 +154,9 @@ class StoreManager:
             {each.changelog_topic_name: ids[each.name] for each in sources},
         )
 
+    def list_table_names(self) -> set[str]:
+        return {each.name for each in self._sources()}
+
     def list_sources(self, task: TaskId) -> list[StateSource]:
         """Return the tables and aggregates in a task's store."""
         return [each for each in self._sources() if each.partition_count == task.partition_count]

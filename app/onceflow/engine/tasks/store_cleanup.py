@@ -80,12 +80,14 @@ class StoreCleaner:
         stores, guard = self.restorer.stores, self.restorer.changelogs
         sources = stores.list_sources(task)
         names = {Partition(each.changelog_topic_name, task.number): each.name for each in sources}
+        stored = read_checkpoints(stores.get_task_directory(task))
+        if not stored.tables.keys() <= stores.list_table_names():
+            return False  # A removed table may come back, and its changelog is unknown.
         if not names:
-            return True  # A rescale has replaced the task.
+            return self.restorer.context.rescale is not None
         inspector = await stores.create_inspector()
         marks = await self.restorer.clients.admin.fetch_watermarks([*names])
         statuses = await inspector.fetch_statuses(marks, await guard.offset_backup.refresh())
-        stored = read_checkpoints(stores.get_task_directory(task))
         copies = {p: stored.describe_copy(names[p], 0, at.topic_id) for p, at in statuses.items()}
         is_cut = any(each.may_have_lost_head for each in statuses.values())
         return not (is_cut or await inspector.find_losses(statuses, copies))

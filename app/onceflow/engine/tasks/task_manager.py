@@ -395,6 +395,7 @@ class TaskManager:
 
     async def release_standbys(self, partitions: Iterable[Partition]) -> None:
         """Close the stores of deferred tasks, as a worker in the same directory may get them."""
+        self.undeferrable.clear()
         await self.standbys.release(self._group_partitions_by_task(partitions))
 
     async def close_all(self) -> None:

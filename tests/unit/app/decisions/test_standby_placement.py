@@ -28,6 +28,13 @@ def test_each_task_has_two_copies(members):
     assert kept == dict.fromkeys(TASKS, 2)
 
 
+def test_the_loss_of_one_worker_of_a_domain_is_covered():
+    members = {"a1", "a2", "b1", "b2", "c1", "c2"}
+    for name in members:
+        kept = place(members).find_tasks_to_keep(name)
+        assert all(place(members).predict_tasks(name, members - {lost}) <= kept for lost in members)
+
+
 def test_a_replica_in_the_same_domain_protects_nothing():
     members, warm = ["a1", "a2", "b1"], StandbyHint("", warm=TASKS)
     assert place(members, a2=warm).find_unprotected_tasks("a1", TASKS) == TASKS
