@@ -719,6 +719,14 @@ class StoredTable(TableMapping[K, V]):
         for part in self.parts.values():
             part.on_commit()
 
+    def settle(self) -> None:
+        """Call `on_commit`, which earlier releases offer under this name."""
+        self.on_commit()
+
+    def drop(self) -> None:
+        """Call `on_abort`, which earlier releases offer under this name."""
+        self.on_abort()
+
     def on_abort(self) -> None:
         """Discard the table's uncommitted changes, after the transaction aborts."""
         self.copies.watched.clear()

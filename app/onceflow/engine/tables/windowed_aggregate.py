@@ -487,6 +487,14 @@ class WindowedAggregate(LookupMixin):
         self._touched.clear()
         self._sealed.clear()
 
+    def settle(self) -> None:
+        """Call `on_commit`, which earlier releases offer under this name."""
+        self.on_commit()
+
+    def drop(self) -> None:
+        """Call `on_abort`, which earlier releases offer under this name."""
+        self.on_abort()
+
     def on_abort(self) -> None:
         for part in self.parts.values():
             part.on_abort()

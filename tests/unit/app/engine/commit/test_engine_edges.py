@@ -184,7 +184,7 @@ async def test_a_store_whose_closing_was_cancelled_is_waited_for_before_it_is_op
         closed.append(True)
 
     tasks = runtime.tasks
-    store = SimpleNamespace(close=close)
+    store = SimpleNamespace(close=close, leave_memory_budget=lambda: None)
     tasks.open[TaskId(2, 0)] = Task(TaskId(2, 0), frozenset({P0}), store)
     closing = asyncio.ensure_future(tasks.close([P0]))
     await asyncio.sleep(0.01)

@@ -73,7 +73,8 @@ def test_a_repair_is_processed_only_in_shadow_mode_and_until_a_reset():
     succession.lineage.add_former_versions({"v1": {}})
     assert "v1" in succession.predecessor_app_ids
     assert repair not in succession.predecessor_app_ids
-    succession.role = UpgradeRole(UpgradeStage.SHADOW, "v1")
+    succession.latest_role = UpgradeRole(UpgradeStage.SHADOW, "v1")
+    succession.adopt_latest_role()
     assert repair in succession.predecessor_app_ids
     succession.lineage.set_identity("v2", [], dict([build_standby_reset_record({})]))
     assert repair not in succession.predecessor_app_ids
