@@ -46,8 +46,13 @@ def test_generated_programs_give_exact_results_under_faults(outcomes):
     check_passed(outcomes.values())
 
 
-def test_a_record_that_has_read_the_write_of_a_failed_record_is_not_dead_lettered():
-    check_passed(run_seeds([82261]))
+def test_concurrent_records_do_not_disturb_each_other():
+    seeds = {
+        82261: "a valid record reads the write of one that has just failed",
+        83065: "a full list of take() could overtake an unfinished one, with a duplicate",
+        83157: "two tasks read one stream, and the watermark could pass the slower one",
+    }
+    check_passed(run_seeds(seeds))
 
 
 def test_the_new_seeds_of_this_commit_give_exact_results():

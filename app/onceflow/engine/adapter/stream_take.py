@@ -68,7 +68,9 @@ class TakeBuffer:
         """
         punctuator = get_punctuator(self.stream.app)
         while not self.stream.should_stop:
-            if self.attempt_id is not self.gate.attempt_id:
+            if self.attempt_id is not self.gate.attempt_id or not all(
+                each.records for each in self.held.values()
+            ):
                 self._drop_stale_lists()
             partition = self._find_partition_to_deliver()
             if partition is None:
@@ -94,7 +96,7 @@ class TakeBuffer:
             track_unacknowledged(event)
 
     def _drop_stale_lists(self) -> None:
-        """Drop the records collected in an aborted transaction or from a lost partition."""
+        """Drop the lists that were aborted or lost, or that another reader has delivered."""
         for partition, collected in list(self.held.items()):
             if collected not in self.cursor.collected:
                 del self.held[partition]
@@ -154,11 +156,8 @@ class TakeBuffer:
         if self.cursor.find_turn_end(batch, self.cursor.index + 1) == self.cursor.index:
             self.cursor.set_batch_aside()
             return
-        collected = self.held.get(batch.partition)
-        if collected is None:
-            due_s = asyncio.get_running_loop().time() + (self.within_s or 0.0)
-            collected = self.held[batch.partition] = BufferedTakeRecords(batch.partition, due_s)
-            self.cursor.collected.append(collected)
+        collected = self.held.get(batch.partition) or self._join_or_start_list(batch.partition)
+        self.held[batch.partition] = collected
         capacity = max(self.max_size - len(collected.records), 1)
         stop = min(len(batch.run.offsets), self.cursor.index + capacity)
         stop = self.cursor.find_turn_end(batch, stop)
@@ -166,6 +165,15 @@ class TakeBuffer:
         self.cursor.index = stop
         if stop == len(batch.run.offsets):
             self.cursor.finish_batch(batch)
+
+    def _join_or_start_list(self, partition: Partition) -> BufferedTakeRecords:
+        """Concurrent readers share a list, so that no full list overtakes an unfinished one."""
+        for each in self.cursor.collected:
+            if each.partition == partition:
+                return each
+        due_s = asyncio.get_running_loop().time() + (self.within_s or 0.0)
+        self.cursor.collected.append(BufferedTakeRecords(partition, due_s))
+        return self.cursor.collected[-1]
 
     def _is_below_commit_offset_limit(self, batch: InFlightBatch) -> bool:
         limit = self.gate.limits.get(batch.partition)

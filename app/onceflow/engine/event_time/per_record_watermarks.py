@@ -82,9 +82,10 @@ def get_finished_offset(cursor: SubscriptionCursor, partition: Partition) -> int
     position = cursor.get_position(partition)
     if not cursor.in_progress or position is None:
         return position
-    in_flight = [
+    # A set, because tasks that iterate over one stream share a reader, which knows one record.
+    in_flight = {
         held.culprits for each in cursor.readers if (held := each.get_in_flight()) is not None
-    ]
+    }
     if len(in_flight) != cursor.in_progress:
         return None
     return min([position, *(each.offset for each in in_flight if each.partition == partition)])
