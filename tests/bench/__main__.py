@@ -51,6 +51,7 @@ QUICK = Size(
     pipeline=20_000,
     rows=100_000,
     changes=50_000,
+    entries=1_000_000,
     bound_s=120.0,
     orders_plan=orders.Plan(portion_orders=10_000),
 )
@@ -65,6 +66,7 @@ def parse(arguments):
     parser.add_argument(
         "--rows", type=int, nargs="+", help=f"of a large table, and of larger ones; {FULL.rows:,}"
     )
+    parser.add_argument("--entries", type=int, help=f"of failover's table; {FULL.entries:,}")
     parser.add_argument("--row-bytes", type=int, help=f"of each row's value; {FULL.row_bytes}")
     parser.add_argument("--round-trip-ms", type=int, help=f"of round-trip; {FULL.round_trip_ms}")
     parser.add_argument(
@@ -94,7 +96,7 @@ def size_of(options):
     """How much is to be done."""
     size = QUICK if options.quick else FULL
     named = {name: getattr(options, name) for name in ("restored", "row_bytes", "round_trip_ms")}
-    named["baseline"] = options.baseline
+    named |= {"baseline": options.baseline, "entries": options.entries}
     if options.portions:
         warm_up, measured = options.portions
         named["orders_plan"] = replace(size.orders_plan, warm_up=warm_up, measured=measured)
@@ -130,7 +132,8 @@ def selected(turns, only):
         sys.exit(f"bench: nobody is called {', '.join(unknown)}; there are {known}")
     if not wanted:
         on_request = (UNMEASURED, GROWTH, BESIDE, ROUND_TRIP, PREFIX, *LARGE_STATE_BY_TIME)
-        return [turn for turn in turns if not turn[0].startswith((*on_request, orders.GROWTH))]
+        on_request += (orders.GROWTH, "failover")
+        return [turn for turn in turns if not turn[0].startswith(on_request)]
     return [turn for turn in turns if any(is_selected(turn[0], name) for name in wanted)]
 
 
@@ -185,6 +188,7 @@ def main(arguments):
         found, goals = medians(lines, MEASURES), goals_with(size.more_rows)
         is_of_state = all(name.startswith("state-") for name, _, _ in turns)
         full = size.changes >= FULL.changes if is_of_state else size.events >= FULL.events
+        full = full and size.entries >= FULL.entries
         reached = verdicts(found, goals, full=full)
         write({"name": "medians", "medians": found, "goals": reached})
     say("\n" + render(lines, [(name, title) for name, title, _ in turns], goals, full=full))

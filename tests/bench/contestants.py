@@ -300,3 +300,16 @@ LARGE_STATE = (
 )
 """In the names of turns, the kind of customers stands in place of "rows"."""
 RESTORING = Contestant("restore", "ours, a table restored", SMALL, _faust("restored"))
+FAILOVER = Contestant(
+    "failover-onceflow", "ours, standby replicas", replace(SMALL, partitions=6), _faust("failover")
+)
+FAILOVER_STREAMS = Contestant(
+    "failover-streams",
+    "Kafka Streams, standby replicas",
+    FAILOVER.source,
+    partial(streams.command, program="Failover"),
+    prepare=streams.prepare,
+)
+FOLLOWING = Contestant(
+    "failover-following", "ours, cost of a replica", replace(SMALL, partitions=1), FAILOVER.command
+)

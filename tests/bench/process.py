@@ -50,6 +50,10 @@ class ContestantProcess:
         return self
 
     def __exit__(self, *_):
+        self.stop()
+
+    def stop(self):
+        """Shut the process down gracefully, and kill it if that takes too long."""
         for number in (signal.SIGTERM, signal.SIGKILL):
             if not self.alive():
                 return

@@ -95,7 +95,7 @@ class Restore:
             left, at_s, cpu_s = _remaining(url), time.monotonic(), tree.cpu_s()
             if first is None and left:
                 first = (left, at_s, cpu_s)
-            if left == 0 and _is_ready(url):
+            if left == 0 and is_ready(url):
                 break
             if not process.alive():
                 raise RunFailed(f"the worker ended before it was ready: {process.log_tail()}")
@@ -139,15 +139,15 @@ class Restore:
 
 def _remaining(url):
     """Changelog records to replay, None while the worker does not tell."""
-    found = REMAINING.findall(_get(f"{url}/metrics") or "")
+    found = REMAINING.findall(fetch(f"{url}/metrics") or "")
     return round(sum(map(float, found))) if len(found) >= PARTITIONS else None
 
 
-def _is_ready(url):
-    return _get(f"{url}/health/ready") is not None
+def is_ready(url):
+    return fetch(f"{url}/health/ready") is not None
 
 
-def _get(url):
+def fetch(url):
     try:
         with urllib.request.urlopen(url, timeout=5) as answer:
             return answer.read().decode()

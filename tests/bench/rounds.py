@@ -19,6 +19,9 @@ from bench.contestants import (
     COMMIT_MS,
     CONTESTANTS,
     DISTANT,
+    FAILOVER,
+    FAILOVER_STREAMS,
+    FOLLOWING,
     LARGE_STATE,
     LATENCY_OF,
     LATENCY_WITH,
@@ -28,6 +31,7 @@ from bench.contestants import (
     Output,
 )
 from bench.distant import distant
+from bench.failover import Deployment, OnceflowWorker, StreamsWorker
 from bench.latency import Latency, phases_of
 from bench.load import fill_events
 from bench.nexmark import Nexmark, programs
@@ -50,7 +54,8 @@ class Size:
     """How much is done: events of the full input, records restored, seconds of latency, events of
     Nexmark and of the whole application, rows of a large table and of larger ones, their bytes
     and how many change; the round-trip time to a distant Kafka; the portions of the orders
-    application, and the Python of another checkout that runs it as well."""
+    application, and the Python of another checkout that runs it as well; the entries of the table
+    that fails over."""
 
     events: int
     restored: int
@@ -65,6 +70,7 @@ class Size:
     round_trip_ms: int = 25
     orders_plan: orders.Plan = field(default_factory=orders.Plan)
     baseline: Path | None = None
+    entries: int = 10_000_000
 
 
 class Bench:
@@ -103,6 +109,9 @@ class Bench:
             found.append((each.name, title, self._distant, (each,)))
         title = f"ours, {self._size.restored:,} records of 60 bytes"
         found.append((RESTORING.name, title, self._restored, ()))
+        for each, worker_type in ((FAILOVER, OnceflowWorker), (FAILOVER_STREAMS, StreamsWorker)):
+            found.append((each.name, each.title, self._failover, (each, worker_type)))
+        found.append((FOLLOWING.name, FOLLOWING.title, self._following, ()))
         sizes = self._size.rows, *self._size.more_rows
         for (kind, choose), rows, each in product(KINDS.items(), sizes, LARGE_STATE):
             title = f"{each.title}: {rows:,} rows, {kind} keys"
@@ -196,6 +205,21 @@ class Bench:
             restore.prepare()
             self._restore = restore
         return self._restore.measure()
+
+    def _failover(self, contestant, worker_type):
+        with self._deploy(contestant, worker_type, self._size.entries) as deployment:
+            return deployment.measure_pauses()
+
+    def _following(self):
+        entries = self._size.entries // FAILOVER.source.partitions
+        with self._deploy(FOLLOWING, OnceflowWorker, entries) as deployment:
+            return deployment.measure_following(self._size.latency_s)
+
+    @contextmanager
+    def _deploy(self, contestant, worker_type, entries):
+        start = functools.partial(_process, contestant, self._prepare(contestant))
+        with self._job(contestant.name, None, COMMIT_MS) as job:
+            yield Deployment(job, start, worker_type, contestant.source.partitions, entries)
 
     def _large_state(self, contestant, rows, choose):
         if (contestant, rows) not in self._states:

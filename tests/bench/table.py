@@ -6,6 +6,9 @@ import statistics
 from dataclasses import dataclass
 from itertools import product
 
+SCENARIOS = ("steady", "add", "remove", "replace", "lose")
+"""The scenarios of the failover benchmark."""
+
 MEASURES = (
     "per_wall_s",
     "per_cpu_s",
@@ -16,6 +19,9 @@ MEASURES = (
     "max_ms",
     "ready_s",
     "pause_round_trips",
+    *(f"{scenario}_pause_s" for scenario in SCENARIOS),
+    "following_share",
+    "rocksdb_mb",
 )
 
 
@@ -60,6 +66,11 @@ GOALS = (
     ),
     Goal("restore", "per_wall_s", 300_000),
     Goal("restore", "peak_rss_mb", 600, at_most=True),
+    Goal("failover-onceflow", "add_pause_s", 2, at_most=True),
+    Goal("failover-onceflow", "replace_pause_s", 2, at_most=True),
+    Goal("failover-onceflow", "lose_pause_s", 10 + 2, at_most=True),  # The session timeout is 10 s.
+    Goal("failover-onceflow", "rocksdb_mb", 256, at_most=True),
+    Goal("failover-following", "following_share", 0.25, at_most=True),
 )
 
 
@@ -179,6 +190,13 @@ def render(lines, titles, goals=GOALS, *, full=True):
     ]
     if pauses:
         text.append(_columns([("pause per commit", "round trips"), *pauses]))
+    failovers = [
+        (name, *(_number(each[f"{scenario}_pause_s"]) for scenario in SCENARIOS))
+        for name, each in found.items()
+        if "lose_pause_s" in each
+    ]
+    if failovers:
+        text.append(_columns([("longest pause, s", *SCENARIOS), *failovers]))
     reached = [
         (row["goal"], row["wanted"], _goal_number(row["value"]), VERDICTS[row["holds"]])
         for row in verdicts(found, goals, full=full)

@@ -17,9 +17,9 @@ READ_S = 300.0
 """Bound on reading one topic whole; four million records take ten seconds."""
 
 
-def make_topics(bootstrap, names, partitions=PARTITIONS):
+def make_topics(bootstrap, names, partitions=PARTITIONS, cleanup="delete"):
     """Create topics that keep what they are given, however old its timestamps are."""
-    config = {"retention.ms": "-1"}
+    config = {"retention.ms": "-1", "cleanup.policy": cleanup}
     admin = AdminClient({"bootstrap.servers": bootstrap, "log_level": WARNINGS})
     wanted = [NewTopic(name, partitions, 1, config=config) for name in names]
     for future in admin.create_topics(wanted).values():
