@@ -156,11 +156,14 @@ class StandbyStores:
         goal = ends = await self._measure_ends(follower)
         measured_s = env.monotonic()
         while True:
-            runs, polled_s = await follower.poll(), env.monotonic()
+            busy_since_s = env.monotonic()  # Polling counts too, because it holds the GIL.
+            runs = await follower.poll()
             for run in runs:
                 env.reach("standby_write")
                 await targets[run.partition].load(run)
-            busy_s = min(env.monotonic() - polled_s, _PAUSE_S) if self.is_sharing_loop else 0.0
+                if self.is_sharing_loop:
+                    await asyncio.sleep(min(env.monotonic() - busy_since_s, _PAUSE_S))
+                    busy_since_s = env.monotonic()
             is_warm = self._update_warmth(follower, admitted, ends)
             if follower.reached is not goal and follower.has_reached(goal.offsets):
                 self._mark_caught_up(follower, admitted, goal)
@@ -168,7 +171,7 @@ class StandbyStores:
                 ends, measured_s = await self._measure_ends(follower), env.monotonic()
                 goal = ends if follower.reached is goal else goal
             is_idle = is_warm and sum(map(len, runs)) < WARM_LAG_MAX // 2
-            await asyncio.sleep(_PAUSE_S if is_idle else busy_s)
+            await asyncio.sleep(_PAUSE_S if is_idle else 0)
 
     async def _measure_ends(self, follower: ChangelogFollower) -> ChangelogEnds:
         if shutil.disk_usage(self._stores.directory).free < _FREE_BYTES_MIN:
