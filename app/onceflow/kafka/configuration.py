@@ -135,6 +135,9 @@ _READING: Settings = {
 }
 """The consumer settings for reading records exactly once and with high throughput."""
 
+BACKGROUND_READING = {"fetch.wait.max.ms": "500"}
+"""The options of a reader that stays at the end of its partitions. New records end the wait."""
+
 
 @dataclass(frozen=True)
 class ClientConfig:

@@ -79,8 +79,8 @@ class Shop:
             follower._readers[0].close()  # Its consumer would go on fetching.
             return []
 
-        def follow_slowly(admitted):
-            follower = follow(admitted)
+        def follow_slowly(admitted, **options: bool):
+            follower = follow(admitted, **options)
             if admitted[0].store.is_standby:
                 follower.poll = partial(poll_slowly, follower, follower.poll)
             return follower

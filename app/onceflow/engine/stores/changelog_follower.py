@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
 
 from onceflow.decisions.changelog_loss import may_miss_tombstones
@@ -54,10 +55,13 @@ class ChangelogFollower:
         clients: KafkaClients,
         starts: Mapping[Partition, int],
         marks: Mapping[Partition, LogStartAndEndOffsets] | None = None,
+        *,
+        is_background: bool = False,
     ) -> None:
         self.reached = ChangelogEnds(starts, wall_ms())
         self._clients = clients
-        self._starts, self._marks = starts, marks
+        self._starts = starts
+        self._open_reader = partial(clients.open_reader, starts, marks, is_background=is_background)
         self._thread = env.executor(1, "onceflow-changelogs")
         self._readers: list[ChangelogReader] = []
 
@@ -67,6 +71,8 @@ class ChangelogFollower:
         clients: KafkaClients,
         tables: Mapping[Partition, StoredChangelog],
         statuses: Mapping[Partition, ChangelogStatus],
+        *,
+        is_background: bool = False,
     ) -> Self:
         """Continue tables with the offsets that `ChangelogGuard.admit` has checked.
 
@@ -77,11 +83,11 @@ class ChangelogFollower:
             for partition, (store, table) in tables.items()
         }
         marks = {p: LogStartAndEndOffsets(at.low, at.high) for p, at in statuses.items()}
-        return cls(clients, starts, marks)
+        return cls(clients, starts, marks, is_background=is_background)
 
     async def __aenter__(self) -> Self:
         def open_reader() -> None:
-            self._readers.append(self._clients.open_reader(self._starts, watermarks=self._marks))
+            self._readers.append(self._open_reader())
 
         try:
             await self._run_on_thread(open_reader)

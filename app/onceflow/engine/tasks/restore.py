@@ -93,9 +93,13 @@ class StoreRestorer:
                 position = each.store.changelog_position(source.name) or 0
                 each.lags[partition] = status.high - max(position, status.low)
 
-    def follow(self, admitted: Sequence[RestoringStore]) -> ChangelogFollower:
+    def follow(
+        self, admitted: Sequence[RestoringStore], *, is_background: bool = False
+    ) -> ChangelogFollower:
         statuses = {p: status for each in admitted for p, status in each.statuses.items()}
-        return ChangelogFollower.for_admitted(self.clients, _merge_tables(admitted), statuses)
+        return ChangelogFollower.for_admitted(
+            self.clients, _merge_tables(admitted), statuses, is_background=is_background
+        )
 
     async def restore(self, admitted: Sequence[RestoringStore]) -> None:
         """Load the changelogs up to their ends. Their earlier writers must be fenced."""

@@ -85,7 +85,8 @@ class HintExchange:
         if not self.error:
             await self._update_placement()  # It may show that a starting worker need not wait.
         await self._create_topic()
-        async with ChangelogFollower(self.clients, {Partition(self._topic, 0): LOG_END}) as reader:
+        starts = {Partition(self._topic, 0): LOG_END}
+        async with ChangelogFollower(self.clients, starts, is_background=True) as reader:
             while True:
                 hint = msgspec.json.encode(self.build_hint(), order="deterministic")
                 producer = self.clients.get_plain_producer(self._topic)

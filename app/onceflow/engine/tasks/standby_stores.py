@@ -113,7 +113,7 @@ class StandbyStores:
         try:
             admitted = [self.open[task] for task in sorted(tasks) if await self._admit(task)]
             if len(admitted) == len(tasks):
-                async with self._restorer.follow(admitted) as follower:
+                async with self._restorer.follow(admitted, is_background=True) as follower:
                     await self._load_forever(follower, admitted)
         except (Unreachable, OffsetsPending) as error:
             self._restorer.context.transient_errors.record(error)
