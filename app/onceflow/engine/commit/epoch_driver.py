@@ -289,6 +289,7 @@ class EpochDriver:
         match effect:
             case fx.BeginPartitionTakeover():
                 self.ready.clear()
+                self._shorten_epochs_after_takeover()
                 self._takeover = self.take_over(effect)
                 self._takeover.task = self.inbox.spawn(self._takeover.run())
             case fx.CancelTakeover():
@@ -309,6 +310,14 @@ class EpochDriver:
                 error = DataAtRisk(message)
                 error.exit_code = exit_code
                 self.context.fail(error)
+
+    def _shorten_epochs_after_takeover(self) -> None:
+        """Start with short epochs, as after an abort, if the application wants quick failovers.
+
+        A rebalance leaves a backlog. A long epoch would extend the pause that consumers see.
+        """
+        if self.context.settings.standby_replicas:
+            self.pacer.record_abort(env.monotonic())
 
     async def _switch_to_new_instance_id(self) -> None:
         self.work.tasks.report_takeover_started(self.work.membership.assigned)
