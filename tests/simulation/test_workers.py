@@ -55,6 +55,15 @@ def test_concurrent_records_do_not_disturb_each_other():
     check_passed(run_seeds(seeds))
 
 
+def test_callbacks_run_neither_early_nor_after_a_stall():
+    seeds = {
+        83210: "a bounded run loses its partitions just before it closes chained windows",
+        83441: "a followed table gets a newer record with the key of an unrelated TTL entry",
+        84448: "two agents of a standby version could wait for each other before a timer",
+    }
+    check_passed(run_seeds(seeds))
+
+
 def test_the_new_seeds_of_this_commit_give_exact_results():
     first = int(revision()[:7], 16)
     check_passed(run_seeds(range(first, first + NEW_SEEDS)))

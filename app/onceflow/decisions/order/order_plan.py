@@ -171,11 +171,21 @@ class OrderPlan:
             each.topic == source for source in sources for each in self.merges.get(source, ())
         )
 
+    def _select_affected(self, table: str, users: frozenset[AgentInput]) -> frozenset[AgentInput]:
+        """Return the inputs whose agents use ``table``, or a table that its callback reaches."""
+        uses = {name: self.flow.get_targets(CALLBACK + name, Access.USES) for name in self.tables}
+        reached = find_transitive_closure({table}, uses)
+        return frozenset(
+            each
+            for each in users
+            if not self.flow.get_targets(AGENT + each.agent, Access.USES).isdisjoint(reached)
+        )
+
     @cached_property
     def ordered_inputs(self) -> Mapping[str, frozenset[AgentInput]]:
         """Maps each order-sensitive table to its inputs, if all their records are in time order."""
         return {
-            table: users
+            table: self._select_affected(table, users)
             for table in self.grace_ms
             if (users := self._users[table]) == self._find_users(table, with_arrival=True)
             and all(self.is_in_time_order(each.topic) for each in users)

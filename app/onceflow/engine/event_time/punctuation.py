@@ -166,6 +166,8 @@ class _TaskCallbackSchedule:
             if (
                 is_shared
                 and each.queue
+                # Otherwise the active version holds the watermark back, and no reader can help.
+                and each.watermark_ms >= min_reader_watermark_ms(each.readers)
                 and each.queue.first_due_ms(min_reader_watermark_ms(rest)) is not None
             ):
                 return True

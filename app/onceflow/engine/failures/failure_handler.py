@@ -23,14 +23,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.error_policy import (
-    UNLIMITED_RETRIES,
     AbortAndRetry,
     ApplyFailureActionNow,
     FailureKind,
-    FailureOptions,
     FailurePolicy,
     RecordFailure,
-    without_retries,
 )
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.batch_slicing import slice_record_run
@@ -82,12 +79,11 @@ from onceflow.errors import (
     StaleAttempt,
     TransactionAborted,
 )
-from onceflow.ids import AttemptId, CommitEpoch, Offset, OnRetriesExhausted, Partition
-from onceflow.limits import REFUSED_BACKOFF_S, RETRY_BACKOFF_S_MAX
+from onceflow.ids import AttemptId, CommitEpoch, Offset, Partition
+from onceflow.limits import REFUSED_BACKOFF_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import redact_text
-from onceflow.settings import OnError, Settings
 from onceflow.text_sanitizing import format_error
 
 if TYPE_CHECKING:
@@ -115,29 +111,6 @@ A savepoint lets the engine undo a failed record's writes and sends without abor
 transaction. If a record fails before it has written or sent anything, there is nothing to
 undo, and the period does not start.
 """
-
-
-def resolve_failure_options(
-    settings: Settings,
-    policy: OnError | None = None,
-    retries_max: int | None = None,
-    backoff_ms: int | None = None,
-) -> FailureOptions:
-    """Return an agent's error-handling options. Arguments that are None use ``settings``."""
-    on_error = policy or settings.on_error
-    retries_max = settings.retries_max if retries_max is None else retries_max
-    backoff_ms = settings.retry_backoff_ms if backoff_ms is None else backoff_ms
-    retrying = FailureOptions(
-        action=settings.on_retries_exhausted,
-        retries_max=UNLIMITED_RETRIES if on_error is OnError.WAIT else retries_max,
-        backoff_s=backoff_ms / 1000,
-        backoff_s_max=max(RETRY_BACKOFF_S_MAX, backoff_ms / 1000),
-    )
-    if on_error in {OnError.RETRY, OnError.WAIT}:
-        return retrying
-    return without_retries(
-        FailureOptions(action=OnRetriesExhausted(on_error.value), backoff_s=retrying.backoff_s)
-    )
 
 
 class _InFlightRecordsSnapshot(NamedTuple):

@@ -43,7 +43,8 @@ from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
 from onceflow.engine.execution.tracing import RecordTracerHolder
 from onceflow.engine.failures.dead_letters import DeadLetterWriter
 from onceflow.engine.failures.exit_records import ExitRecorder
-from onceflow.engine.failures.failure_handler import FailureHandler, resolve_failure_options
+from onceflow.engine.failures.failure_handler import FailureHandler
+from onceflow.engine.failures.failure_options import resolve_failure_options
 from onceflow.engine.failures.rejected_sends import RejectedSendTracker
 from onceflow.engine.failures.store_failures import StoreFailureHandler
 from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandler

@@ -23,7 +23,7 @@ from onceflow.engine.clients.topic_creation import DEAD_LETTER_PLAN
 from onceflow.engine.delivery.row_dispatch import RowDispatcher
 from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
 from onceflow.engine.execution.external_call_guard import ExternalCallGuard
-from onceflow.engine.failures.failure_handler import resolve_failure_options
+from onceflow.engine.failures.failure_options import resolve_failure_options
 from onceflow.engine.runtime.background_tasks import BackgroundTaskController
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.engine.runtime.program_checks import check_declarations, check_stored_state
@@ -123,7 +123,7 @@ class EngineRuntime(EngineComponents):
             state_registry=self.state_registry,
             graph=self.graph,
             clients=self.clients,
-            gate=self.gate,
+            get_cursors=self.intake.get_cursors,
             inbox=self.inbox,
             stores=self.stores,
             tasks=self.tasks,

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.delivery.outbox_sinks import OutboxSinks
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
-    from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+    from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
     from onceflow.engine.stores.store_manager import StoreManager
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
@@ -90,7 +90,7 @@ class DownstreamWindowFinder:
     context: WorkerContext
     state_registry: StatefulOperatorRegistry
     graph: DataflowGraph
-    gate: RecordDeliveryGate
+    get_cursors: Callable[[Partition], list[SubscriptionCursor]]
 
     def __post_init__(self) -> None:
         self._readers: dict[str, set[str]] = {}
@@ -104,9 +104,13 @@ class DownstreamWindowFinder:
         A topic is left out if its records reach no window.
         """
         self._readers = defaultdict(set)
-        for cursor in self.gate.cursors:
-            for partition in cursor.done:
-                self._readers[partition.topic].add(cursor.owner)
+        for partition in self.context.subscribed_partitions:
+            # The graph lacks streams that had no record, and a revoked partition has no cursors.
+            known = self.graph.flow.get_processors(Access.READS, partition.topic)
+            self._readers[partition.topic].update(
+                [each.removeprefix(AGENT) for each in known if each.startswith(AGENT)],
+                [each.owner for each in self.get_cursors(partition)],
+            )
         found = {topic: self._collect_schedules(topic) for topic in topics}
         return {topic: closings for topic, closings in found.items() if closings}
 
@@ -189,7 +193,7 @@ class BoundedRunDriver:
     state_registry: StatefulOperatorRegistry
     graph: DataflowGraph
     clients: KafkaClients
-    gate: RecordDeliveryGate
+    get_cursors: Callable[[Partition], list[SubscriptionCursor]]
     inbox: CommitEventInbox
     stores: StoreManager
     tasks: TaskManager
@@ -374,7 +378,7 @@ class BoundedRunDriver:
             context=self.context,
             state_registry=self.state_registry,
             graph=self.graph,
-            gate=self.gate,
+            get_cursors=self.get_cursors,
         )
         is_read = False
         # A result can go only into a later window, so windows eventually run out. The limit on

@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from onceflow.engine.failures.dead_letters import ERROR, STACK
-from onceflow.engine.failures.failure_handler import resolve_failure_options
+from onceflow.engine.failures.failure_options import resolve_failure_options
 from onceflow.engine.output.oversized_records import RecordTooLarge, find_size_errors
 from onceflow.engine.stores.changelog_flush import (
     produce_record_with_retry,

@@ -1,0 +1,35 @@
+"""Combines an agent's error-handling arguments with the application's settings."""
+
+from __future__ import annotations
+
+from onceflow.decisions.error_policy import (
+    UNLIMITED_RETRIES,
+    FailureOptions,
+    OnRetriesExhausted,
+    without_retries,
+)
+from onceflow.limits import RETRY_BACKOFF_S_MAX
+from onceflow.settings import OnError, Settings
+
+
+def resolve_failure_options(
+    settings: Settings,
+    policy: OnError | None = None,
+    retries_max: int | None = None,
+    backoff_ms: int | None = None,
+) -> FailureOptions:
+    """Return an agent's error-handling options. Arguments that are None use ``settings``."""
+    on_error = policy or settings.on_error
+    retries_max = settings.retries_max if retries_max is None else retries_max
+    backoff_ms = settings.retry_backoff_ms if backoff_ms is None else backoff_ms
+    retrying = FailureOptions(
+        action=settings.on_retries_exhausted,
+        retries_max=UNLIMITED_RETRIES if on_error is OnError.WAIT else retries_max,
+        backoff_s=backoff_ms / 1000,
+        backoff_s_max=max(RETRY_BACKOFF_S_MAX, backoff_ms / 1000),
+    )
+    if on_error in {OnError.RETRY, OnError.WAIT}:
+        return retrying
+    return without_retries(
+        FailureOptions(action=OnRetriesExhausted(on_error.value), backoff_s=retrying.backoff_s)
+    )
