@@ -20,7 +20,7 @@ from onceflow.decisions.error_policy import (
     ReadUntilSuspectRecord,
     RecordFailure,
 )
-from onceflow.engine.failures import failure_handler
+from onceflow.engine.failures import failure_options
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ParticipantUnavailable
 from onceflow.ids import Offset, Partition
@@ -34,7 +34,7 @@ FIRST, SECOND = Partition("words", 0), Partition("words", 1)
 @pytest.fixture
 def long_waits(monkeypatch):
     """Waits that no pause of the process outlasts; `end_wait` ends them."""
-    monkeypatch.setattr(failure_handler, "RETRY_BACKOFF_S_MAX", WAIT_S)
+    monkeypatch.setattr(failure_options, "RETRY_BACKOFF_S_MAX", WAIT_S)
 
 
 def end_wait(app, partition):
