@@ -95,12 +95,17 @@ class OrderPlan:
         """Maps each merged topic to all inputs of its merge.
 
         A partition has one offset for all its agents, so merges with a common topic are united.
+        Every table that follows a merged topic takes part, even a versioned one. Otherwise it
+        would trail the merge, while the merge waits for a record that waits for it (``after=``).
         """
         found: dict[str, frozenset[AgentInput]] = {}
         requested = [name for name, order in self.agents.items() if order is RecordOrder.TIME]
+        followed = [each for agent in self.followers for each in self._get_inputs(agent)]
         for users in (*self._users.values(), *map(frozenset, map(self._get_inputs, requested))):
             if len(users) > 1:
                 united = users.union(*[found.get(each.topic, ()) for each in users])
+                if len(topics := {each.topic for each in united}) > 1:
+                    united |= {each for each in followed if each.topic in topics}
                 found |= {each.topic: united for each in united}
         return found
 

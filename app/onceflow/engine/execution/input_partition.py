@@ -123,8 +123,8 @@ class InputPartition:
             event times are withheld until all such agents have started.
         marks: the watermarks of the upstream topics, if the application itself writes to this
             topic.
-        materialized_ms: the highest event time among the records that were applied to
-            materialized tables. Agents with ``after=`` wait for this time to advance.
+        materialized_ms: maps the agent of each materialized table to the highest event time that
+            it has applied. Agents with ``after=`` wait for this time to advance.
         first_end: the partition's end offset at the time when materialization began.
         missed: earlier records that are needed to backfill newly declared tables. The records
             are kept until the backfill is committed.
@@ -161,7 +161,7 @@ class InputPartition:
     event_times: UncommittedEventTimes = field(default_factory=UncommittedEventTimes)
     withheld_ms: int | None = None
     marks: PendingWatermarks | None = None
-    materialized_ms: int | None = None
+    materialized_ms: dict[str, int] = field(default_factory=dict[str, int])
     first_end: int | None = None
     missed: BackfillRecords | None = None
     moved: int | None = None

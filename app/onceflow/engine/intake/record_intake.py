@@ -728,7 +728,8 @@ class RecordIntake(EpochListener):
         """Drop the queues of partitions. Their records are fetched again after the next seek."""
         for at in [self.inputs[each] for each in partitions if each in self.inputs]:
             at.cancel_retry_timer()
-            at.materialized_ms = at.first_end = at.paused_at = None
+            at.materialized_ms.clear()
+            at.first_end = at.paused_at = None
             self._clear_queue(at)
 
     def _clear_queue(self, at: InputPartition) -> None:

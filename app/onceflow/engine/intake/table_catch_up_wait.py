@@ -130,8 +130,8 @@ class TableWaitTracker:
         """Return the current time as an `ArrivalTime`, to mark when records began to wait."""
         return ArrivalTime(self.process_ms(), env.monotonic())
 
-    def on_table_updated(self, partition: Partition, times_ms: Sequence[int]) -> None:
-        """Record how far, in event time, a materialized table has read ``partition``.
+    def on_table_updated(self, agent: str, partition: Partition, times_ms: Sequence[int]) -> None:
+        """Record how far, in event time, the table of ``agent`` has read ``partition``.
 
         ``times_ms`` holds the event times of the changes that the table has just applied. Records
         that wait for the table because of ``after=`` may then become deliverable.
@@ -139,9 +139,8 @@ class TableWaitTracker:
         limit_ms = wall_ms() + self._context.settings.clock_ahead_ms
         latest_ms = summarize_timestamps(times_ms, limit_ms).latest_ms
         if latest_ms is not None:
-            at = self._inputs[partition]
-            known_ms = at.materialized_ms
-            at.materialized_ms = latest_ms if known_ms is None else max(latest_ms, known_ms)
+            known_ms = self._inputs[partition].materialized_ms
+            known_ms[agent] = max(latest_ms, known_ms.get(agent, latest_ms))
         self._on_progress()
 
     def get_awaited_partitions(self, partition: Partition) -> list[Partition]:
@@ -159,7 +158,7 @@ class TableWaitTracker:
         to that time.
         """
         for at in self._inputs.values():
-            at.materialized_ms = None
+            at.materialized_ms.clear()
 
     def count_deliverable(self, run: RecordRun, arrival: ArrivalTime) -> int:
         """Return how many records can be delivered now, counted from the start of ``run``.
@@ -222,7 +221,7 @@ class TableWaitTracker:
         return TableReadProgress(
             has_all=self._progress.has_processed_all_as_of(at, position, since_s),
             has_start=has_passed or (at.first_end is not None and position >= at.first_end),
-            latest_ms=at.materialized_ms,
+            latest_ms=at.materialized_ms.get(agent),
         )
 
 

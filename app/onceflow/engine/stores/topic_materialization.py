@@ -80,9 +80,11 @@ def materialize_topic(
         async for batch in stream.batches():
             apply_changes(table.part_for_write(), batch)
             if waits.waits:
-                waits.on_table_updated(Partition(batch.topic, batch.partition), batch.timestamps)
+                waits.on_table_updated(
+                    follower, Partition(batch.topic, batch.partition), batch.timestamps
+                )
 
-    table.follower = materializer_agent_name(table.name)
+    table.follower = follower = materializer_agent_name(table.name)
     table.app.agent(channel, name=table.follower)(consume_changes)
 
 

@@ -327,13 +327,14 @@ class DataflowGraph:
         return {source for each in self.sortable for source in self.origins.get(each, ())}
 
     def _build_order_plan(self, flow: Dataflow) -> OrderPlan:
-        tables = [each for each in self._state.list_tables() if each.is_merged_if_shared]
+        local = [each for each in self._state.list_tables() if not each.is_global]
+        tables = [each for each in local if each.is_merged_if_shared]
         agents = {n: e.order for n, e in self._agents.items() if not is_onceflow_function(e.fun)}
         deduplicating = {n: e for n, e in self._agents.items() if e.deduplication is not None}
         return OrderPlan(
             flow=flow,
             agents=agents | {name: each.order for name, each in deduplicating.items()},
-            followers={each.follower for each in tables if each.follower},
+            followers={each.follower for each in local if each.follower},
             tables=[each.name for each in tables],
             grace_ms={e.name: e.callback_delay_ms for e in tables if e.is_order_sensitive},
             origins={topic: frozenset(sources) for topic, sources in self.origins.items()},
