@@ -11,8 +11,10 @@ import pytest
 from simulation.workers.directed_catalogue import SCENARIOS
 from simulation.workers.sweep import run_requests
 
+LONG = [pytest.param(range(n, n + 4), marks=pytest.mark.long) for n in range(2, 30, 4)]
 
-@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 30), marks=pytest.mark.long)])
+
+@pytest.mark.parametrize("seeds", [range(2), *LONG])
 def test_every_scenario_gives_exact_results(seeds: range):
     requests = [{"seed": seed, "scenario": name} for name in SCENARIOS for seed in seeds]
     outcomes = zip(requests, run_requests(requests), strict=True)

@@ -64,6 +64,10 @@ def test_callbacks_run_neither_early_nor_after_a_stall():
     check_passed(run_seeds(seeds))
 
 
+def test_a_plain_and_a_versioned_table_can_follow_one_topic():
+    check_passed(run_seeds([93329, 99293]))
+
+
 def test_the_new_seeds_of_this_commit_give_exact_results():
     first = int(revision()[:7], 16)
     check_passed(run_seeds(range(first, first + NEW_SEEDS)))

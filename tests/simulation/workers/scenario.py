@@ -200,7 +200,8 @@ class _Run:
         """Check that the workers of all versions behave as the first ones were told to."""
         expected = Compatibility(self._plan.compatibility).kept
         for worker in self._simulation.workers:
-            context = worker.runtime and worker.runtime.context
+            # A worker makes its final choice before it joins, and may commit sends before that.
+            context = _has_partitions(worker) and worker.runtime.context
             if transaction.offsets and context and context.transient_errors.has_committed:
                 self._program.compatibility = "auto"
                 if (kept := context.compatibility.kept) != expected:
@@ -255,6 +256,9 @@ class _Run:
         simulation, ledger = self._simulation, self._ledger
         begin_s = simulation.scheduler.now
         deadline_s = begin_s + PROGRESS_S
+        if self._plan.idle_after_s:  # An idle watermark starts at its partition's last record.
+            times_s = [each.time_ms / 1000 for each in self._plan.records]
+            deadline_s += max(times_s, default=0) - min(times_s, default=0)
         problems: list[GuaranteeViolation] = []
         wait_s = QUIET_S
         while not simulation.problems and simulation.scheduler.now < deadline_s:
