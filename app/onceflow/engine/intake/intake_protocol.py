@@ -17,6 +17,7 @@ if TYPE_CHECKING:
         SubscriptionCursor,
     )
     from onceflow.engine.failures.poison_pill_search import PoisonPillIsolator
+    from onceflow.engine.intake.table_catch_up_wait import TableWaitTracker
     from onceflow.ids import Partition
     from onceflow.kafka.poll_thread import PollThread
     from onceflow.kafka.records import RecordRun
@@ -31,6 +32,7 @@ class InputQueues(Protocol):
     inputs: InputPartitions
     isolation: PoisonPillIsolator
     poll: PollThread | None
+    waits: TableWaitTracker
 
     def get_cursors(self, partition: Partition) -> list[SubscriptionCursor]: ...
 

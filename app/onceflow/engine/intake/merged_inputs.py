@@ -92,7 +92,10 @@ class MergedInputs:
     def _build_merge(self, partition: Partition, members: frozenset[AgentInput]) -> None:
         counts, followed = self._context.partition_counts, self._graph.followed_topics
         # At equal times, a table's change comes before the records that look it up.
-        topics = sorted({each.topic for each in members}, key=lambda e: (e not in followed, e))
+        topics = sorted(
+            {each.topic for each in members},
+            key=lambda e: (e not in followed, self._intake.waits.get_depth(e), e),
+        )
         inputs = [
             MergedInput(
                 each,

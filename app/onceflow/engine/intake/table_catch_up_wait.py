@@ -108,6 +108,11 @@ class TableWaitTracker:
         self.waits[topic] = TableWaitRule(materializers, wait_ms)
         check_circular_waits({name: each.materializers.keys() for name, each in self.waits.items()})
 
+    def get_depth(self, topic: str) -> int:
+        """Return the length of the longest chain of topics that ``topic`` waits for."""
+        awaited = self.waits[topic].materializers if topic in self.waits else ()
+        return max([self.get_depth(each) + 1 for each in awaited if each != topic], default=0)
+
     def check_copartitioning(self, partition_counts: Mapping[str, int]) -> None:
         """Raise `TopologyError` if a stream-table join is not co-partitioned.
 
