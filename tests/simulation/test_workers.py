@@ -68,6 +68,14 @@ def test_a_plain_and_a_versioned_table_can_follow_one_topic():
     check_passed(run_seeds([93329, 99293]))
 
 
+def test_a_stream_that_fills_a_table_still_waits_for_the_tables_in_after():
+    check_passed(run_seeds([121805]))
+
+
+def test_an_outer_join_waits_for_a_raised_grace_period():
+    check_passed(run_seeds([121589]))
+
+
 def test_the_new_seeds_of_this_commit_give_exact_results():
     first = int(revision()[:7], 16)
     check_passed(run_seeds(range(first, first + NEW_SEEDS)))

@@ -343,6 +343,10 @@ class TimerOrSessionPartition(TablePartition):
         """Set the watermark that decides which writes are late."""
         self.watermark_ms = watermark_ms
 
+    def compute_due_ms(self, span: TimerOrSession) -> int:
+        """Return when a stored timer or session is due with the current settings."""
+        return span.last_ms + self.close_delay_ms
+
     def horizon_key(self, watermark_ms: int | None) -> bytes:
         """Return the store key at which a scan for due timers or sessions stops.
 
@@ -361,7 +365,7 @@ class TimerOrSessionPartition(TablePartition):
         timed = cell.value if cell.fresh else self.decode_cell(cell)
         if timed is ABSENT:
             return None
-        due_ms = timed.spans[0].last_ms + self.close_delay_ms
+        due_ms = self.compute_due_ms(timed.spans[0])
         # A shortened grace period takes effect only once the row gets a new index entry.
         return due_ms if due_ms > timed.index_time_ms else timed.index_time_ms  # noqa: FURB136 - `max` is slower
 
@@ -374,7 +378,7 @@ class TimerOrSessionPartition(TablePartition):
         cell = self.find_cache_entry_by_store_key(row_key)
         timed = cell.value if cell.fresh else self.decode_cell(cell)
         if timed is not ABSENT:
-            due_ms = timed.spans[0].last_ms + self.close_delay_ms
+            due_ms = self.compute_due_ms(timed.spans[0])
             if due_ms > timed.index_time_ms:
                 self._write_row(cell, TimerOrSessionRow(due_ms, timed.spans, timed.pages), 0)
 
@@ -402,7 +406,7 @@ class TimerOrSessionPartition(TablePartition):
         # The index lists a row only under its first session, so read the row's other sessions.
         row = self.store.get(self.codec.name, row_key)
         spans = () if row is None else unpack_timer_or_session_row(row).spans
-        dues_ms = [span.last_ms + self.close_delay_ms for span in spans]
+        dues_ms = [self.compute_due_ms(span) for span in spans]
         return DueTimeRange(
             first_ms, max([last_ms, *(each for each in dues_ms if each <= timestamp_ms)])
         )

@@ -104,6 +104,22 @@ class TimerPartition(TimerOrSessionPartition):
         return key, Timer(span.first_ms / 1000, self._decode_value(span))
 
 
+class _UnmatchedTimerPartition(TimerPartition):
+    """The timers of an outer join, which also wait for a grace period that was raised later.
+
+    The join accepts matches for that long, so a record must not be emitted as unmatched earlier.
+    """
+
+    __slots__ = ("_grace_ms",)
+
+    def __init__(self, grace_ms: int, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._grace_ms = grace_ms
+
+    def compute_due_ms(self, span: TimerOrSession) -> int:
+        return max(span.last_ms, span.first_ms + self._grace_ms)
+
+
 class Timers(Table[K, Timer[V]]):
     """Per-key timers that are stored as state. `App.Timers` returns this object.
 
@@ -139,7 +155,8 @@ class Timers(Table[K, Timer[V]]):
                 f"Timers {self.name}: grace={grace} is negative, so timers would fire early. No "
                 "records were processed. Use 0, or the maximum delay of out-of-order records."
             )
-        part = partial(TimerPartition, ahead_ms + self._grace_ms)
+        kind = partial(_UnmatchedTimerPartition, self._grace_ms) if ahead_ms else TimerPartition
+        part = partial(kind, ahead_ms + self._grace_ms)
         self.set_kind(timed_table_kind(part, time_source=time_source))
 
     @property
