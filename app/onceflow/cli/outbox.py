@@ -111,7 +111,8 @@ def read(
         if partition not in outbox.partitions:
             raise ConfigError(f"{outbox.topic} has no partition {partition}.")
         for at, at_ms, value in islice(read_messages(runtime, outbox, partition, offset), limit):
-            rows = outbox_message_to_json(value or b"").decode() or repr(value)
+            message = value or b""
+            rows = outbox_message_to_json(message).decode() or outbox.sink.format_message(message)
             print_text(f"{outbox.sink.name} {at} {format_utc_time(at_ms)} {rows}")
 
 

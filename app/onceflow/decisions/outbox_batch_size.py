@@ -75,3 +75,23 @@ class OutboxBatchSizer:
 
     def _set_message_timeout(self, timeout_s: float) -> None:
         self._message_timeout_s = min(max(timeout_s, PREPARE_S_MAX), _MESSAGE_S_MAX)
+
+
+class BulkBatchSizer(OutboxBatchSizer):
+    """Keeps the batches of a sink with a batch policy whole, unless they time out."""
+
+    def __init__(self, timeout_s: float) -> None:
+        super().__init__()
+        self._limit_bytes, self._timeout_s = float("inf"), timeout_s
+
+    def get_timeout_s(self, message_count: int) -> float:
+        del message_count
+        return self._timeout_s
+
+    def record_success(self, size_bytes: int, took_s: float) -> None:
+        if took_s < self._timeout_s * _TARGET_SHARE:
+            self._limit_bytes = 2 * max(self._limit_bytes, size_bytes)
+
+    def record_failure(self, size_bytes: int, message_count: int, took_s: float) -> None:
+        if message_count > 1 and took_s > self._timeout_s * _NEAR_SHARE:
+            self._limit_bytes = size_bytes / _SHRINK_FACTOR

@@ -409,7 +409,8 @@ OUTBOX_LAG = define_metric(
 )
 OUTBOX_TIME_LAG = define_metric(
     "onceflow_outbox_lag_seconds{sink}",
-    "Age of the oldest outbox message that could not be applied yet, or 0 if there is none.",
+    "Age of the oldest outbox message that could not be applied yet, minus the sink's batch "
+    "interval, or 0 if there is none.",
 )
 OUTBOX_APPLY_DURATION = define_metric(
     "onceflow_outbox_apply_seconds{sink}",

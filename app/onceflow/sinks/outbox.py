@@ -22,18 +22,22 @@ This module must never import a database driver, and does no I/O.
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import NamedTuple, Self
+from typing import NamedTuple, Self, TypeAlias
 
 from onceflow.decisions.outbox_progress import Progress
 from onceflow.errors import ConfigError, ParticipantUnavailable, invariant
 from onceflow.limits import PREPARE_S_MAX
 from onceflow.sinks.gid import Scope
 from onceflow.sinks.participant import EncodedRows
+
+ProgressChanges: TypeAlias = Mapping[int, tuple[Progress | None, Progress]]
+"""Maps partition numbers to the expected and the new value of their progress rows."""
 
 
 class OnRefused(StrEnum):
@@ -61,6 +65,38 @@ class ProgressMoved(ParticipantUnavailable):
 
 
 @dataclass(frozen=True, slots=True)
+class BatchPolicy:
+    """Makes workers collect outbox messages, for a target whose commits are expensive.
+
+    A worker writes the messages of all its partitions in one transaction of the target. Bounded
+    runs, cutovers and shutdowns do not wait for the interval.
+
+    Args:
+        interval_s: How long the oldest message waits for further ones.
+        size_bytes: The size in memory at which a batch is written earlier.
+        timeout_s: How long each method of the sink may take, instead of 8 seconds.
+
+    Raises:
+        ConfigError: An argument is negative or not finite, or the size or the timeout is zero.
+    """
+
+    interval_s: float
+    size_bytes: int = 64 * 1024 * 1024
+    timeout_s: float = 60.0
+
+    def __post_init__(self) -> None:
+        """Check the arguments."""
+        values: list[object] = [self.interval_s, self.size_bytes, self.timeout_s]
+        are_numbers = all(isinstance(e, int | float) and 0 <= e < math.inf for e in values)
+        if not (are_numbers and self.size_bytes and self.timeout_s):
+            raise ConfigError(
+                f"A sink has the batch interval {self.interval_s!r}, the batch size "
+                f"{self.size_bytes!r} and the timeout {self.timeout_s!r}. No records were "
+                "processed. Use positive numbers of seconds and bytes; the interval may be 0."
+            )
+
+
+@dataclass(frozen=True, slots=True)
 class OutboxRun:
     """A batch of consecutive messages from one partition of an outbox topic.
 
@@ -78,8 +114,8 @@ class OutboxRun:
         refusal: None for a normal batch. Otherwise the batch has one message, which the target
             system has rejected for this reason. The sink must store that message as rejected,
             instead of applying it.
-        timeout_s: The seconds that `write` may take. It exceeds 8 only for a single message, after
-            single messages have timed out.
+        timeout_s: The seconds that `write` may take. Without a `BatchPolicy`, it exceeds 8 only
+            for a single message, after single messages have timed out.
     """
 
     number: int
@@ -180,6 +216,8 @@ class OutboxSink(ABC):
         where: The address of the target for log messages, without secrets.
         on_error: What happens to rows that the target rejects: `OnRefused.DEAD_LETTER` or
             `OnRefused.STOP`, from `onceflow.sinks.outbox`.
+        batch_policy: An optional `BatchPolicy`. By default, messages are written at once. A sink
+            must never buffer rows itself: after `commit`, they count as delivered.
     """
 
     name: str
@@ -187,6 +225,7 @@ class OutboxSink(ABC):
     system: str = ""
     where: str
     on_error: OnRefused
+    batch_policy: BatchPolicy | None = None
 
     @abstractmethod
     def encode(self, value: object) -> EncodedRows:
@@ -313,6 +352,23 @@ class OutboxSink(ABC):
         """
         del number, expected, new
         return False
+
+    def replace_many_progress(self, changes: ProgressChanges) -> bool:
+        """Call `replace_progress` for several rows. Override it if commits are expensive.
+
+        Args:
+            changes: Maps partition numbers to the expected and the new value. If any expected
+                value differs, the method may leave all rows unchanged.
+        """
+        return all(self.replace_progress(number, *each) for number, each in changes.items())
+
+    def format_message(self, message: bytes) -> str:
+        """Return the rows of a message as text for `onceflow outbox read`. This is optional.
+
+        Args:
+            message: A message that `encode` produced.
+        """
+        return repr(message)
 
     def is_target_empty(self) -> bool:
         """Return True if the target certainly has none of the sink's output rows.

@@ -56,6 +56,8 @@ class SqlTableSink(RowConvertingSink, ABC):
     """A sink that checks yielded rows against a description of its table."""
 
     _is_unchecked = False
+    can_refresh_concurrently = False
+    """Whether `refresh_columns` may run on any thread, so that it need not wait for a write."""
 
     @abstractmethod
     def encode(self, value: object) -> EncodedRows:

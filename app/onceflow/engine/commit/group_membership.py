@@ -269,6 +269,11 @@ class GroupMembership:
         return settings.worker_id if is_classic or settings.is_explicit("worker_id") else None
 
     @property
+    def is_takeover_pending(self) -> bool:
+        """Whether the worker has no assignment yet, or has not claimed all of it."""
+        return not (self.is_member and self.assigned <= self.inbox.machine.committed_offsets.keys())
+
+    @property
     def outage(self) -> str:
         """A description of the current Kafka outage, or "" if there is none."""
         if (unresponsive_s := self.clients.admin.unresponsive_s) > _OUTAGE_S:

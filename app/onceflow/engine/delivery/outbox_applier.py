@@ -11,33 +11,35 @@ After a failure, the writer relies on nothing in its memory. It reads the progre
 checks the offset against the topic. It also reads the row every few seconds, because a database can
 lose commits in a failover or a restore. Applied messages stay in the topic for
 ``outbox_retention``, so the writer then simply continues from the earlier offset.
+
+For a sink with a `BatchPolicy`, the writer collects several polls in an `OutboxBuffer`.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, cast
 
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.decisions.outbox_batch_size import OutboxBatchSizer
+from onceflow.decisions.outbox_batch_size import BulkBatchSizer, OutboxBatchSizer
+from onceflow.decisions.outbox_buffer import OutboxBuffer
 from onceflow.decisions.outbox_checkpoint import OutboxCheckpoint
 from onceflow.decisions.outbox_progress import Progress, split_around_rejected_message
-from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.delivery.outbox_checkpoints import OutboxCheckpointStore
+from onceflow.engine.delivery.outbox_dead_letters import OutboxDeadLetterSender
 from onceflow.engine.delivery.outbox_delivery_state import OutboxState
 from onceflow.engine.delivery.outbox_progress_check import RECOVERY_ADVICE, OutboxProgressChecker
 from onceflow.engine.delivery.two_phase_participants import STUCK_FACTOR
-from onceflow.engine.failures.dead_letters import ROWS, SINK, build_dead_letter_headers
 from onceflow.environment import env
 from onceflow.errors import (
     DataAtRisk,
     OnceflowError,
     OutcomeUnknown,
-    OutsideRecord,
     ParticipantUnavailable,
     RowsRefused,
     Unreachable,
@@ -48,10 +50,8 @@ from onceflow.kafka.committed_offsets import OffsetsPending
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import (
     ADMIN_S_MAX,
-    DEAD_LETTER_HEADER_BYTES_MAX,
     OUTBOX_POLL_RECORDS,
     OUTBOX_POLL_S,
-    OUTBOX_UNTOLD_MAX,
     PARTICIPANT_RETRY_S,
     PARTICIPANT_RETRY_S_MAX,
     PARTICIPANT_STOP_S,
@@ -62,11 +62,8 @@ from onceflow.limits import (
 from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
-from onceflow.observe.redaction import redact_text
-from onceflow.public_names import repr_error
 from onceflow.sinks.gid import Scope
-from onceflow.sinks.outbox import OnRefused, OutboxRun, OutboxSink, ProgressMoved, RefusedMessage
-from onceflow.sinks.sql_outbox import outbox_message_to_json
+from onceflow.sinks.outbox import OnRefused, OutboxRun, OutboxSink, ProgressMoved
 from onceflow.text_sanitizing import encode_utf8
 
 if TYPE_CHECKING:
@@ -82,156 +79,6 @@ OUTBOX_MEASURE_S = 5.0
 
 OUTBOX_STALL_S = 30.0
 """A worker is not ready if committed rows have waited this long without any delivery."""
-
-
-class OutboxDeadLetterSender:
-    """Copies outbox messages to the dead-letter topic if the sink's database rejected them.
-
-    1. The database stores each rejected message exactly once, in table ``onceflow_refused``.
-    2. This class sends a copy to the dead-letter topic, in the next Kafka transaction.
-    3. After the commit, it marks the stored message as sent.
-
-    The transaction of step 2 also records the message's offset (`OutboxCheckpointStore`). So no
-    second copy is sent after a crash before step 3, or if the database loses the mark.
-
-    The copy has the original key and value. To retry the message, send the copy to the topic
-    and partition that its headers specify.
-    """
-
-    def __init__(
-        self,
-        context: WorkerContext,
-        sender: OutputRecordSender,
-        outbox: OutboxState,
-        can_send: Callable[[], bool] = lambda: True,
-    ) -> None:
-        self._can_send = can_send
-        self.context = context
-        self.sender = sender
-        self.outbox = outbox
-        self._needs_rescan = False
-        self._sent: dict[tuple[str, int, int], tuple[RefusedMessage, asyncio.Future[Any]]] = {}
-        """The dead-letter records that were sent, but whose commit is not yet confirmed.
-
-        The key is the rejected message's position in the outbox topic. The sender does not wait
-        for the Kafka commit, so it needs this dict to avoid sending a record twice. The dict has
-        at most ``OUTBOX_UNTOLD_MAX`` entries.
-        """
-
-    def request_rescan(self) -> None:
-        """Make the next `copy_rejected_messages` call query the database for rejected messages.
-
-        Call this method when there may be new rejected messages. Otherwise the query is skipped.
-        """
-        self._needs_rescan = True
-
-    async def copy_rejected_messages(self) -> None:
-        """Copy outbox messages that the sink rejected to the dead-letter topic.
-
-        The sink's database keeps the rejected messages, and marks those that have been
-        copied. A copy counts only once Kafka has committed it. So each call takes two steps:
-
-        1. Check the copies from earlier calls. Mark each message whose copy has committed.
-        2. Send copies of the unmarked messages, unless a copy is already awaiting its commit.
-
-        Raises:
-            ParticipantUnavailable: the database did not respond; try again.
-        """
-        await self._mark_committed_copies()
-        capacity = OUTBOX_UNTOLD_MAX - len(self._sent)
-        if not self._needs_rescan or self.context.is_stopping or capacity <= 0:
-            return
-        outbox = self.outbox
-        # Query only our partitions: the result has a size limit, and other partitions could fill
-        # it.
-        found = await outbox.call_sink(outbox.sink.untold, outbox.partition_numbers)
-        unsent = [each for each in found if each.place not in self._sent]
-        copied = [each for each in unsent if self._has_committed_copy(each)]
-        if copied:
-            await outbox.call_sink(outbox.sink.told, copied)
-        waiting = [each for each in unsent if each not in copied]
-        if waiting and not self._can_send():
-            return
-        try:
-            for message in waiting[:capacity]:
-                self._sent[message.place] = (
-                    message,
-                    asyncio.ensure_future(self._send_dead_letter(message)),
-                )
-        except OutsideRecord:
-            # Too many sends wait for a commit; these can wait longer.
-            return
-        if len(found) < OUTBOX_UNTOLD_MAX and len(waiting) <= capacity:
-            self._needs_rescan = False
-
-    def withdraw_aborted_copies(self) -> None:
-        """Keep an aborted transaction's copies out of the next one, which may lack the partition.
-
-        A copy that a broker has rejected stays queued, so that its second rejection ends it.
-        """
-        aborted = {each.future: each for each in self.sender.in_epoch if each.rejection is None}
-        for place, (_, future) in list(self._sent.items()):
-            if future in aborted:
-                self.sender.in_epoch.remove(aborted[future])
-                del self._sent[place]
-                self.request_rescan()
-
-    def _has_committed_copy(self, message: RefusedMessage) -> bool:
-        index = self.outbox.checkpoints.find_dead_lettered(message.number, [message.offset])
-        return index is not None and is_same_topic(message.topic_id, self.outbox.topic_id)
-
-    def list_copies_in_transaction(self) -> list[tuple[int, int]]:
-        """Return the partition number and offset of each message that this transaction copies."""
-        if not self._sent:
-            return []
-        futures = {each.future for each in self.sender.in_epoch}
-        return [
-            (message.number, message.offset)
-            for message, future in self._sent.values()
-            if future in futures and is_same_topic(message.topic_id, self.outbox.topic_id)
-        ]
-
-    async def _mark_committed_copies(self) -> None:
-        """Mark rejected messages as copied, once Kafka has committed their dead-letter records.
-
-        The mark is stored in the sink's database, so that the message is not copied again. If a
-        send failed, the error is logged and the message stays unmarked. A later scan for rejected
-        messages then finds it again.
-        """
-        done = {place: each for place, each in self._sent.items() if each[1].done()}
-        committed: list[RefusedMessage] = []
-        for message, future in done.values():
-            error = None if future.cancelled() else future.exception()
-            if error is None and not future.cancelled():
-                committed.append(message)
-                continue
-            log.error(
-                LogEvent.OUTBOX_REFUSED,
-                sink=self.outbox.sink.name,
-                topic=self.outbox.topic,
-                partition=message.number,
-                offset=message.offset,
-                error=repr_error(error),
-                meaning="the rejected row is stored in the table onceflow_refused of the target "
-                "database; its copy may not have reached the dead-letter queue, and will be sent "
-                "again at the next check of this sink",
-            )
-        if committed:
-            await self.outbox.call_sink(self.outbox.sink.told, committed)
-        for place in done:
-            del self._sent[place]
-
-    def _send_dead_letter(self, message: RefusedMessage) -> Any:
-        outbox = self.outbox
-        partition = Partition(outbox.topic, message.number)
-        error = redact_text(message.error)
-        headers = build_dead_letter_headers(
-            partition, message.offset, [(SINK, outbox.sink.name)], error
-        )
-        rows = outbox_message_to_json(message.message).decode()
-        headers.append((ROWS, encode_utf8(rows, slice(DEAD_LETTER_HEADER_BYTES_MAX))))
-        topic = self.context.dead_letter_topic
-        return self.sender.send(topic, outbox.identity, message.message, headers=headers)
 
 
 class OutboxMonitor:
@@ -288,9 +135,8 @@ class OutboxMonitor:
             outbox.advanced_s = now_s
         stalled_s = now_s - outbox.advanced_s
         why = f"rows are waiting in the outbox, and none was delivered for {stalled_s:.0f} s"
-        self.context.health.set_outbox_stall(
-            outbox.sink.name, why if stalled_s > OUTBOX_STALL_S else ""
-        )
+        is_stalled = stalled_s > OUTBOX_STALL_S + (outbox.policy.timeout_s if outbox.policy else 0)
+        self.context.health.set_outbox_stall(outbox.sink.name, why if is_stalled else "")
 
     def _update_metrics(self, lag: int, behind_s: float) -> None:
         update, name = self.context.metrics.update, self.outbox.sink.name
@@ -339,13 +185,22 @@ class OutboxSinkWriter(OutboxState):
         self._wait_s = PARTICIPANT_RETRY_S
         self._failed_reads = 0
         self._checker = OutboxProgressChecker(clients, self)
-        self._sizer = OutboxBatchSizer()
+        self._sizer = BulkBatchSizer(self.policy.timeout_s) if self.policy else OutboxBatchSizer()
+        self._buffer = self._create_buffer()
+        self._backlog_ends: Mapping[Partition, int] = {}
+        """The offsets up to which a due buffer is still filled."""
+        self._flush_ends: Mapping[Partition, int] = {}
+        """The offsets up to which messages must not wait for the batch interval."""
+        self._polled_to: dict[int, int] = {}
+        """The offset after each partition's last polled message. It outlasts a failed write."""
         self._verified_s = env.monotonic()
         self._verifications: list[asyncio.Future[bool]] = []
 
     async def open(self, scope: Scope) -> None:
         """Open the sink. Any error of `OutboxSink.open` is propagated."""
-        opened = self.call_sink(self.sink.open, scope, timeout_s=SINK_OPEN_S_MAX)
+        opened = self.call_sink(
+            self.sink.open, scope, timeout_s=max(SINK_OPEN_S_MAX, self.timeout_s)
+        )
         self.identity = (await opened).encode()
         self.scope = scope.scope
 
@@ -409,7 +264,9 @@ class OutboxSinkWriter(OutboxState):
 
     async def _wait_until_drained(self) -> None:
         partitions = [Partition(self.topic, number) for number in sorted(self._assigned)]
-        ends = await self.clients.admin.fetch_end_offsets(partitions)
+        ends = self._flush_ends = await self.clients.admin.fetch_end_offsets(partitions)
+        while self.policy and not self._has_applied_up_to(ends):  # noqa: ASYNC110 - one waiter
+            await asyncio.sleep(OUTBOX_POLL_S)  # Such a sink is too slow to ask after every poll.
         while not (await self._request_verification() and self._has_applied_up_to(ends)):
             if self.failing_since_s is not None and self._has_applied_up_to(ends):
                 return  # The next owner verifies the progress.
@@ -418,16 +275,27 @@ class OutboxSinkWriter(OutboxState):
         return all(self.read_to.get(p.number, 0) >= end for p, end in ends.items())
 
     async def is_drained(self) -> bool:
-        """Return whether the sink confirms that it has all messages of this worker's partitions."""
+        """Return whether the sink confirms that it has all messages of this worker's partitions.
+
+        If not, the missing messages no longer wait for the batch interval.
+        """
         if self.partition_numbers != self.refresh_assignment():
             return False
-        ends = await self.clients.admin.fetch_end_offsets(self.partitions)
+        ends = self._flush_ends = await self.clients.admin.fetch_end_offsets(self.partitions)
         return not ends or (
             self._reader is not None
             and self._has_applied_up_to(ends)
             and await self._request_verification()
             and self._has_applied_up_to(ends)
         )
+
+    async def has_foreign_backlog(self, ends: Mapping[Partition, int]) -> bool:
+        """Return whether other partitions than this worker's have undelivered messages.
+
+        Only messages before ``ends`` count. Such a partition may have no owner at all.
+        """
+        foreign = {p: end for p, end in ends.items() if p.number not in self.partition_numbers}
+        return bool(foreign) and await self._checker.has_undelivered_messages(foreign)
 
     def _request_verification(self) -> asyncio.Future[bool]:
         """Make the apply loop read the progress rows. The result is False if that fails."""
@@ -515,16 +383,50 @@ class OutboxSinkWriter(OutboxState):
             self._answer_verifications(is_verified=True)
             await asyncio.sleep(OUTBOX_POLL_S)
             return
-        await self._write_batches_to_sink(
-            self._group_messages_by_partition(await self._poll_outbox(reader))
-        )
-        self.pending_ms = None
+        runs = await self._poll_outbox(reader)
+        self._add_to_buffer(runs)
+        if await self._should_write(reader, has_polled=bool(runs)):
+            await self._write_batches_to_sink(self._take_buffered_runs())
         for partition in self.partitions:
-            self.read_to[partition.number] = reader.position(partition)
-        if self._verifications or env.monotonic() - self._verified_s > OUTBOX_MEASURE_S:
+            if partition.number not in self._buffer.messages:
+                self.read_to[partition.number] = reader.position(partition)
+        unverified_s = env.monotonic() - self._verified_s
+        if self._verifications or unverified_s > max(OUTBOX_MEASURE_S, self.interval_s):
             await self._verify_progress()
-        self._record_advance()
+        if self._is_on_schedule():
+            self.pending_ms = self._buffer.oldest_ms
+            self._record_advance()
         await self.dead_letters.copy_rejected_messages()
+
+    def _create_buffer(self) -> OutboxBuffer:
+        return OutboxBuffer(self.interval_s, self.policy.size_bytes if self.policy else 0)
+
+    def _discard_buffer(self) -> None:
+        self._buffer, self._backlog_ends = self._create_buffer(), {}
+
+    async def _should_write(self, reader: ChangelogReader, *, has_polled: bool) -> bool:
+        """Return whether the buffer is full, or is due and has all that was committed by then."""
+        buffer = self._buffer
+        if buffer.is_full:
+            return True
+        is_flushed = any(
+            offsets[0] < self._flush_ends.get(Partition(self.topic, number), 0)
+            for number, (offsets, _) in buffer.messages.items()
+        )
+        if not (is_flushed or buffer.is_due(env.monotonic())):
+            return False
+        if not has_polled:
+            return True
+        # In a backlog every message is due, and each poll would become a commit.
+        if not self._backlog_ends:
+            self._backlog_ends = await self.clients.admin.last_stable_offsets(self.partitions)
+        return all(reader.position(each) >= end for each, end in self._backlog_ends.items())
+
+    def _is_on_schedule(self) -> bool:
+        """Return False while messages are overdue, or must be read again after a failure."""
+        if self._buffer.messages:
+            return not self._buffer.is_due(env.monotonic())
+        return all(at >= self._polled_to.get(number, 0) for number, at in self.read_to.items())
 
     def _record_advance(self) -> None:
         self._wait_s, self.failing_since_s = PARTICIPANT_RETRY_S, None
@@ -546,9 +448,10 @@ class OutboxSinkWriter(OutboxState):
         delivered offsets from the sink. If this happens more than `SEEK_RETRIES_MAX` times in
         a row, raise `DataAtRisk` instead.
         """
-        reading = self.thread.run(
-            reader.poll, OUTBOX_POLL_RECORDS, OUTBOX_POLL_S, timeout_s=ADMIN_S_MAX
-        )
+        count = OUTBOX_POLL_RECORDS
+        if self.policy:
+            count = min(count, self._buffer.estimate_missing_messages())
+        reading = self.thread.run(reader.poll, count, OUTBOX_POLL_S, timeout_s=ADMIN_S_MAX)
         try:
             runs = await reading
         except DataAtRisk as error:
@@ -562,6 +465,7 @@ class OutboxSinkWriter(OutboxState):
 
     async def _close_reader(self) -> None:
         reader, self._reader = self._reader, None
+        self._discard_buffer()
         if reader is not None:
             await self.thread.run(reader.close, timeout_s=ADMIN_S_MAX)
 
@@ -622,11 +526,8 @@ class OutboxSinkWriter(OutboxState):
             )
         return offset
 
-    def _group_messages_by_partition(self, runs: list[RecordRun]) -> list[OutboxRun]:
-        """Merge the polled messages into one batch per partition."""
-        joined: dict[int, tuple[list[int], list[bytes]]] = {}
+    def _add_to_buffer(self, runs: list[RecordRun]) -> None:
         for run in runs:
-            offsets, messages = joined.setdefault(run.number, ([], []))
             if any(key != self.identity for key in run.keys) or None in run.values:
                 raise DataAtRisk(
                     f"From offset {run.offsets[0]}, {self.topic}[{run.number}] contains rows that "
@@ -635,19 +536,22 @@ class OutboxSinkWriter(OutboxState):
                     "file cannot be shared between hosts, and a database that replaces another "
                     f"must be a copy of it. {RECOVERY_ADVICE}"
                 )
-            offsets += run.offsets
-            messages += cast("list[bytes]", run.values)
-            oldest_ms = self.pending_ms
-            first_ms = run.kafka_timestamps[0]
-            self.pending_ms = first_ms if oldest_ms is None else min(oldest_ms, first_ms)
+            self._buffer.add(run.number, run.offsets, cast("list[bytes]", run.values))
+            self._buffer.record_timestamp(run.kafka_timestamps[0], wall_ms(), env.monotonic())
+            self._polled_to[run.number] = run.offsets[-1] + 1
+            self.pending_ms = self._buffer.oldest_ms
+
+    def _take_buffered_runs(self) -> list[OutboxRun]:
+        """Empty the buffer, and return its messages as one batch per partition."""
         collected: list[OutboxRun] = []
-        for number, (offsets, messages) in joined.items():
+        for number, (offsets, messages) in self._buffer.messages.items():
             at = self.progress[number]
             # The progress row keeps its topic id, even if the brokers had none at that time.
             topic_id, expected = (self.topic_id, None) if at is None else at
             collected.append(
                 OutboxRun(number, topic_id, expected, offsets[-1] + 1, offsets, messages)
             )
+        self._discard_buffer()
         return collected
 
     async def _write_batches_to_sink(self, runs: list[OutboxRun]) -> None:
@@ -700,7 +604,11 @@ class OutboxSinkWriter(OutboxState):
                     parts = split_around_rejected_message(len(run.messages), error.culprit)
                     left.extendleft(reversed([run.part(part) for part in parts]))
                 elif self.sink.on_error is OnRefused.STOP:
-                    raise
+                    raise RowsRefused(
+                        f"{str(error).rstrip('.')}. The rows stay in {self.topic}[{run.number}] at "
+                        f"offset {run.offsets[0]}; 'onceflow outbox read' shows them.",
+                        culprit=error.culprit,
+                    ) from error
                 else:
                     await self._store_rejected_row(run, error)
 

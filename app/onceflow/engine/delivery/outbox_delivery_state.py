@@ -15,7 +15,7 @@ from onceflow.kafka.blocking_call_thread import BlockingCallThread
 from onceflow.limits import (
     PREPARE_S_MAX,
 )
-from onceflow.sinks.outbox import OutboxSink
+from onceflow.sinks.outbox import BatchPolicy, OutboxSink
 
 T = TypeVar("T")
 
@@ -42,6 +42,12 @@ class OutboxState:
 
     def __init__(self, sink: OutboxSink, topic: str, checkpoints: OutboxCheckpointStore) -> None:
         self.sink = sink
+        # A custom sink of an earlier release may use the attribute for something else.
+        policy = self.policy = (
+            sink.batch_policy if isinstance(sink.batch_policy, BatchPolicy) else None
+        )
+        self.interval_s = policy.interval_s if policy else 0.0
+        self.timeout_s = policy.timeout_s if policy else PREPARE_S_MAX
         self.checkpoints = checkpoints
         self.scope = ""
         self.topic = topic
@@ -57,14 +63,15 @@ class OutboxState:
         self.thread = BlockingCallThread(f"onceflow-{sink.name}")
 
     async def call_sink(
-        self, operation: Callable[..., T], *arguments: object, timeout_s: float = PREPARE_S_MAX
+        self, operation: Callable[..., T], *arguments: object, timeout_s: float | None = None
     ) -> T:
         """Call the sink once on its thread, propagating any error.
 
         Raises:
             OutcomeUnknown: the call is stuck; the worker must exit.
         """
-        return await self.thread.run(operation, *arguments, timeout_s=timeout_s * STUCK_FACTOR)
+        stuck_s = (timeout_s or self.timeout_s) * STUCK_FACTOR
+        return await self.thread.run(operation, *arguments, timeout_s=stuck_s)
 
     async def read_progress(self) -> dict[int, Progress]:
         """Return a copy of the sink's progress rows."""
@@ -82,7 +89,8 @@ class OutboxState:
         return 0.0 if since_s is None else env.monotonic() - since_s
 
     def time_lag_s(self) -> float:
-        """Return the age in seconds of the oldest message not yet written to the sink."""
+        """Return for how many seconds the oldest undelivered message has been due."""
         if self.pending_ms is None:
             return self.sink_failure_duration_s
-        return max(self.sink_failure_duration_s, (wall_ms() - self.pending_ms) / 1000, 0.0)
+        age_s = (wall_ms() - self.pending_ms) / 1000
+        return max(self.sink_failure_duration_s, age_s - self.interval_s, 0.0)

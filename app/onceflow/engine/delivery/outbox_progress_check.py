@@ -116,13 +116,29 @@ class OutboxProgressChecker:
         """Create the missing progress rows, and return whether the rows must be read again."""
         outbox = self._outbox
         missing = [number for number in numbers if self._needs_row(number, found.get(number))]
-        for number in missing:
-            at = self._get_checkpoint(number)
-            first = Progress(outbox.topic_id, 0 if at is None or at.has_row else at.offset)
-            arguments = number, found.get(number), first
-            if not await outbox.call_sink(outbox.sink.replace_progress, *arguments):
-                return False
-        return bool(missing)
+        changes = {
+            n: (found.get(n), Progress(outbox.topic_id, self._get_first_offset(n))) for n in missing
+        }
+        return bool(changes) and await outbox.call_sink(outbox.sink.replace_many_progress, changes)
+
+    def _get_first_offset(self, number: int) -> int:
+        """Return where the delivery of a partition without a progress row begins."""
+        at = self._get_checkpoint(number)
+        return 0 if at is None or at.has_row else at.offset
+
+    async def has_undelivered_messages(self, ends: Mapping[Partition, int]) -> bool:
+        """Return whether the sink lacks a committed message before any of these offsets."""
+        found = await self._outbox.read_progress()
+        starts = {
+            each: found[each.number].offset
+            if each.number in found
+            else self._get_first_offset(each.number)
+            for each in ends
+        }
+        try:
+            return await self._has_messages(starts, ends)
+        except DataAtRisk:  # Their owner has just deleted them, or will report the loss.
+            return True
 
     async def _find_problem(
         self, number: int, found: Mapping[int, Progress], bounds: OutboxPartitionBounds
@@ -164,15 +180,18 @@ class OutboxProgressChecker:
             {Partition(outbox.topic, number): 0}
         )
 
-    async def _has_messages(self, starts: Mapping[Partition, int]) -> bool:
-        """Return whether a committed message follows any of these offsets."""
-        ends = await self._clients.admin.last_stable_offsets([*starts])
+    async def _has_messages(
+        self, starts: Mapping[Partition, int], limits: Mapping[Partition, int] | None = None
+    ) -> bool:
+        """Return whether a committed message follows any of these offsets, before ``limits``."""
+        ends = limits or await self._clients.admin.last_stable_offsets([*starts])
 
         def read_first_message() -> bool:
             deadline_s = env.monotonic() + ADMIN_S_MAX
             with closing(self._clients.open_reader(starts)) as reader:
                 while any(reader.position(each) < end for each, end in ends.items()):
-                    if reader.poll(1, OUTBOX_POLL_S):
+                    runs = reader.poll(1, OUTBOX_POLL_S)
+                    if any(not limits or run.offsets[0] < ends[run.partition] for run in runs):
                         return True
                     if env.monotonic() > deadline_s:
                         raise Unreachable("Reading an outbox topic timed out; retrying.")

@@ -9,6 +9,7 @@ writes the rows to the target database.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.engine.clients.topic_creation import (
@@ -28,6 +29,7 @@ from onceflow.engine.delivery.two_phase_participants import (
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.stream_reader import StreamReader
 from onceflow.errors import ConfigError
+from onceflow.ids import Partition
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.sinks.gid import Scope
@@ -47,6 +49,9 @@ OUTBOX_STOP_S = 3.0
 
 The partition's next owner applies the remaining messages.
 """
+
+BATCH_STOP_S = 20.0
+"""The same for a sink with a batch policy. Kubernetes kills a pod after 30 s by default."""
 
 
 class _OutboxAssignmentTopic(NamedTuple):
@@ -77,6 +82,7 @@ class OutboxSinks(EpochListener):
         self.sender = sender
         self.appliers: dict[str, OutboxSinkWriter] = {}
         self._topics: dict[str, set[str]] = {}
+        self._final_ends: dict[str, Mapping[Partition, int]] = {}
 
     async def open(self) -> None:
         """Open the outbox sinks of all agents."""
@@ -153,6 +159,27 @@ class OutboxSinks(EpochListener):
             await applier.check_before_start(self.appliers.keys())
             applier.start()
 
+    async def list_undelivered(self) -> list[str]:
+        """Return the names of the sinks that a bounded run still has to wait for.
+
+        All partitions count, because the run may have found its input committed before it got any
+        of them. What other workers commit after the first call is not waited for.
+        """
+        found: list[str] = []
+        for name, applier in self.appliers.items():
+            if applier.topic_id and name not in self._final_ends:
+                partitions = [Partition(applier.topic, n) for n in range(applier.partition_count)]
+                self._final_ends[name] = await self.clients.admin.last_stable_offsets(partitions)
+            numbers = applier.partition_numbers
+            if (
+                name not in self._final_ends
+                or not await applier.is_drained()
+                or await applier.has_foreign_backlog(self._final_ends[name])
+                or numbers != applier.partition_numbers
+            ):
+                found.append(name)
+        return found
+
     def is_checkpoint_due(self) -> bool:
         """Return whether the worker should commit for a checkpoint, even if it is idle."""
         return any(each.checkpoints.is_commit_due() for each in self.appliers.values())
@@ -187,7 +214,10 @@ class OutboxSinks(EpochListener):
 
         The next owner of the partitions writes any remaining messages.
         """
-        stopping = [applier.stop(OUTBOX_STOP_S) for applier in self.appliers.values()]
+        stopping = [
+            applier.stop(BATCH_STOP_S if applier.policy else OUTBOX_STOP_S)
+            for applier in self.appliers.values()
+        ]
         await asyncio.gather(*stopping)
 
     def send_rows(

@@ -101,7 +101,10 @@ class RowDispatcher:
         )
         try:
             async with asyncio.timeout(min(until_s - env.monotonic(), FINISH_S_MAX)):
-                await call(table.refresh_columns, timeout_s=FINISH_S_MAX)
+                if table.can_refresh_concurrently:
+                    await asyncio.to_thread(table.refresh_columns)
+                else:
+                    await call(table.refresh_columns, timeout_s=FINISH_S_MAX)
         except (ParticipantUnavailable, OutcomeUnknown, TimeoutError):
             # The write of the row meets the same failure, and reports it.
             timeout_s = self._participants.context.settings.record_bound_s

@@ -129,6 +129,9 @@ class EngineRuntime(EngineComponents):
             tasks=self.tasks,
             outbox_sinks=self.outbox_sinks,
             produced=self.produced,
+            may_inherit_prepared_txns=lambda: (
+                bool(self.participants.handles) and self.membership.is_takeover_pending
+            ),
         )
         self.sink_rows = RowDispatcher(self.participants, self.outbox_sinks)
         self.queries = QueryService(

@@ -199,6 +199,7 @@ class BoundedRunDriver:
     tasks: TaskManager
     outbox_sinks: OutboxSinks
     produced: set[str]
+    may_inherit_prepared_txns: Callable[[], bool]
 
     def __post_init__(self) -> None:
         self.until = WorkerExitCondition.STOPPED
@@ -290,15 +291,14 @@ class BoundedRunDriver:
 
         The result is empty once all rows are written. Each key describes some pending work,
         such as ``"sink orders"``. Each value is 1, because `_wait_for_progress` expects
-        counts. If Kafka is unavailable, the result is ``{"Kafka is unavailable": 1}``.
+        counts.
         """
-        appliers = self.outbox_sinks.appliers.items()
         try:
-            left = {f"sink {name}": 1 for name, each in appliers if not await each.is_drained()}
+            left = {f"sink {name}": 1 for name in await self.outbox_sinks.list_undelivered()}
         except OnceflowError as error:
             self.context.transient_errors.record_or_raise(error)
-            return {"Kafka is unavailable": 1}
-        if self.inbox.machine.branch.is_pending:
+            return {"Kafka or a sink is unavailable": 1}
+        if self.inbox.machine.branch.is_pending or self.may_inherit_prepared_txns():
             left["prepared transactions in two-phase-commit sinks"] = 1
         return left
 
@@ -524,6 +524,7 @@ class BoundedRunDriver:
         """
         now_s = env.monotonic()
         offsets = sum(self.inbox.machine.committed_offsets.values())
+        offsets += sum(sum(each.read_to.values()) for each in self.outbox_sinks.appliers.values())
         progress = dict(left), offsets, self.stores.restored, self.inbox.commits
         if progress != self._last_progress:
             self._last_progress, self._progressed_s = progress, now_s

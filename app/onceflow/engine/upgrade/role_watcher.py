@@ -283,6 +283,9 @@ class UpgradeRoleWatcher:
                 "app/docs/reference/kafka.md."
             )
         upgrade.is_role_verified = not has_backup
+        if upgrade.role.stage is UpgradeStage.DRAINING:  # The previous owner may have left rows.
+            upgrade.is_delivered = False
+            upgrade.outputs_while_draining += 1
         self._claims += 1
         # Before any await: if the takeover is cancelled, the other partitions must still resume.
         if has_backup:

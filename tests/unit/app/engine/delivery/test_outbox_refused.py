@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from onceflow.engine.delivery import outbox_applier
-from onceflow.engine.delivery.outbox_applier import OutboxDeadLetterSender
+from onceflow.engine.delivery import outbox_dead_letters
 from onceflow.engine.delivery.outbox_checkpoints import OutboxCheckpointStore
+from onceflow.engine.delivery.outbox_dead_letters import OutboxDeadLetterSender
 from onceflow.errors import OutcomeUnknown, OutsideRecord, ParticipantUnavailable
 from onceflow.sinks.outbox import RefusedMessage
 from onceflow.sinks.sql_outbox import encode_outbox_messages
@@ -35,7 +35,7 @@ class Target:
         waiting = [
             each for each in self.refused if each not in self.noted and each.number in numbers
         ]
-        return waiting[: outbox_applier.OUTBOX_UNTOLD_MAX]
+        return waiting[: outbox_dead_letters.OUTBOX_UNTOLD_MAX]
 
     def told(self, messages):
         if self.failure is not None:
@@ -101,7 +101,7 @@ async def test_a_later_message_is_sent_alongside_those_in_flight():
 
 
 async def test_the_number_of_in_flight_messages_is_limited(monkeypatch):
-    monkeypatch.setattr(outbox_applier, "OUTBOX_UNTOLD_MAX", 2)
+    monkeypatch.setattr(outbox_dead_letters, "OUTBOX_UNTOLD_MAX", 2)
     target = Target(1, 2, 3)
     copier = target.copier(0)
     await turns(copier, 3)
@@ -113,7 +113,7 @@ async def test_the_number_of_in_flight_messages_is_limited(monkeypatch):
 
 
 async def test_messages_of_other_workers_do_not_block_ours(monkeypatch):
-    monkeypatch.setattr(outbox_applier, "OUTBOX_UNTOLD_MAX", 2)
+    monkeypatch.setattr(outbox_dead_letters, "OUTBOX_UNTOLD_MAX", 2)
     target = Target(1, 2, 3)
     target.refused += Target(1, number=1).refused
     await turns(target.copier(1))
