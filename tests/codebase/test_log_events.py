@@ -26,7 +26,7 @@ LEVELS_KEPT = {
     "warning, error": "participant_unavailable offsets_pending topic_missing",
     "warning": """
         epoch_aborted outcome_unknown replies_interrupted prepare_failed fenced
-        outbox_redelivering outbox_abandoned
+        outbox_redelivering outbox_abandoned iceberg_snapshots_many
         sensor_failed table_read_ahead tls_not_used
         local_time_guessed
         kafka_unreachable producer_spent incarnation_replaced table_key_split table_key_elsewhere

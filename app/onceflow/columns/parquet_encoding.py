@@ -112,9 +112,7 @@ class ParquetRowEncoder:
         self._schema = schema = pa.schema([_to_parquet_storable_field(field) for field in schema])
         self._names = frozenset(schema.names)
         self._partition_by = partition_by
-        self._fields = [
-            (field.name, field, _create_fast_type_check(field.type)) for field in schema
-        ]
+        self._fields = [(field.name, field, create_fast_type_check(field.type)) for field in schema]
         if partition_by is not None and partition_by not in self._names:
             raise ConfigError(
                 f"partition_by={partition_by!r} is not a column of the schema. Its columns are "
@@ -427,7 +425,7 @@ def _create_exact_type_check(kind: type) -> Callable[[Any], bool]:
     return lambda value: type(value) is kind
 
 
-def _create_fast_type_check(arrow_type: ArrowType) -> Callable[[Any], bool] | None:
+def create_fast_type_check(arrow_type: ArrowType) -> Callable[[Any], bool] | None:
     """Return a function that quickly tests whether a value fits an Arrow type.
 
     A value that passes the test certainly fits. Arrow must check all other values. Return None if

@@ -594,6 +594,12 @@ class LogEvent(StrEnum):
     delete the topic to discard them.
     """
 
+    ICEBERG_SNAPSHOTS_MANY = "iceberg_snapshots_many"
+    """warning: The Iceberg ``table`` has so many ``snapshots`` that commits become slow.
+
+    Action: Expire old snapshots regularly, or raise the sink's ``commit_interval``.
+    """
+
     OUTBOX_REFUSED = "outbox_refused"
     """error: The target database of an outbox sink rejected a row because of the row's data. The
     row is stored in that database's ``onceflow_refused`` table and copied to the dead-letter

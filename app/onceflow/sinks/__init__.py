@@ -1,6 +1,6 @@
 """Sinks write the values that an agent yields to databases and files, exactly once.
 
-`PostgreSQL`, `MySQL` and `Files` use two-phase commit. `SQLite`, and `PostgreSQL` with
+`PostgreSQL`, `MySQL` and `Files` use two-phase commit. `SQLite`, `Iceberg`, and `PostgreSQL` with
 `delivery="outbox"`, use a transactional outbox in Kafka. An agent may yield a dict, a
 `faust.Record`, a dataclass, a list of these, or an Arrow table or record batch. To write a custom
 sink, subclass `Participant` or `OutboxSink`.
@@ -36,17 +36,30 @@ from onceflow.sinks.participant import Participant
 
 if TYPE_CHECKING:
     from onceflow.sinks.files.sink import Files
+    from onceflow.sinks.iceberg.sink import Iceberg
     from onceflow.sinks.mysql.sink import MySQL
-    from onceflow.sinks.outbox import OutboxSink
+    from onceflow.sinks.outbox import BatchPolicy, OutboxSink
     from onceflow.sinks.postgresql.sink import PostgreSQL
     from onceflow.sinks.row_conversion import Delete
     from onceflow.sinks.sqlite import SQLite
 
-__all__ = ["Delete", "Files", "MySQL", "OutboxSink", "Participant", "PostgreSQL", "SQLite"]
+__all__ = [
+    "BatchPolicy",
+    "Delete",
+    "Files",
+    "Iceberg",
+    "MySQL",
+    "OutboxSink",
+    "Participant",
+    "PostgreSQL",
+    "SQLite",
+]
 
 _MODULES_BY_NAME = {
+    "BatchPolicy": "onceflow.sinks.outbox",
     "Delete": "onceflow.sinks.row_conversion",
     "Files": "onceflow.sinks.files.sink",
+    "Iceberg": "onceflow.sinks.iceberg.sink",
     "MySQL": "onceflow.sinks.mysql.sink",
     "OutboxSink": "onceflow.sinks.outbox",
     "PostgreSQL": "onceflow.sinks.postgresql.sink",

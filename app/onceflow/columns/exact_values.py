@@ -1,0 +1,221 @@
+"""Converts Python values to the types of a table's columns, without changing their meaning.
+
+Values that arrive as JSON have no decimals, times or UUIDs, so their unambiguous text forms are
+accepted too. Numbers are never taken for times: their unit is unknown. Converting a result again,
+also after a round trip through msgpack, returns the same value.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import struct
+from collections.abc import Callable, Iterable, Mapping
+from datetime import UTC, date, datetime, time
+from decimal import Context, Decimal, Inexact, InvalidOperation
+from functools import partial
+from typing import Any, Final, TypeAlias, cast
+from uuid import UUID
+
+from onceflow.columns.lazy_pyarrow import ArrowField, ArrowType, pa
+from onceflow.columns.parquet_encoding import create_fast_type_check
+from onceflow.errors import SerializationError
+from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
+
+Converter: TypeAlias = Callable[[Any], Any]
+RowReader: TypeAlias = Callable[[Any, Mapping[str, Any]], Mapping[str, Any]]
+"""Returns the fields of a model. The second argument has the names of the wanted ones."""
+
+_DATE: Final = r"\d{4}-\d\d-\d\d"
+_TIME: Final = r"\d\d:\d\d(:\d\d([.,]\d{1,6}0{0,3})?)?"
+_ISO_FORMATS: Final = {
+    date: (re.compile(_DATE), "2025-01-31"),
+    time: (re.compile(_TIME), "12:30:00.123456"),
+    datetime: (
+        re.compile(rf"{_DATE}[T ]{_TIME}(Z|[+-]\d\d(:?\d\d)?)?"),
+        "2025-01-31T12:30:00.123456",
+    ),
+}
+
+
+def create_row_converter(
+    fields: Iterable[ArrowField], read_row: RowReader, prefix: str = ""
+) -> Converter:
+    """Return a function that converts a row to a dict without nulls, or raises for a column."""
+    fields = [*fields]
+    converters = {e.name: create_converter(e, read_row, prefix + e.name) for e in fields}
+    required = [each.name for each in fields if not each.nullable]
+
+    def convert(value: Any) -> dict[str, Any]:
+        row = value if value.__class__ is dict else read_row(value, converters)
+        if not row.keys() <= converters.keys():
+            unknown = next(each for each in row if each not in converters)
+            raise SerializationError(
+                f"there is no column {prefix + str(unknown)!r}, only {', '.join(converters)}"
+            )
+        found = {name: converters[name](each) for name, each in row.items() if each is not None}
+        for name in required:
+            if name not in found:
+                converters[name](None)
+        return found
+
+    return convert
+
+
+def create_converter(field: ArrowField, read_row: RowReader, path: str) -> Converter:
+    """Return a function that converts a value for ``field``, or raises `SerializationError`."""
+    kind = _drop_large(field.type)
+    fits = None if pa.types.is_timestamp(kind) else create_fast_type_check(kind)
+    if pa.types.is_nested(kind):
+        coerce, name = _create_nested_converter(kind, read_row, path), "a nested type"
+    else:
+        coerce, name = _create_scalar_converter(kind), f"the type {kind}"
+
+    def convert(value: Any) -> Any:
+        if fits is not None and fits(value):
+            return value
+        if value is None:
+            if field.nullable:
+                return None
+            raise SerializationError(f"column {path!r} is required, but has no value")
+        try:
+            return coerce(to_builtin_scalar(value))
+        except (ValueError, TypeError, ArithmeticError) as error:
+            raise SerializationError(
+                f"column {path!r} has {name}, and this {type(value).__name__} does not fit: {error}"
+            ) from error
+
+    return convert
+
+
+def _drop_large(kind: ArrowType) -> ArrowType:
+    if pa.types.is_large_string(kind):
+        return pa.string()
+    return pa.binary() if pa.types.is_large_binary(kind) else kind
+
+
+def _create_nested_converter(kind: ArrowType, read_row: RowReader, path: str) -> Converter:
+    if pa.types.is_struct(kind):
+        return create_row_converter(kind, read_row, f"{path}.")
+    if pa.types.is_map(kind):
+        keys = create_converter(kind.key_field, read_row, f"{path}.key")
+        return partial(_to_map, keys, create_converter(kind.item_field, read_row, f"{path}.value"))
+    element = create_converter(kind.value_field, read_row, f"{path}.element")
+    return lambda value: [*map(element, _expect(value, list, tuple, set, frozenset))]
+
+
+def _create_scalar_converter(kind: ArrowType) -> Converter:
+    types = pa.types
+    if types.is_decimal(kind):
+        context = Context(prec=kind.precision, traps=[Inexact, InvalidOperation])
+        return partial(_to_decimal, context, Decimal(1).scaleb(-kind.scale))
+    choices: list[tuple[bool, Converter]] = [
+        (types.is_boolean(kind), lambda value: _expect(value, bool)),
+        (types.is_integer(kind), partial(_to_integer, kind)),
+        (types.is_floating(kind), partial(_to_float, "<f" if types.is_float32(kind) else "<d")),
+        (types.is_string(kind), _to_string),
+        (types.is_timestamp(kind), partial(_to_timestamp, getattr(kind, "tz", None))),
+        (types.is_date(kind), _to_date),
+        (types.is_time(kind), _to_time),
+        (kind == pa.uuid(), _to_uuid),
+        (types.is_fixed_size_binary(kind), partial(_to_fixed, kind)),
+        (types.is_binary(kind), lambda value: _expect(value, bytes)),
+    ]
+    return next(convert for matches, convert in choices if matches)
+
+
+def _expect(value: Any, *classes: type[Any]) -> Any:
+    if not isinstance(value, classes) or (isinstance(value, bool) and bool not in classes):
+        raise TypeError(f"expected {' or '.join(each.__name__ for each in classes)}")
+    return value
+
+
+def _to_map(convert_key: Converter, convert_value: Converter, value: Any) -> list[tuple[Any, Any]]:
+    if isinstance(value, Mapping):
+        value = [*cast("Mapping[Any, Any]", value).items()]
+    pairs = [_expect(each, tuple, list) for each in _expect(value, dict, list)]
+    found = [(convert_key(key), convert_value(item)) for key, item in pairs]
+    if len({repr(key) for key, _ in found}) < len(found):
+        raise ValueError("the map has a duplicate key")
+    return found
+
+
+def _to_integer(kind: ArrowType, value: Any) -> int:
+    limit = 1 << kind.bit_width - 1
+    if not -limit <= _expect(value, int, float, Decimal) < limit:
+        raise ValueError("it is out of range")
+    if value != int(value):
+        raise ValueError("its fraction would be lost")
+    return int(value)
+
+
+def _to_float(layout: str, value: Any) -> float:
+    number = float(_expect(value, float, int))
+    [stored] = struct.unpack(layout, struct.pack(layout, number))
+    if isinstance(value, int) and stored != value:
+        raise ValueError("it would be rounded")
+    return number
+
+
+def _to_decimal(context: Context, step: Decimal, value: Any) -> Decimal:
+    try:
+        number = Decimal(str(_expect(value, Decimal, str, int, float))).quantize(
+            step, None, context
+        )
+    except Inexact:
+        raise ValueError("it has too many decimal places") from None
+    except InvalidOperation:
+        raise ValueError("it is too large, or not a number such as 1234.5") from None
+    if math.isnan(number):
+        raise ValueError("it is NaN")
+    return number
+
+
+def _to_string(value: Any) -> str:
+    return str(_expect(value, str, UUID)).encode().decode()  # UTF-8 has no lone surrogates.
+
+
+def _to_fixed(kind: ArrowType, value: Any) -> bytes:
+    if len(_expect(value, bytes)) != kind.byte_width:
+        raise ValueError(f"it has {len(value)} bytes")
+    return value
+
+
+def _to_uuid(value: Any) -> bytes:
+    if isinstance(_expect(value, UUID, str, bytes), bytes):
+        return UUID(bytes=value).bytes
+    return UUID(str(value)).bytes
+
+
+def _parse_iso(cls: Any, value: Any) -> Any:
+    if not isinstance(value, str):
+        return _expect(value, cls, str)
+    pattern, example = _ISO_FORMATS[cls]
+    if not pattern.fullmatch(value):  # Python would also read a Unix time as a date.
+        raise ValueError(f"expected ISO 8601, as in {example}")
+    return cls.fromisoformat(value)
+
+
+def _to_timestamp(zone: str | None, value: Any) -> datetime:
+    found = _parse_iso(datetime, value)
+    if (found.utcoffset() is None) != (zone is None):
+        raise ValueError("it has no time zone" if zone else "its time zone would be lost")
+    if found.__class__ is not datetime:
+        if getattr(found, "nanosecond", 0):
+            raise ValueError("its nanoseconds would be lost")
+        found = datetime.combine(found.date(), found.timetz())
+    return found.astimezone(UTC) if zone else found
+
+
+def _to_date(value: Any) -> date:
+    found = _parse_iso(date, value)
+    if isinstance(found, datetime) and found.timetz() != time():  # pandas has only such dates
+        raise ValueError("its time would be lost")
+    return date(found.year, found.month, found.day)
+
+
+def _to_time(value: Any) -> time:
+    found = _parse_iso(time, value)
+    if found.tzinfo is not None:
+        raise ValueError("its time zone would be lost")
+    return time(found.hour, found.minute, found.second, found.microsecond)

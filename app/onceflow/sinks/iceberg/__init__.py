@@ -1,0 +1,1 @@
+"""The append-only outbox sink for Apache Iceberg. Start with `protocol`."""

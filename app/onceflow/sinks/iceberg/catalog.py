@@ -1,0 +1,182 @@
+"""Loads an Iceberg table and sends its commits, through pyiceberg.
+
+`Table.append` and `Transaction.commit_transaction` must not be used. They retry on a newer snapshot
+without comparing offsets, and after a conflict they delete files that the table may refer to.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from pyiceberg import exceptions
+from pyiceberg.catalog import Catalog, load_catalog
+from pyiceberg.catalog.rest import RestCatalog
+from pyiceberg.io import PY_IO_IMPL
+from pyiceberg.manifest import DataFile
+from pyiceberg.table import Table
+from pyiceberg.table.update import (
+    AssertRefSnapshotId,
+    AssertTableUUID,
+    SetSnapshotRefUpdate,
+    TableUpdate,
+)
+
+from onceflow.columns.exact_tables import SchemaFitter
+from onceflow.environment import random_uuid
+from onceflow.errors import ConfigError
+from onceflow.gil_switch_interval import short_switch_interval
+from onceflow.sinks.iceberg.data_files import create_fitter, write_data_files
+from onceflow.sinks.iceberg.local_files import SyncedFileIO
+from onceflow.sinks.outbox import ProgressMoved
+
+_FORMAT_VERSION: Final = 2
+_MAIN: Final = "main"
+
+_DENIALS: Final = (
+    exceptions.ForbiddenError,
+    exceptions.UnauthorizedError,
+    exceptions.OAuthError,
+    PermissionError,
+)
+_MISTAKES: Final = (
+    exceptions.NoSuchTableError,
+    exceptions.NoSuchNamespaceError,
+    exceptions.NoSuchIdentifierError,
+    exceptions.NoSuchPropertyException,
+    exceptions.NotInstalledError,
+    ImportError,
+    ValueError,
+)
+_S3_DENIALS: Final = ("ACCESS_DENIED", "INVALID_ACCESS_KEY_ID", "SIGNATURE_DOES_NOT_MATCH")
+
+
+def is_misconfiguration(error: BaseException) -> bool:
+    """Return whether waiting would not end an error of pyiceberg."""
+    return isinstance(error, _DENIALS + _MISTAKES) or any(
+        each in str(error) for each in _S3_DENIALS
+    )
+
+
+def connect(properties: Mapping[str, Any], timeout_s: float) -> Catalog:
+    """Return the catalog with these properties, of which ``name`` selects a configured one."""
+    catalog: Any = load_catalog(**properties)
+    if isinstance(catalog, RestCatalog):
+        catalog.properties.setdefault("snapshot-loading-mode", "refs")
+        session: Any = vars(catalog)["_session"]
+        session.request = partial(session.request, timeout=timeout_s)
+    return catalog
+
+
+def load_table(catalog: Catalog, name: str) -> Table:
+    """Load a table, or raise `ConfigError` if it has an unsupported format."""
+    table = catalog.load_table(name)
+    if table.format_version != _FORMAT_VERSION:
+        raise ConfigError(
+            f"The Iceberg table {name} has format version {table.format_version}, but the sink "
+            f"supports only version {_FORMAT_VERSION}. No rows will be written. Use a table with "
+            f"the property format-version={_FORMAT_VERSION}."
+        )
+    is_local = SyncedFileIO.parse_location(table.location())[0] == "file"
+    if is_local and PY_IO_IMPL not in catalog.properties:
+        catalog.properties[PY_IO_IMPL] = f"{SyncedFileIO.__module__}.{SyncedFileIO.__name__}"
+        return catalog.load_table(name)
+    return table
+
+
+def check_write_access(table: Table) -> None:
+    """Write a file and send a commit, neither of which changes the table."""
+    locations, name = table.location_provider(), f"onceflow-write-check-{random_uuid()}"
+    for location in (locations.new_data_location(name), locations.new_metadata_location(name)):
+        with table.io.new_output(location).create(overwrite=True) as stream:
+            stream.write(b"\n")
+        with suppress(OSError):  # The sink needs no permission to delete.
+            table.io.delete(location)
+    with suppress(exceptions.CommitFailedException, exceptions.BadRequestError):
+        table.catalog.commit_table(table, (AssertTableUUID(uuid=table.metadata.table_uuid),), ())
+
+
+@dataclass(frozen=True)
+class LoadedTable:
+    """A `TableVersion` of a real table.
+
+    Attributes:
+        call: Runs a function that does I/O, with a timeout.
+        on_committed: Receives the number of the table's snapshots after a commit.
+    """
+
+    table: Table
+    call: Callable[[Callable[[], Any]], Any]
+    on_committed: Callable[[int], None]
+
+    @property
+    def properties(self) -> Mapping[str, str]:
+        return self.table.properties
+
+    @property
+    def is_empty(self) -> bool:
+        snapshot = self.table.current_snapshot()
+        return snapshot is None or (snapshot.summary or {}).get("total-records") == "0"
+
+    def create_fitter(self) -> SchemaFitter:
+        return create_fitter(self.table.schema())
+
+    def upload(self, messages: Sequence[bytes]) -> list[DataFile]:
+        return self.call(partial(write_data_files, self.table, messages))
+
+    def try_commit(self, files: Sequence[DataFile], properties: Mapping[str, str | None]) -> bool:
+        if any(each.spec_id != self.table.metadata.default_spec_id for each in files):
+            raise ProgressMoved("The table's partitioning has changed; the rows are written again.")
+        with short_switch_interval:  # A commit can take seconds of pure Python.
+            return self.call(lambda: self._send(self._stage(files, properties)))
+
+    def _stage(
+        self, files: Sequence[DataFile], properties: Mapping[str, str | None]
+    ) -> list[TableUpdate]:
+        """Write the manifests of a new snapshot, and return the updates that would add it."""
+        # pyiceberg copies the metadata at every step, so it gets a view without the history.
+        view: Any = copy.copy(self.table)
+        snapshots = [*filter(None, [self.table.current_snapshot()])]
+        view.metadata = view.metadata.model_copy(
+            update={"snapshots": snapshots, "snapshot_log": [], "metadata_log": []}
+        )
+        transaction = view.transaction()
+        changed = {key: value for key, value in properties.items() if value is not None}
+        with transaction._append_snapshot_producer(changed) as append:  # noqa: SLF001
+            for file in files:
+                append.append_data_file(file)
+        if changed:
+            transaction.set_properties(changed)
+        if removed := (properties.keys() - changed.keys()) & self.properties.keys():
+            transaction.remove_properties(*removed)
+        return [*map(self._keep_retention, transaction._updates)]  # noqa: SLF001
+
+    def _keep_retention(self, update: TableUpdate) -> TableUpdate:
+        """Add the retention settings of the main branch, which pyiceberg would reset."""
+        branch = self.table.metadata.refs.get(_MAIN)
+        if branch is None or not isinstance(update, SetSnapshotRefUpdate):
+            return update
+        names = ("min_snapshots_to_keep", "max_snapshot_age_ms", "max_ref_age_ms")
+        return update.model_copy(update={name: getattr(branch, name) for name in names})
+
+    def _send(self, updates: Sequence[TableUpdate]) -> bool:
+        table, metadata = self.table, self.table.metadata
+        conditions = (
+            AssertTableUUID(uuid=metadata.table_uuid),
+            AssertRefSnapshotId.model_validate(
+                {"ref": _MAIN, "snapshot-id": metadata.current_snapshot_id}
+            ),
+        )
+        catalog: Any = table.catalog
+        try:
+            committed = catalog.commit_table(table, conditions, tuple(updates)).metadata
+        except exceptions.CommitFailedException:
+            return False
+        # Only if the table asks for it, with write.metadata.delete-after-commit.enabled.
+        catalog._delete_old_metadata(table.io, metadata, committed)  # noqa: SLF001
+        self.on_committed(len(committed.snapshots))
+        return True

@@ -1,0 +1,190 @@
+"""Writes outbox messages as the Parquet files of an Iceberg table.
+
+The schema may change while a message waits. Its values go to the columns that have their names
+now, as in a SQL sink. If they no longer fit, as after a rename, they are written in their earlier
+schema. Readers then match the columns by id, as if the rows had been committed before the change.
+
+The rows are partitioned here, because pyiceberg scans all of them once per partition, and drops
+those whose partition value is NaN.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple
+
+from pyiceberg.io.pyarrow import ParquetFormatWriter, schema_to_pyarrow
+from pyiceberg.manifest import DataFile, DataFileContent, FileFormat
+from pyiceberg.partitioning import PartitionField
+from pyiceberg.schema import Schema, index_by_id
+from pyiceberg.table import Table
+from pyiceberg.transforms import TimeTransform
+from pyiceberg.typedef import Record
+from pyiceberg.types import StructType
+from pyiceberg.utils.concurrent import ExecutorFactory
+
+from onceflow.columns.exact_tables import SchemaFitter
+from onceflow.columns.lazy_pyarrow import ArrowArray, ArrowTable, pa, pc
+from onceflow.environment import random_uuid
+from onceflow.errors import RowsRefused, SerializationError
+from onceflow.sinks.iceberg.messages import decode_message, read_row
+
+_CHUNK_ROWS: Final = 5_000
+"""How many rows are converted at once. That holds the GIL, and dicts take much memory."""
+
+_DIRECTORY_CHARS_MAX: Final = 100
+"""File systems limit the length of a name. Readers take partition values from the manifests."""
+
+
+def create_fitter(schema: Schema) -> SchemaFitter:
+    """Return the validator for the rows of an Iceberg schema."""
+    return SchemaFitter(schema_to_pyarrow(schema), read_row)
+
+
+class _RowCollector:
+    """The rows that are written with one schema."""
+
+    def __init__(self, schema: Schema) -> None:
+        self.schema = schema
+        self._fitter = create_fitter(schema)
+        self._tables: list[ArrowTable] = []
+        self._rows: list[dict[str, Any]] = []
+
+    def add(self, rows: Any) -> None:
+        """Add all rows of a message, or none if any raises `SerializationError`."""
+        if rows.__class__ is not list:
+            self._tables.append(self._fitter.fit_table(rows))
+            return
+        self._rows += [*map(self._fitter.fit_row, rows)]
+        if len(self._rows) >= _CHUNK_ROWS:
+            self._tables.append(self._fitter.build_table(self._rows))
+            self._rows = []
+
+    def take_table(self) -> ArrowTable:
+        tables, self._tables = self._tables, []
+        return pa.concat_tables([*tables, self._fitter.build_table(self._rows)])
+
+
+class _PartitionDirectory(NamedTuple):
+    """Stands in for pyiceberg's partition key, of which a location provider needs only the path."""
+
+    path: str
+
+    def to_path(self) -> str:
+        return "/".join(each[:_DIRECTORY_CHARS_MAX] for each in self.path.split("/"))
+
+
+def write_data_files(table: Table, messages: Sequence[bytes]) -> list[DataFile]:
+    """Upload one file per partition of the table, under names that are never used again."""
+    executor = ExecutorFactory.get_or_create()
+    uploads = [
+        executor.submit(_write_file, table, each.schema, partition, rows)
+        for each in _collect_rows(table, messages)
+        for partition, rows in _split_by_partition(table, each.schema, each.take_table())
+        if len(rows)
+    ]
+    try:
+        return [each.result() for each in uploads]
+    finally:
+        for each in uploads:
+            each.cancel()
+
+
+def _collect_rows(table: Table, messages: Sequence[bytes]) -> list[_RowCollector]:
+    current, earlier = _RowCollector(table.schema()), dict[int, _RowCollector]()
+
+    def add(schema_id: int, rows: Any) -> None:
+        try:
+            current.add(rows)
+        except SerializationError:
+            if schema_id not in earlier:
+                schema = table.schemas().get(schema_id)
+                if schema is None or _requires_more(current.schema, schema):
+                    raise
+                earlier[schema_id] = _RowCollector(schema)
+            earlier[schema_id].add(rows)
+
+    for index, message in enumerate(messages):
+        try:
+            add(*decode_message(message))
+        except SerializationError as error:
+            raise RowsRefused(
+                f"Committed rows do not fit the Iceberg table {'.'.join(table.name())}: {error}. "
+                "Change the table's schema so that they fit, and start the worker again.",
+                culprit=index,
+            ) from error
+    return [*earlier.values(), current]
+
+
+def _requires_more(current: Schema, earlier: Schema) -> bool:
+    """Return whether a row of the earlier schema may lack a value that is required now."""
+    before, now = index_by_id(earlier), index_by_id(current)
+    kept = [field for number, field in now.items() if number in before]
+    structs = [current, *(e.field_type for e in kept if isinstance(e.field_type, StructType))]
+    return any(
+        each.required and not (each.field_id in before and before[each.field_id].required)
+        for each in [*kept, *(field for struct in structs for field in struct.fields)]
+    )
+
+
+def _split_by_partition(
+    table: Table, schema: Schema, rows: ArrowTable
+) -> Iterator[tuple[Record, ArrowTable]]:
+    fields = table.spec().fields
+    if not (fields and len(rows)):
+        yield Record(), rows
+        return
+    codes, values = zip(*[_transform(each, schema, rows) for each in fields], strict=True)
+    names = [str(each) for each in range(len(fields))]
+    keys = pa.table([*codes], names)
+    order = pc.sort_indices(keys, [(each, "ascending") for each in names])
+    counts = keys.group_by(names, use_threads=False).aggregate([([], "count_all")])
+    rows, start = rows.combine_chunks(), 0
+    for group in counts.sort_by([(each, "ascending") for each in names]).to_pylist():
+        partition = Record(*[each[group[name]] for name, each in zip(names, values, strict=True)])
+        yield partition, rows.take(order.slice(start, group["count_all"]))
+        start += group["count_all"]
+
+
+def _transform(
+    field: PartitionField, schema: Schema, rows: ArrowTable
+) -> tuple[ArrowArray, list[Any]]:
+    """Return each row's index into the distinct values of a partition field, and these values."""
+    source = index_by_id(schema).get(field.source_id)
+    if source is None:
+        return pa.repeat(0, len(rows)), [None]
+    accessor = schema.accessor_for_field(field.source_id)
+    column = rows.column(accessor.position).combine_chunks()
+    while (accessor := accessor.inner) is not None:
+        column = column.flatten()[accessor.position]
+    if pa.types.is_timestamp(column.type) and isinstance(field.transform, TimeTransform):
+        column = pc.floor_temporal(column.cast(pa.timestamp("us")), unit="hour")
+    if pa.types.is_temporal(column.type):
+        column = column.cast(pa.int32() if pa.types.is_date(column.type) else pa.int64())
+    elif pa.types.is_floating(column.type):
+        column = column.cast(schema_to_pyarrow(source.field_type))
+    encoded = column.dictionary_encode(null_encoding="encode")
+    transform: Any = field.transform.transform(source.field_type)
+    results = [None if each is None else transform(each) for each in encoded.dictionary.to_pylist()]
+    firsts: dict[str, int] = {}  # By repr, because 0.0 and -0.0 are different partitions.
+    codes = [firsts.setdefault(repr(each), index) for index, each in enumerate(results)]
+    return pa.array(codes).take(encoded.indices), results
+
+
+def _write_file(table: Table, schema: Schema, partition: Record, rows: ArrowTable) -> DataFile:
+    path = table.spec().partition_to_path(partition, table.schema())
+    directory: Any = _PartitionDirectory(path) if path else None
+    location = table.location_provider().new_data_location(f"{random_uuid()}.parquet", directory)
+    output = table.io.new_output(location)
+    with ParquetFormatWriter(output, schema, table.properties) as writer:
+        writer.write(rows.cast(schema_to_pyarrow(schema)))
+    file = DataFile.from_args(
+        content=DataFileContent.DATA,
+        file_path=location,
+        file_format=FileFormat.PARQUET,
+        partition=partition,
+        file_size_in_bytes=len(output),
+        **writer.result().to_serialized_dict(),
+    )
+    file.spec_id = table.spec().spec_id
+    return file

@@ -1,0 +1,52 @@
+"""Syncs the files of a local warehouse to disk before the catalog refers to them.
+
+Without that, a power failure could leave a committed table with empty files.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+from pathlib import Path
+from typing import Any
+
+from pyiceberg.io.pyarrow import PyArrowFile, PyArrowFileIO
+
+
+def _sync_directory(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+class _SyncedStream(io.BufferedWriter):
+    def close(self) -> None:
+        if self.closed:
+            return
+        try:
+            self.flush()
+            os.fsync(self.fileno())
+            _sync_directory(Path(self.name).parent)
+        finally:
+            super().close()
+
+
+class _SyncedFile(PyArrowFile):
+    def create(self, overwrite: bool = False) -> Any:  # noqa: FBT001, FBT002 - pyiceberg's signature
+        for directory in reversed(Path(self._path).parents):
+            if not directory.exists():
+                directory.mkdir(exist_ok=True)
+                _sync_directory(directory.parent)
+        return _SyncedStream(io.FileIO(self._path, "w" if overwrite else "x"))
+
+
+class SyncedFileIO(PyArrowFileIO):
+    """Accesses files like pyiceberg's default, but syncs local ones when they are closed."""
+
+    def new_output(self, location: str) -> PyArrowFile:
+        scheme, netloc, path = self.parse_location(location, self.properties)
+        if scheme != "file":
+            return super().new_output(location)
+        return _SyncedFile(location, path, self.fs_by_scheme(scheme, netloc))

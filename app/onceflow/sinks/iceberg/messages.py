@@ -1,0 +1,103 @@
+"""The outbox messages of the Iceberg sink.
+
+A message is the msgpack array ``[1, schema id, rows]``. The rows are a list of maps from column
+names to values, or the bytes of an Arrow IPC stream. They fit the table's schema with that id.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from onceflow.columns.exact_tables import SchemaFitter
+from onceflow.columns.lazy_pyarrow import ArrowTable, is_columnar, pa
+from onceflow.errors import LaterVersion, SerializationError
+from onceflow.limits import OUTBOX_MESSAGE_BYTES_MAX
+from onceflow.sinks.participant import EncodedRows
+from onceflow.sinks.row_conversion import (
+    Delete,
+    Row,
+    is_row_collection,
+    omit_optional_fields,
+    to_rows_or_deletions,
+)
+
+_VERSION: Final = 1
+
+
+class _Header(msgspec.Struct, array_like=True):
+    version: int
+
+
+class _Message(_Header, array_like=True):
+    schema_id: int
+    rows: list[dict[str, Any]] | bytes
+
+
+_decode_header: Final = msgspec.msgpack.Decoder(_Header).decode
+_decode: Final = msgspec.msgpack.Decoder(_Message).decode
+
+
+def read_row(value: object, columns: Mapping[str, Any]) -> Row:
+    """Return the fields of a row or of a struct's value, or raise `TypeError`."""
+    try:
+        [row] = [None] if is_row_collection(value) else to_rows_or_deletions(value)
+    except SerializationError:
+        row = None
+    if row is None or isinstance(row, Delete):
+        raise TypeError("expected a dict or a model")
+    return omit_optional_fields(row, columns)
+
+
+def encode_messages(value: Any, schema_id: int, fitter: SchemaFitter) -> EncodedRows:
+    """Validate and encode a value that an agent has yielded."""
+    rows: Any
+    if value.__class__ is dict:
+        rows = [fitter.fit_row(value)]
+    elif is_columnar(value):
+        rows = fitter.fit_table(value).select(value.schema.names)
+    else:
+        items = to_rows_or_deletions(value)
+        if any(isinstance(each, Delete) for each in items):
+            raise SerializationError("the sink is append-only and does not support Delete")
+        rows = [*map(fitter.fit_row, items)]
+    messages = [*_split_into_messages(schema_id, rows)] if rows else []
+    return EncodedRows(len(rows), sum(map(len, messages)), messages)
+
+
+def _split_into_messages(schema_id: int, rows: Any) -> Iterator[bytes]:
+    payload = rows if rows.__class__ is list else _pack_table(rows)
+    message = msgspec.msgpack.encode((_VERSION, schema_id, payload))
+    if len(message) <= OUTBOX_MESSAGE_BYTES_MAX or len(rows) == 1:
+        yield message
+        return
+    step = -(-len(rows) // (len(message) // OUTBOX_MESSAGE_BYTES_MAX + 1))
+    for start in range(0, len(rows), step):
+        yield from _split_into_messages(schema_id, rows[start : start + step])
+
+
+def _pack_table(table: ArrowTable) -> memoryview:
+    stream = pa.BufferOutputStream()
+    with pa.ipc.new_stream(stream, table.schema) as writer:
+        writer.write_table(table)
+    return memoryview(stream.getvalue())
+
+
+def decode_message(message: bytes) -> tuple[int, Any]:
+    """Return a message's schema id, and its rows as a list of dicts or as an Arrow table."""
+    try:
+        if (version := _decode_header(message).version) > _VERSION:
+            raise LaterVersion(
+                f"An outbox message of an Iceberg sink has the unknown format version {version}. "
+                "It stays in Kafka. Run the version of onceflow that wrote it, or a later one."
+            )
+        found = _decode(message)
+        if not isinstance(found.rows, bytes):
+            return found.schema_id, found.rows
+        table = pa.ipc.open_stream(found.rows).read_all()
+        table.validate(full=True)
+    except (msgspec.DecodeError, pa.ArrowException, ValueError, OSError) as error:
+        raise SerializationError(f"not a valid outbox message: {error}") from error
+    return found.schema_id, table

@@ -1,0 +1,259 @@
+"""The public class of the Iceberg sink. It imports pyiceberg only when it is opened."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from urllib.parse import quote
+
+import msgspec
+
+from onceflow.columns.exact_tables import SchemaFitter
+from onceflow.columns.lazy_pyarrow import is_columnar, preload_arrow
+from onceflow.environment import env
+from onceflow.errors import (
+    ConfigError,
+    DataAtRisk,
+    LaterVersion,
+    OnceflowError,
+    ParticipantUnavailable,
+    SerializationError,
+    Unreachable,
+)
+from onceflow.limits import FINISH_S_MAX, SINK_OPEN_S_MAX
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+from onceflow.observe.redaction import HIDDEN, is_secret_name, redact_text
+from onceflow.output_name_suffix import add_name_suffix
+from onceflow.sinks.gid import Scope, derive_sink_name, validate_sink_name
+from onceflow.sinks.iceberg.messages import decode_message, encode_messages
+from onceflow.sinks.iceberg.protocol import SnapshotSink
+from onceflow.sinks.outbox import BatchPolicy
+from onceflow.sinks.participant import EncodedRows
+from onceflow.sinks.row_conversion import build_sink_not_open_error
+from onceflow.sinks.sql_table import SqlTableSink
+
+if TYPE_CHECKING:
+    from pyiceberg.catalog import Catalog
+
+    from onceflow.sinks.iceberg.catalog import LoadedTable
+
+log = EventLogger(__name__)
+
+T = TypeVar("T")
+
+SNAPSHOTS_MANY = 2_000
+"""Above this number of snapshots, a commit takes about a second of CPU time."""
+
+_SECRET_PROPERTY: Final = re.compile(r"key|connection-string|^header\.", re.IGNORECASE)
+_SECRET_CHARS_MIN: Final = 5
+
+
+class Iceberg(SnapshotSink, SqlTableSink):
+    """Appends the rows that an agent yields to an Apache Iceberg table, exactly once.
+
+    The sink needs the extra `onceflow[iceberg]`. Rows are committed to an outbox topic with their
+    input, and each worker adds its rows to the table as one snapshot per interval.
+
+    Args:
+        table: The table, as `namespace.name`. It must exist in format version 2, and defines the
+            schema and the partitioning.
+        catalog: The name of a catalog in pyiceberg's configuration, or the catalog's properties.
+            The property `name` is the name under which a SQL catalog stores its tables.
+        commit_interval: How long rows wait for further ones, in seconds or as a `timedelta`.
+        batch_bytes: The size in memory at which waiting rows are committed earlier.
+        timeout: How long an upload or a request may take before it is retried, in seconds or as a
+            `timedelta`.
+        name: 1 to 16 characters from `[a-z0-9_]`. The default is derived from `table`.
+
+    Raises:
+        ConfigError: The extra is not installed, or an argument is invalid.
+    """
+
+    system = "Iceberg"
+    can_refresh_concurrently = True
+
+    def __init__(
+        self,
+        table: str,
+        *,
+        catalog: str | Mapping[str, Any] | None = None,
+        commit_interval: float | timedelta = 60,
+        batch_bytes: int = 64 * 1024 * 1024,
+        timeout: float | timedelta = 60,
+        name: str | None = None,
+    ) -> None:
+        if find_spec("pyiceberg") is None:
+            raise ConfigError(
+                "The Iceberg sink needs pyiceberg, which is not installed. No records were "
+                "processed. Install the extra: pip install 'onceflow[iceberg]'."
+            )
+        _check_names(table, catalog)
+        self.name = derive_sink_name("iceberg", table) if name is None else validate_sink_name(name)
+        self.label = add_name_suffix(table)
+        self.where = f"the Iceberg table {self.label}"
+        self._timeout_s = _to_seconds(timeout)
+        self.batch_policy = BatchPolicy(_to_seconds(commit_interval), batch_bytes, self._timeout_s)
+        self._properties = dict(catalog) if isinstance(catalog, Mapping) else {"name": catalog}
+        self._secrets = {*_find_secrets(self._properties)}
+        self._catalog: Catalog | None = None
+        self._schema: tuple[int, SchemaFitter] | None = None
+        self._schema_read_s = float("-inf")
+        self._identity = ""
+        self._has_warned = False
+
+    def open(self, scope: Scope) -> str:
+        from onceflow.sinks.iceberg import catalog  # noqa: PLC0415 - takes a second
+
+        preload_arrow()
+        self.close()
+        self._scope, self._identity, self._schema = scope.scope, "", None
+        step = "connect to the catalog of"
+        try:
+            connect = partial(catalog.connect, self._properties, self._timeout_s)
+            self._catalog = self._call(connect, SINK_OPEN_S_MAX)
+            step = "load"
+            table = self._load_table(SINK_OPEN_S_MAX).table
+            step = "write to"
+            self._call(partial(catalog.check_write_access, table), SINK_OPEN_S_MAX)
+        except _CallFailedError as failure:
+            self.close()
+            kind = ConfigError if catalog.is_misconfiguration(failure.original) else Unreachable
+            raise kind(
+                f"Cannot {step} {self.where}: {failure}. No records were processed. Check the "
+                "catalog's properties and credentials, and that the table exists. See "
+                "app/docs/sinks-iceberg.md."
+            ) from None
+        self._identity = str(table.metadata.table_uuid)
+        return self._identity
+
+    def encode(self, value: object) -> EncodedRows:
+        if self._schema is None:
+            raise build_sink_not_open_error("Iceberg sink")
+        try:
+            return encode_messages(value, *self._schema)
+        except SerializationError as error:
+            problem = f"a row does not fit {self.where}: {error}"
+            if self._is_unchecked:  # The outbox cannot take the row, and it may be valid.
+                raise ParticipantUnavailable(
+                    f"{problem}. Its record waits until the catalog confirms the schema."
+                ) from None
+            raise SerializationError(problem) from error
+
+    def refresh_columns(self) -> None:
+        self._load_table(FINISH_S_MAX)
+
+    def format_message(self, message: bytes) -> str:
+        try:
+            _, rows = decode_message(message)
+        except (SerializationError, LaterVersion):
+            return repr(message)
+        return msgspec.json.encode(rows.to_pylist() if is_columnar(rows) else rows).decode()
+
+    def close(self) -> None:
+        super().close()
+        catalog, self._catalog = self._catalog, None
+        if catalog is not None:
+            with suppress(ParticipantUnavailable):
+                self._call(catalog.close)
+
+    def _load_table(self, timeout_s: float | None = None) -> LoadedTable:
+        from onceflow.sinks.iceberg.catalog import LoadedTable, load_table  # noqa: PLC0415
+
+        catalog, started_s = self._catalog, env.monotonic()
+        if catalog is None:
+            raise build_sink_not_open_error("Iceberg sink")
+        self._secrets = self._secrets | {*_find_secrets(catalog.properties)}
+        table = self._call(
+            partial(load_table, catalog, self.label), timeout_s or self._timeout_s / 4
+        )
+        if self._identity and self._identity != str(table.metadata.table_uuid):
+            raise DataAtRisk(
+                f"Another table has replaced {self.where}, and lacks the delivered rows. No more "
+                "rows will be written. See app/docs/disaster-recovery.md."
+            )
+        loaded, schema_id = (
+            LoadedTable(table, self._call, self._check_snapshots),
+            table.schema().schema_id,
+        )
+        schema = self._schema
+        if schema is None or schema[0] != schema_id:
+            schema = schema_id, loaded.create_fitter()
+        if started_s >= self._schema_read_s:  # Another thread may have read a newer one.
+            self._schema, self._schema_read_s = schema, started_s
+        return loaded
+
+    def _check_snapshots(self, count: int) -> None:
+        if count > SNAPSHOTS_MANY and not self._has_warned:
+            log.warning(
+                LogEvent.ICEBERG_SNAPSHOTS_MANY,
+                table=self.label,
+                snapshots=count,
+                meaning="commits take more CPU time with every snapshot",
+                action="expire old snapshots regularly; see app/docs/sinks-iceberg.md",
+            )
+        self._has_warned = count > SNAPSHOTS_MANY
+
+    def _call(self, function: Callable[[], T], timeout_s: float | None = None) -> T:
+        """Run a function of pyiceberg, and raise `ParticipantUnavailable` if it fails or hangs.
+
+        Not every client behind pyiceberg has a timeout, so the function gets a thread that can be
+        abandoned. The protocol allows for a commit that takes effect later.
+        """
+        timeout_s, outcome = timeout_s or self._timeout_s, Future[T]()
+
+        def run() -> None:
+            try:
+                outcome.set_result(function())
+            except Exception as error:  # noqa: BLE001 - raised by the caller
+                # The frames would keep a whole batch in memory until a garbage collection.
+                outcome.set_exception(error.with_traceback(None))
+
+        env.start_thread(run, f"onceflow-{self.name}-call").join(timeout_s)
+        error = (
+            outcome.exception()
+            if outcome.done()
+            else TimeoutError(f"no response in {timeout_s:g} s")
+        )
+        if error is None or isinstance(error, OnceflowError):
+            return outcome.result()
+        text = f"{type(error).__name__}: {error}"
+        for secret in sorted(self._secrets, key=len, reverse=True):
+            text = text.replace(secret, HIDDEN)
+        raise _CallFailedError(redact_text(text), error)
+
+
+class _CallFailedError(ParticipantUnavailable):
+    """An error of pyiceberg. It is not chained, because a traceback would show its secrets."""
+
+    def __init__(self, message: str, original: BaseException) -> None:
+        super().__init__(message)
+        self.original = original
+
+
+def _check_names(table: object, catalog: object) -> None:
+    if not (isinstance(table, str) and "." in table and isinstance(catalog, str | Mapping | None)):
+        raise ConfigError(
+            "The Iceberg sink needs a table name such as 'shop.orders', and as catalog= a name or "
+            "a dict of properties. No records were processed."
+        )
+
+
+def _to_seconds(duration: float | timedelta) -> float:
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def _find_secrets(properties: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the credentials in a catalog's properties, in the forms in which errors quote them."""
+    for name, value in properties.items():
+        if isinstance(value, Mapping):
+            yield from _find_secrets(cast("Mapping[str, Any]", value))
+        elif isinstance(value, str) and (is_secret_name(name) or _SECRET_PROPERTY.search(name)):
+            forms = {value, quote(value, safe=""), re.split("[: ]", value.strip(), maxsplit=1)[-1]}
+            yield from (each for each in forms if len(each) >= _SECRET_CHARS_MIN)
