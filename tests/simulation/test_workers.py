@@ -1,6 +1,7 @@
 """A short sweep of the worker simulation, and the tools around it. `make sim` runs a long one."""
 
 from itertools import count, islice
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -46,34 +47,12 @@ def test_generated_programs_give_exact_results_under_faults(outcomes):
     check_passed(outcomes.values())
 
 
-def test_concurrent_records_do_not_disturb_each_other():
-    seeds = {
-        82261: "a valid record reads the write of one that has just failed",
-        83065: "a full list of take() could overtake an unfinished one, with a duplicate",
-        83157: "two tasks read one stream, and the watermark could pass the slower one",
-    }
-    check_passed(run_seeds(seeds))
-
-
-def test_callbacks_run_neither_early_nor_after_a_stall():
-    seeds = {
-        83210: "a bounded run loses its partitions just before it closes chained windows",
-        83441: "a followed table gets a newer record with the key of an unrelated TTL entry",
-        84448: "two agents of a standby version could wait for each other before a timer",
-    }
-    check_passed(run_seeds(seeds))
-
-
-def test_a_plain_and_a_versioned_table_can_follow_one_topic():
-    check_passed(run_seeds([93329, 99293]))
-
-
-def test_a_stream_that_fills_a_table_still_waits_for_the_tables_in_after():
-    check_passed(run_seeds([121805]))
-
-
-def test_an_outer_join_waits_for_a_raised_grace_period():
-    check_passed(run_seeds([121589]))
+def test_plans_that_once_failed_give_exact_results():
+    paths = sorted((Path(__file__).parent / "workers/regressions").glob("*.json"))
+    plans = {path.stem: msgspec.json.decode(path.read_bytes()) for path in paths}
+    outcomes = run_requests([{"seed": plan["seed"], "plan": plan} for plan in plans.values()])
+    assert plans
+    assert {n: e.problems for n, e in zip(plans, outcomes, strict=True) if e.problems} == {}
 
 
 def test_the_new_seeds_of_this_commit_give_exact_results():

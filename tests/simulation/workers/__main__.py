@@ -45,6 +45,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     add("--first", type=int, default=0, help="the first seed")
     add("--seeds", type=int, default=coverage.SEEDS_FOR_PAIRS, help="the number of seeds")
     add("--upgrades", action="store_true", help="run only seeds that upgrade their program")
+    add("--lake", action="store_true", help="run only seeds that write to a lake")
     add("--feature", choices=FEATURES, metavar="NAME", help="run only the seeds of: %(choices)s")
     add("--refactorings", action="store_true", help="compare spellings; see refactoring.py")
     add("--outages", action="store_true", help="compare live and backlog; see outages.py")
@@ -100,6 +101,8 @@ def sweep(options: argparse.Namespace, engine: dict) -> bool:
     candidates = upgrade_seeds(options.first) if options.upgrades else count(options.first)
     if options.feature:
         candidates = feature_seeds(options.feature, options.first)
+    if options.lake:
+        candidates = (seed for seed in candidates if draw_plan(seed).lake_batches)
     seeds = list(islice(candidates, options.seeds))
     reached, failures, totals = coverage.Coverage(has_only_upgrades=options.upgrades), [], Counter()
     shown_s = time.monotonic()
@@ -125,7 +128,7 @@ def sweep(options: argparse.Namespace, engine: dict) -> bool:
         shrink(failures[0], options, engine)
         return False
     print(reached.table())
-    for gap in (gaps := reached.gaps()):
+    for gap in (gaps := [each for each in reached.gaps() if "lake" in each or not options.lake]):
         print(f"never reached: {gap}")
     print(
         f"{totals['seeds']} seeds, {len(failures)} failed; {totals['virtual_s']:.0f} s of virtual "

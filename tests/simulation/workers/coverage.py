@@ -110,6 +110,7 @@ REQUIRED = (
     "sink.request_late",
     "sink.response_lost",
     "sink.rows_lost.outbox",
+    *("sink.lake_conflict", "sink.lake_commit.late", "sink.lake_commit.repeated"),
     "sink.rows_lost.two_phase",
     "sink.rows_refused",
     *(f"sink.timeout.{sink}" for sink in (Sink.TWO_PHASE, Sink.OUTBOX)),

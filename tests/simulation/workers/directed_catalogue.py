@@ -1,7 +1,8 @@
 """All scripted scenarios, by name."""
 
 from simulation.workers import directed
+from simulation.workers.directed_batches import BATCH_SCENARIOS
 from simulation.workers.directed_sink_loss import SINK_LOSS_SCENARIOS
 from simulation.workers.directed_standbys import STANDBY_SCENARIOS
 
-SCENARIOS = directed.SCENARIOS | SINK_LOSS_SCENARIOS | STANDBY_SCENARIOS
+SCENARIOS = directed.SCENARIOS | SINK_LOSS_SCENARIOS | STANDBY_SCENARIOS | BATCH_SCENARIOS

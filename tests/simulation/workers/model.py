@@ -461,6 +461,8 @@ class Plan:
     restart_at_s: float = 0.0
     external_sends_s: tuple[float, ...] = ()
     rejects_outbox_rows: bool = False
+    lake_batches: tuple[float, int] | None = None
+    """The batch interval and size, if the target of the outbox is a lake."""
     capacities: tuple[tuple[str, int], ...] = ()
     producer_queue: int | None = None
     feature: str = ""

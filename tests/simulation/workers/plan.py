@@ -102,7 +102,14 @@ def draw_plan(seed: int) -> Plan:
         plan = with_ttls(rng, plan)
     else:
         plan = with_sink_loss(rng, _draw_extended_plan(rng, seed))
-    return _with_standby_replicas(rng, with_small_capacities(rng, plan))
+    return _with_lake(rng, _with_standby_replicas(rng, with_small_capacities(rng, plan)))
+
+
+def _with_lake(rng: Random, plan: Plan) -> Plan:
+    """Return a plan whose outbox may write batches to a lake."""
+    if Sink.OUTBOX not in plan.sinks or plan.rejects_outbox_rows or rng.random() < 0.3:
+        return plan
+    return replace(plan, lake_batches=(rng.choice((0, 0.3, 1, 4)), rng.choice((1, 400, 10**6))))
 
 
 def _with_standby_replicas(rng: Random, plan: Plan) -> Plan:

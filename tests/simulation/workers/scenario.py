@@ -18,11 +18,13 @@ from onceflow.simulation.kafka import CommittedTransaction
 from onceflow.simulation.simulation import GuaranteeViolation, Simulation
 from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.simulation.worker import SimulatedWorker, WorkerExit, WorkerUnavailable
+from onceflow.sinks.outbox import BatchPolicy
 from simulation.workers import inputs, oracle, oracle_state, oracle_ttl
 from simulation.workers.actions import Operator, QueryClient
 from simulation.workers.capacities import override_capacities
 from simulation.workers.external_sends import ExternalSender
 from simulation.workers.features import features_of
+from simulation.workers.lake import SimulatedLake
 from simulation.workers.ledger import Ledger
 from simulation.workers.library import is_rejected_by_outbox
 from simulation.workers.model import MODELLED_STEPS, Plan, Record, Restart, Sink, Source, Step
@@ -68,6 +70,9 @@ class _Run:
             for sink in rejects
             if sink in plan.sinks
         }
+        if plan.lake_batches and Sink.OUTBOX in plan.sinks:
+            policy = BatchPolicy(*plan.lake_batches, timeout_s=10)
+            self._databases[Sink.OUTBOX] = SimulatedLake(simulation.scheduler, policy)
         self._program = Program(plan, simulation.directory, self._databases)
         self._ledger = Ledger(plan, simulation)
         self._queries = QueryClient(simulation, self._ledger)

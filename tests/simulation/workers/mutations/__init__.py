@@ -14,6 +14,7 @@ from itertools import count
 from typing import NamedTuple
 
 from simulation.workers.mutations import (
+    lake_variants,
     past_faults,
     protocol_variants,
     standby_variants,
@@ -24,7 +25,14 @@ from simulation.workers.sweep import Outcome, run_requests, upgrade_seeds
 
 MUTATIONS = {
     each.name: each
-    for module in (past_faults, protocol_variants, standby_variants, ttl_variants, upgrade_variants)
+    for module in (
+        lake_variants,
+        past_faults,
+        protocol_variants,
+        standby_variants,
+        ttl_variants,
+        upgrade_variants,
+    )
     for each in module.MUTATIONS
 }
 

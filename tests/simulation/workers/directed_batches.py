@@ -1,0 +1,138 @@
+"""Scripted scenarios of outbox batches, and of the deliveries that a bounded run must finish."""
+
+from __future__ import annotations
+
+import onceflow
+from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.simulation.simulation import Simulation
+from onceflow.sinks import BatchPolicy
+from simulation.workers.capacities import override_capacities
+from simulation.workers.directed import Script
+from simulation.workers.lake import SimulatedLake
+
+
+class Loader:
+    """One worker that copies numbers to a lake."""
+
+    def __init__(self, simulation: Simulation, policy: BatchPolicy) -> None:
+        self.simulation, self.count = simulation, 0
+        self.lake = SimulatedLake(simulation.scheduler, policy, mishap_share=0)
+        simulation.kafka.create_topic("a", 2)
+        self.worker = simulation.add_worker(self._make_app)
+        self.worker.start()
+
+    def _make_app(self) -> onceflow.App:
+        app = onceflow.App("loader", session_timeout_ms=6000)
+
+        @app.agent(app.topic("a", value_serializer="json"), sink=[self.lake.sink()])
+        async def copy(stream):
+            async for number in stream:
+                yield {"number": number}
+
+        return app
+
+    def process(self, count: int) -> None:
+        kafka = self.simulation.kafka
+        for number in range(self.count, self.count + count):
+            kafka.append("a", None, b"%d" % number, partition=number % 2)
+        self.count += count
+        assert self.simulation.wait_until(lambda: not kafka.lag("loader", ["a"]), 20)
+
+    def expect_all_rows(self, within_s: float) -> None:
+        self.simulation.wait_until(lambda: len(self.lake.rows) >= self.count, within_s)
+        if (found := sorted(each["number"] for each in self.lake.rows)) != [*range(self.count)]:
+            self.simulation.report_problem("lake: wrong rows", f"{found} of {self.count}")
+
+    @property
+    def lag_s(self) -> float:
+        return self.worker.runtime.outbox_sinks.appliers["outbox"].time_lag_s()
+
+
+def _restart_as_bounded_run(simulation: Simulation, worker) -> None:
+    assert simulation.wait_until(lambda: worker.runtime and worker.runtime.inbox.is_running, 30)
+    worker.call(lambda app: get_runtime(app).bounded_run.run_to_end(), 60)
+
+
+def batch_interval_outlasts_restarts(simulation: Simulation) -> None:
+    """Rows wait for one interval in all, which is no lag, and then make one commit."""
+    with override_capacities([("engine.delivery.outbox_applier.OUTBOX_POLL_RECORDS", 2)]):
+        loader = Loader(simulation, BatchPolicy(40))
+        loader.process(10)
+        due_s = simulation.scheduler.now + 40
+        simulation.sleep(15)
+        loader.worker.kill()
+        loader.process(10)
+        simulation.sleep(due_s - 3 - simulation.scheduler.now)
+        assert (loader.lake.rows, loader.lag_s) == ([], 0)
+        loader.expect_all_rows(6)
+        assert loader.lake.commit_sizes == [20]
+
+
+def batches_after_outage(simulation: Simulation) -> None:
+    """Processing goes on without the lake. The backlog then makes full batches, and no larger."""
+    with override_capacities([("engine.delivery.outbox_applier.OUTBOX_POLL_RECORDS", 4)]):
+        loader = Loader(simulation, BatchPolicy(5, size_bytes=3000))
+        loader.process(1)
+        loader.lake.is_available = False
+        loader.process(99)
+        simulation.sleep(20)
+        assert loader.lag_s > 10
+        loader.lake.is_available = True
+        loader.expect_all_rows(20)
+        assert len(loader.lake.commit_sizes) <= 5
+        assert max(loader.lake.commit_sizes) <= 40
+
+
+def batches_with_unknown_outcomes(simulation: Simulation) -> None:
+    """Commits take effect although the catalog reports a failure or a conflict."""
+    loader = Loader(simulation, BatchPolicy(0.3))
+    loader.lake.mishap_share = 0.6
+    for _ in range(30):
+        loader.process(2)
+        simulation.sleep(0.4)
+    loader.lake.mishap_share = 0
+    simulation.sleep(10)
+    loader.expect_all_rows(10)
+
+
+def batch_flushed_at_shutdown(simulation: Simulation) -> None:
+    """A stopping worker waits for a slow upload, but not for the interval."""
+    loader = Loader(simulation, BatchPolicy(3600))
+    loader.process(10)
+    loader.lake.row_s = 1
+    loader.worker.shut_down()
+    loader.expect_all_rows(15)
+
+
+def bounded_run_inherits_outbox(simulation: Simulation) -> None:
+    """A bounded run that finds its input committed still delivers its predecessor's rows."""
+    loader = Loader(simulation, BatchPolicy(3600))
+    loader.process(10)
+    loader.worker.lose_disk()
+    _restart_as_bounded_run(simulation, loader.worker)
+    loader.expect_all_rows(0)
+
+
+def bounded_run_inherits_prepared_rows(simulation: Simulation) -> None:
+    """It also commits the transaction that its predecessor has left prepared."""
+    script = Script(simulation)
+    [worker] = script.start_group(1)
+    killed = script.once(CrashPoint.BEFORE_APPLY, lambda each: each.lose_disk())
+    script.append()
+    script.wait(lambda: killed)
+    _restart_as_bounded_run(simulation, worker)
+    assert len(script.database.rows) == 2
+
+
+BATCH_SCENARIOS = {
+    each.__name__: each
+    for each in (
+        *(batch_interval_outlasts_restarts, batches_after_outage, batches_with_unknown_outcomes),
+        *(
+            batch_flushed_at_shutdown,
+            bounded_run_inherits_outbox,
+            bounded_run_inherits_prepared_rows,
+        ),
+    )
+}
