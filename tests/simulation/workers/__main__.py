@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 
 from simulation.workers import coverage, mutations
-from simulation.workers.features import FEATURES, feature_seeds
+from simulation.workers.features import FEATURES, feature_of, feature_seeds
 from simulation.workers.line_coverage import LineCoverage
 from simulation.workers.mutations import generated
 from simulation.workers.plan import describe, draw_plan
@@ -102,7 +102,9 @@ def sweep(options: argparse.Namespace, engine: dict) -> bool:
     if options.feature:
         candidates = feature_seeds(options.feature, options.first)
     if options.lake:
-        candidates = (seed for seed in candidates if draw_plan(seed).lake_batches)
+        # The plans of features are slow to draw, and most have no outbox.
+        likely = (e for e in candidates if feature_of(e) in ("", "sink.outbox", options.feature))
+        candidates = (seed for seed in likely if draw_plan(seed).lake_batches)
     seeds = list(islice(candidates, options.seeds))
     reached, failures, totals = coverage.Coverage(has_only_upgrades=options.upgrades), [], Counter()
     shown_s = time.monotonic()
