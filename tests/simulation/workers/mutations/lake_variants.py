@@ -16,14 +16,10 @@ MUTATIONS = (
         scenario="batches_with_unknown_outcomes",
     ),
     Mutation(
-        "buffered-counts-as-delivered",
-        "The read position passes messages that are only buffered, so nothing flushes them.",
-        Edit(
-            "engine.delivery.outbox_applier",
-            "if partition.number not in self._buffer.messages:",
-            "if True:",
-        ),
-        scenario="bounded_run_inherits_outbox",
+        "interval-counts-from-poll",
+        "Each new owner waits for a whole batch interval, so rebalances postpone the delivery.",
+        Edit("decisions.outbox_buffer", "min(timestamp_ms, wall_ms)", "wall_ms"),
+        scenario="batch_interval_outlasts_restarts",
     ),
     Mutation(
         "bounded-run-ignores-unowned-outbox",
