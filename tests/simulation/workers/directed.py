@@ -209,7 +209,7 @@ def zombie_sends_claim(simulation: Simulation) -> None:
         script.append()
         script.wait(script.has_read_all)
         script.network.heal(zombie.process)
-        simulation.sleep(EXPIRY_S)
+        simulation.sleep(4)  # Time to rejoin, but not for the stalled call to be abandoned.
 
     script.once(CrashPoint.BEFORE_SEND_OFFSETS, stall)
     script.start_worker()
