@@ -1,13 +1,14 @@
 """Fits rows and Arrow tables to a schema, with the same rules for both.
 
-A column whose type differs only in width or unit is cast as for the Parquet sink. Any other column
-is converted value by value, by `exact_values`.
+A column whose type differs only in width or unit is cast by Arrow. Any other column is converted
+value by value, by `exact_values`, and so is a column whose cast fails.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from contextlib import suppress
+from typing import Any, Final
 
 from onceflow.columns.exact_values import RowReader, create_converter, create_row_converter
 from onceflow.columns.lazy_pyarrow import (
@@ -19,8 +20,9 @@ from onceflow.columns.lazy_pyarrow import (
     pa,
     pc,
 )
-from onceflow.columns.parquet_encoding import ParquetRowEncoder
 from onceflow.errors import SerializationError
+
+_DECIMAL_DIGITS_MAX: Final = 38
 
 
 class SchemaFitter:
@@ -39,7 +41,6 @@ class SchemaFitter:
             each.name: create_converter(each, read_row, each.name) for each in schema
         }
         self._plain = pa.schema([*map(_to_plain_field, schema)])
-        self._encoder = ParquetRowEncoder(self._plain, None)
 
     def build_table(self, rows: Sequence[dict[str, Any]]) -> ArrowTable:
         """Return the results of `fit_row` as a table."""
@@ -53,27 +54,27 @@ class SchemaFitter:
                 self.fit_row({name: None})
         if len(set(names)) < len(names):
             raise SerializationError(f"the columns {', '.join(names)} contain a duplicate name")
-        columns = {
-            each.name: self._fit_column(
-                table[each.name] if each.name in names else pa.nulls(len(table)), each
-            )
+        columns = [
+            self._fit_column(table[each.name] if each.name in names else pa.nulls(len(table)), each)
             for each in self._plain
-        }
-        parts = self._encoder.split_by_partition(pa.table(columns))
-        return pa.Table.from_batches([batch for _, batch in parts], self._plain)
+        ]
+        return pa.Table.from_arrays(columns, schema=self._plain)
 
     def _fit_column(self, column: Any, plain: ArrowField) -> ArrowArray:
         if plain.nullable and column.null_count == len(column) and not plain.type.num_fields:
             return pa.nulls(len(column), plain.type)
         try:
+            column.validate(full=True)
             array = column.combine_chunks() if isinstance(column, pa.ChunkedArray) else column
             if pa.types.is_dictionary(array.type):
                 array = array.dictionary.cast(_drop_view(array.type.value_type)).take(array.indices)
-            array = array.cast(_drop_view(array.type))
-            if _can_cast(array, self._fields[plain.name]):
-                return array
+            with suppress(pa.ArrowException):
+                array = array.cast(_drop_view(array.type))
+                if len(array) and _can_cast(array, self._fields[plain.name]):
+                    return array.cast(plain.type)
+            _reject_nanoseconds(array)
             return pa.array([*map(self._converters[plain.name], array.to_pylist())], plain.type)
-        except (pa.ArrowException, ValueError, OverflowError) as error:
+        except (pa.ArrowException, ValueError, ArithmeticError, KeyError) as error:
             raise SerializationError(
                 f"column {plain.name!r} cannot be converted: {error}"
             ) from error
@@ -83,6 +84,20 @@ def _drop_view(kind: ArrowType) -> ArrowType:
     if pa.types.is_string_view(kind):
         return pa.large_string()
     return pa.large_binary() if pa.types.is_binary_view(kind) else kind
+
+
+def _reject_nanoseconds(array: ArrowArray) -> None:
+    """Raise for a time of day, at any depth, that Arrow would truncate to a Python value."""
+    kind = array.type
+    if pa.types.is_time64(kind):
+        array.cast(pa.time64("us"))
+    elif pa.types.is_struct(kind):
+        for each in array.flatten():
+            _reject_nanoseconds(each)
+    elif pa.types.is_map(kind):
+        _reject_nanoseconds(pa.ListArray.from_arrays(array.offsets, array.values))
+    elif hasattr(array, "flatten"):
+        _reject_nanoseconds(array.flatten())
 
 
 def _to_plain_field(field: ArrowField) -> ArrowField:
@@ -100,25 +115,35 @@ def _to_plain_field(field: ArrowField) -> ArrowField:
 
 
 def _can_cast(array: ArrowArray, field: ArrowField) -> bool:
-    """Return whether Arrow's checked cast keeps the meaning of the values."""
+    """Return whether Arrow's checked cast keeps the meaning of the values.
+
+    Parquet also rejects a null list that has elements, and a null in a required field of a null
+    struct.
+    """
     have, want, types = array.type, field.type, pa.types
     if array.null_count and not field.nullable:
         return False
     if types.is_struct(have) and types.is_struct(want):
-        return have.names == want.names and all(map(_can_cast, array.flatten(), want))
+        children = map(array.field, range(have.num_fields))
+        return have.names == want.names and all(map(_can_cast, children, want))
     if (types.is_list(have) or types.is_large_list(have)) and types.is_large_list(want):
-        return _can_cast(array.flatten(), want.value_field)
+        values, stored = array.flatten(), array.offsets[-1].as_py() - array.offsets[0].as_py()
+        return len(values) == stored and _can_cast(values, want.value_field)
+    return not types.is_nested(want) and _can_cast_scalars(array, want)
+
+
+def _can_cast_scalars(array: ArrowArray, want: ArrowType) -> bool:
+    have, types = array.type, pa.types
     if types.is_temporal(want) and have.id == want.id:
-        array.validate(full=True)
         pc.min_max(array.cast(want)).as_py()  # It raises for a year beyond 9999.
         return not types.is_timestamp(want) or (have.tz is None) == (want.tz is None)
+    if types.is_decimal128(have) and types.is_decimal(want):
+        # Arrow's rescaling is safe only within 128 bits. It crashes for an extreme scale.
+        return 0 <= have.precision - have.scale <= _DECIMAL_DIGITS_MAX - want.scale
     if types.is_floating(have) and types.is_float32(want):
         return not pc.any(pc.is_inf(array.cast(want))).as_py()
     return (
-        (have == getattr(want, "storage_type", want) and not types.is_nested(want))
-        or any(
-            each(have) and each(want)
-            for each in (types.is_integer, types.is_floating, types.is_decimal)
-        )
+        have in (want, getattr(want, "storage_type", want))
+        or any(each(have) and each(want) for each in (types.is_integer, types.is_floating))
         or (have, want) in [(pa.string(), pa.large_string()), (pa.binary(), pa.large_binary())]
     )

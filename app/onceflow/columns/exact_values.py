@@ -11,6 +11,7 @@ import math
 import re
 import struct
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from datetime import UTC, date, datetime, time
 from decimal import Context, Decimal, Inexact, InvalidOperation
 from functools import partial
@@ -99,9 +100,10 @@ def _create_nested_converter(kind: ArrowType, read_row: RowReader, path: str) ->
         return create_row_converter(kind, read_row, f"{path}.")
     if pa.types.is_map(kind):
         keys = create_converter(kind.key_field, read_row, f"{path}.key")
-        return partial(_to_map, keys, create_converter(kind.item_field, read_row, f"{path}.value"))
+        items = create_converter(kind.item_field, read_row, f"{path}.value")
+        return partial(_to_map, kind.key_type, keys, items)
     element = create_converter(kind.value_field, read_row, f"{path}.element")
-    return lambda value: [*map(element, _expect(value, list, tuple, set, frozenset))]
+    return partial(_to_list, element)
 
 
 def _create_scalar_converter(kind: ArrowType) -> Converter:
@@ -130,19 +132,34 @@ def _expect(value: Any, *classes: type[Any]) -> Any:
     return value
 
 
-def _to_map(convert_key: Converter, convert_value: Converter, value: Any) -> list[tuple[Any, Any]]:
+def _to_list(convert_element: Converter, value: Any) -> list[Any]:
+    is_array = value.__class__.__module__ == "numpy" and value.ndim
+    return [
+        *map(convert_element, value if is_array else _expect(value, list, tuple, set, frozenset))
+    ]
+
+
+def _to_map(
+    key_type: ArrowType, convert_key: Converter, convert_value: Converter, value: Any
+) -> list[tuple[Any, Any]]:
     if isinstance(value, Mapping):
         value = [*cast("Mapping[Any, Any]", value).items()]
     pairs = [_expect(each, tuple, list) for each in _expect(value, dict, list)]
     found = [(convert_key(key), convert_value(item)) for key, item in pairs]
-    if len({repr(key) for key, _ in found}) < len(found):
+    keys = [key for key, _ in found]
+    if keys and isinstance(keys[0], float | dict | list):  # They may be equal only when stored.
+        with suppress(pa.ArrowNotImplementedError):  # Arrow cannot build nested UUIDs.
+            keys = pa.array(keys, key_type).to_pylist()
+    if len({*map(repr, keys)}) < len(found):
         raise ValueError("the map has a duplicate key")
     return found
 
 
 def _to_integer(kind: ArrowType, value: Any) -> int:
     limit = 1 << kind.bit_width - 1
-    if not -limit <= _expect(value, int, float, Decimal) < limit:
+    if math.isnan(_expect(value, int, float, Decimal)):
+        raise ValueError("it is NaN")
+    if not -limit <= value < limit:
         raise ValueError("it is out of range")
     if value != int(value):
         raise ValueError("its fraction would be lost")
@@ -168,7 +185,7 @@ def _to_decimal(context: Context, step: Decimal, value: Any) -> Decimal:
         raise ValueError("it is too large, or not a number such as 1234.5") from None
     if math.isnan(number):
         raise ValueError("it is NaN")
-    return number
+    return number or number.copy_abs()
 
 
 def _to_string(value: Any) -> str:
@@ -209,7 +226,8 @@ def _to_timestamp(zone: str | None, value: Any) -> datetime:
 
 def _to_date(value: Any) -> date:
     found = _parse_iso(date, value)
-    if isinstance(found, datetime) and found.timetz() != time():  # pandas has only such dates
+    # pandas has dates only as times at midnight.
+    if isinstance(found, datetime) and found != datetime.combine(found.date(), time()):
         raise ValueError("its time would be lost")
     return date(found.year, found.month, found.day)
 

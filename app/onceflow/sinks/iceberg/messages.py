@@ -7,7 +7,7 @@ names to values, or the bytes of an Arrow IPC stream. They fit the table's schem
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import Annotated, Any, Final, cast
 
 import msgspec
 
@@ -15,9 +15,12 @@ from onceflow.columns.exact_tables import SchemaFitter
 from onceflow.columns.lazy_pyarrow import ArrowTable, is_columnar, pa
 from onceflow.errors import LaterVersion, SerializationError
 from onceflow.limits import OUTBOX_MESSAGE_BYTES_MAX
+from onceflow.serialization.libraries.registry import get_codec_adapter
+from onceflow.serialization.models.plain_data_conversion import may_contain_custom_objects
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.row_conversion import (
     Delete,
+    ModelRow,
     Row,
     is_row_collection,
     omit_optional_fields,
@@ -28,7 +31,7 @@ _VERSION: Final = 1
 
 
 class _Header(msgspec.Struct, array_like=True):
-    version: int
+    version: Annotated[int, msgspec.Meta(ge=1)]
 
 
 class _Message(_Header, array_like=True):
@@ -40,14 +43,28 @@ _decode_header: Final = msgspec.msgpack.Decoder(_Header).decode
 _decode: Final = msgspec.msgpack.Decoder(_Message).decode
 
 
+def _to_row(value: object) -> Row:
+    """Return the fields of a dict or a model, or raise `SerializationError`."""
+    adapter = get_codec_adapter(value.__class__)
+    if adapter.has_own_serializer and isinstance(dumped := adapter.to_columns(value), dict):
+        # SQL sinks get nested pydantic models as JSON, which has no bytes, NaN or integer keys.
+        fields = cast("dict[str, Any]", dumped)
+        if may_contain_custom_objects(fields):  # such as URLs
+            as_json = cast("Row", to_rows_or_deletions(value)[0])
+            fields |= {n: as_json[n] for n, e in fields.items() if may_contain_custom_objects(e)}
+        return ModelRow(fields, [*adapter.computed_field_names, *adapter.get_extra_fields(value)])
+    [row] = to_rows_or_deletions([value])
+    if isinstance(row, Delete):
+        raise SerializationError("the sink is append-only and does not support Delete")
+    return row
+
+
 def read_row(value: object, columns: Mapping[str, Any]) -> Row:
     """Return the fields of a row or of a struct's value, or raise `TypeError`."""
     try:
-        [row] = [None] if is_row_collection(value) else to_rows_or_deletions(value)
+        row = value if isinstance(value, ModelRow) else _to_row(value)
     except SerializationError:
-        row = None
-    if row is None or isinstance(row, Delete):
-        raise TypeError("expected a dict or a model")
+        raise TypeError("expected a dict or a model") from None
     return omit_optional_fields(row, columns)
 
 
@@ -59,10 +76,8 @@ def encode_messages(value: Any, schema_id: int, fitter: SchemaFitter) -> Encoded
     elif is_columnar(value):
         rows = fitter.fit_table(value).select(value.schema.names)
     else:
-        items = to_rows_or_deletions(value)
-        if any(isinstance(each, Delete) for each in items):
-            raise SerializationError("the sink is append-only and does not support Delete")
-        rows = [*map(fitter.fit_row, items)]
+        items: Any = value if is_row_collection(value) else [value]
+        rows = [fitter.fit_row(e if e.__class__ is dict else _to_row(e)) for e in items]
     messages = [*_split_into_messages(schema_id, rows)] if rows else []
     return EncodedRows(len(rows), sum(map(len, messages)), messages)
 
@@ -98,6 +113,7 @@ def decode_message(message: bytes) -> tuple[int, Any]:
             return found.schema_id, found.rows
         table = pa.ipc.open_stream(found.rows).read_all()
         table.validate(full=True)
-    except (msgspec.DecodeError, pa.ArrowException, ValueError, OSError) as error:
+        str(table.schema)  # It raises for a name that is not UTF-8.
+    except (msgspec.DecodeError, pa.ArrowException, ValueError, OSError, RecursionError) as error:
         raise SerializationError(f"not a valid outbox message: {error}") from error
     return found.schema_id, table
