@@ -10,17 +10,18 @@ those whose partition value is NaN.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
+from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
-from pyiceberg.io.pyarrow import ParquetFormatWriter, schema_to_pyarrow
+from pyiceberg.io import pyarrow as pyiceberg_arrow
 from pyiceberg.manifest import DataFile, DataFileContent, FileFormat
-from pyiceberg.partitioning import PartitionField
 from pyiceberg.schema import Schema, index_by_id
 from pyiceberg.table import Table
-from pyiceberg.transforms import TimeTransform
+from pyiceberg.transforms import TimeTransform, TruncateTransform
 from pyiceberg.typedef import Record
-from pyiceberg.types import StructType
+from pyiceberg.types import DecimalType, IcebergType, IntegerType, LongType, StructType
 from pyiceberg.utils.concurrent import ExecutorFactory
 
 from onceflow.columns.exact_tables import SchemaFitter
@@ -29,16 +30,21 @@ from onceflow.environment import random_uuid
 from onceflow.errors import RowsRefused, SerializationError
 from onceflow.sinks.iceberg.messages import decode_message, read_row
 
+_arrow: Any = pyiceberg_arrow  # Its signatures refer to pyarrow, which has no type hints.
+
 _CHUNK_ROWS: Final = 5_000
 """How many rows are converted at once. That holds the GIL, and dicts take much memory."""
 
 _DIRECTORY_CHARS_MAX: Final = 100
 """File systems limit the length of a name. Readers take partition values from the manifests."""
 
+_STATISTICS_BYTES_MAX: Final = 4096
+"""Arrow omits the bounds of a row group if one of them is longer."""
+
 
 def create_fitter(schema: Schema) -> SchemaFitter:
     """Return the validator for the rows of an Iceberg schema."""
-    return SchemaFitter(schema_to_pyarrow(schema), read_row)
+    return SchemaFitter(_arrow.schema_to_pyarrow(schema), read_row)
 
 
 class _RowCollector:
@@ -71,7 +77,8 @@ class _PartitionDirectory(NamedTuple):
     path: str
 
     def to_path(self) -> str:
-        return "/".join(each[:_DIRECTORY_CHARS_MAX] for each in self.path.split("/"))
+        names = (each[:_DIRECTORY_CHARS_MAX] for each in self.path.split("/"))
+        return "/".join(re.sub(r"%.?$", "", each) for each in names)  # A URI has no half escapes.
 
 
 def write_data_files(table: Table, messages: Sequence[bytes]) -> list[DataFile]:
@@ -146,29 +153,50 @@ def _split_by_partition(
         start += group["count_all"]
 
 
-def _transform(
-    field: PartitionField, schema: Schema, rows: ArrowTable
-) -> tuple[ArrowArray, list[Any]]:
+def _transform(field: Any, schema: Schema, rows: ArrowTable) -> tuple[ArrowArray, list[Any]]:
     """Return each row's index into the distinct values of a partition field, and these values."""
     source = index_by_id(schema).get(field.source_id)
     if source is None:
         return pa.repeat(0, len(rows)), [None]
+    kind, transform = field.transform.__class__, field.transform.transform(source.field_type)
     accessor = schema.accessor_for_field(field.source_id)
     column = rows.column(accessor.position).combine_chunks()
     while (accessor := accessor.inner) is not None:
         column = column.flatten()[accessor.position]
-    if pa.types.is_timestamp(column.type) and isinstance(field.transform, TimeTransform):
+    if pa.types.is_timestamp(column.type) and issubclass(kind, TimeTransform):
         column = pc.floor_temporal(column.cast(pa.timestamp("us")), unit="hour")
     if pa.types.is_temporal(column.type):
         column = column.cast(pa.int32() if pa.types.is_date(column.type) else pa.int64())
     elif pa.types.is_floating(column.type):
-        column = column.cast(schema_to_pyarrow(source.field_type))
+        column = column.cast(_arrow.schema_to_pyarrow(source.field_type))
     encoded = column.dictionary_encode(null_encoding="encode")
-    transform: Any = field.transform.transform(source.field_type)
     results = [None if each is None else transform(each) for each in encoded.dictionary.to_pylist()]
+    if issubclass(kind, TruncateTransform) and (lowest := _get_lowest_value(source.field_type)):
+        # A manifest cannot store less. Range filters still find these rows.
+        results = [None if each is None else max(each, lowest) for each in results]
     firsts: dict[str, int] = {}  # By repr, because 0.0 and -0.0 are different partitions.
     codes = [firsts.setdefault(repr(each), index) for index, each in enumerate(results)]
     return pa.array(codes).take(encoded.indices), results
+
+
+def _get_lowest_value(kind: IcebergType) -> int | Decimal | None:
+    if isinstance(kind, DecimalType):
+        return Decimal((1, (9,) * kind.precision, -kind.scale))
+    return kind.min if isinstance(kind, IntegerType | LongType) else None
+
+
+def _drop_wrong_bounds(bounds: dict[int, Any], schema: Schema, rows: ArrowTable) -> None:
+    """Remove the bounds of columns for which pyiceberg would hide rows from queries, or fail.
+
+    It skips a row group without bounds, and rounds U+D7FF up to a lone surrogate.
+    """
+    for field, column in zip(schema.fields, rows.columns, strict=True):
+        highest = getattr(bounds.get(field.field_id), "current_max", None)
+        if isinstance(highest, str | bytes) and (
+            pc.max(pc.binary_length(column)).as_py() > _STATISTICS_BYTES_MAX
+            or (isinstance(highest, str) and "\ud7ff" in highest)
+        ):
+            del bounds[field.field_id]
 
 
 def _write_file(table: Table, schema: Schema, partition: Record, rows: ArrowTable) -> DataFile:
@@ -176,8 +204,9 @@ def _write_file(table: Table, schema: Schema, partition: Record, rows: ArrowTabl
     directory: Any = _PartitionDirectory(path) if path else None
     location = table.location_provider().new_data_location(f"{random_uuid()}.parquet", directory)
     output = table.io.new_output(location)
-    with ParquetFormatWriter(output, schema, table.properties) as writer:
-        writer.write(rows.cast(schema_to_pyarrow(schema)))
+    with _arrow.ParquetFormatWriter(output, schema, table.properties) as writer:
+        writer.write(rows.cast(_arrow.schema_to_pyarrow(schema)))
+    _drop_wrong_bounds(writer.result().column_aggregates, schema, rows)
     file = DataFile.from_args(
         content=DataFileContent.DATA,
         file_path=location,

@@ -8,7 +8,7 @@ from __future__ import annotations
 import io
 import os
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from pyiceberg.io.pyarrow import PyArrowFile, PyArrowFileIO
 
@@ -49,4 +49,4 @@ class SyncedFileIO(PyArrowFileIO):
         scheme, netloc, path = self.parse_location(location, self.properties)
         if scheme != "file":
             return super().new_output(location)
-        return _SyncedFile(location, path, self.fs_by_scheme(scheme, netloc))
+        return _SyncedFile(location, path, cast("Any", self).fs_by_scheme(scheme, netloc))
