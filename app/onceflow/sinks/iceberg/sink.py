@@ -10,17 +10,16 @@ from datetime import timedelta
 from functools import partial
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
 import msgspec
 
 from onceflow.columns.exact_tables import SchemaFitter
-from onceflow.columns.lazy_pyarrow import is_columnar, preload_arrow
+from onceflow.columns.lazy_pyarrow import is_columnar, pa, preload_arrow
 from onceflow.environment import env
 from onceflow.errors import (
     ConfigError,
     DataAtRisk,
-    LaterVersion,
     OnceflowError,
     ParticipantUnavailable,
     SerializationError,
@@ -52,6 +51,7 @@ SNAPSHOTS_MANY = 2_000
 """Above this number of snapshots, a commit takes about a second of CPU time."""
 
 _SECRET_PROPERTY: Final = re.compile(r"key|connection-string|^header\.", re.IGNORECASE)
+_URL_PASSWORD: Final = re.compile(r"://[^:/]*:(.*)@")
 _SECRET_CHARS_MIN: Final = 5
 
 
@@ -147,14 +147,18 @@ class Iceberg(SnapshotSink, SqlTableSink):
             raise SerializationError(problem) from error
 
     def refresh_columns(self) -> None:
-        self._load_table(FINISH_S_MAX)
+        try:
+            self._load_table(FINISH_S_MAX)
+        except (ConfigError, DataAtRisk) as error:
+            # The record is not at fault. The outbox writer meets the same error, and stops.
+            raise ParticipantUnavailable(str(error)) from error
 
     def format_message(self, message: bytes) -> str:
         try:
             _, rows = decode_message(message)
-        except (SerializationError, LaterVersion):
+            return msgspec.json.encode(rows.to_pylist() if is_columnar(rows) else rows).decode()
+        except (OnceflowError, pa.ArrowException, TypeError, ValueError, ArithmeticError, KeyError):
             return repr(message)
-        return msgspec.json.encode(rows.to_pylist() if is_columnar(rows) else rows).decode()
 
     def close(self) -> None:
         super().close()
@@ -238,10 +242,16 @@ class _CallFailedError(ParticipantUnavailable):
 
 
 def _check_names(table: object, catalog: object) -> None:
-    if not (isinstance(table, str) and "." in table and isinstance(catalog, str | Mapping | None)):
+    if not (isinstance(table, str) and "." in table and all(table.split("."))):
         raise ConfigError(
-            "The Iceberg sink needs a table name such as 'shop.orders', and as catalog= a name or "
-            "a dict of properties. No records were processed."
+            f"The Iceberg sink has the table name {table!r}. No records were processed. Give the "
+            "namespace and the name, as in 'shop.orders'."
+        )
+    names = [*cast("Mapping[object, Any]", catalog)] if isinstance(catalog, Mapping) else [catalog]
+    if catalog is not None and not all(isinstance(e, str) and "://" not in e for e in names):
+        raise ConfigError(
+            "The Iceberg sink has an invalid catalog. No records were processed. Give the name of "
+            "a configured catalog, or its properties, as in catalog={'uri': ...}."
         )
 
 
@@ -254,6 +264,12 @@ def _find_secrets(properties: Mapping[str, Any]) -> Iterator[str]:
     for name, value in properties.items():
         if isinstance(value, Mapping):
             yield from _find_secrets(cast("Mapping[str, Any]", value))
-        elif isinstance(value, str) and (is_secret_name(name) or _SECRET_PROPERTY.search(name)):
-            forms = {value, quote(value, safe=""), re.split("[: ]", value.strip(), maxsplit=1)[-1]}
+        elif isinstance(value, str):
+            secrets: list[str] = []
+            if is_secret_name(name) or _SECRET_PROPERTY.search(name):
+                secrets += [value, re.split("[: ]", value.strip(), maxsplit=1)[-1]]
+            if login := _URL_PASSWORD.search(value):
+                # A parser takes the parts of an unescaped password for a host or a port.
+                secrets += [login[1], unquote(login[1]), *re.split("[@:/?#]", login[1])]
+            forms = {*secrets, *(quote(each, safe="") for each in secrets)}
             yield from (each for each in forms if len(each) >= _SECRET_CHARS_MIN)
