@@ -18,13 +18,16 @@ from pyiceberg.catalog import Catalog, load_catalog
 from pyiceberg.catalog.rest import RestCatalog
 from pyiceberg.io import PY_IO_IMPL
 from pyiceberg.manifest import DataFile
-from pyiceberg.table import Table
+from pyiceberg.partitioning import PartitionSpec
+from pyiceberg.schema import Schema
+from pyiceberg.table import Table, TableProperties
 from pyiceberg.table.update import (
     AssertRefSnapshotId,
     AssertTableUUID,
     SetSnapshotRefUpdate,
     TableUpdate,
 )
+from pyiceberg.types import DoubleType, StructType
 
 from onceflow.columns.exact_tables import SchemaFitter
 from onceflow.environment import random_uuid
@@ -100,6 +103,25 @@ def check_write_access(table: Table) -> None:
         table.catalog.commit_table(table, (AssertTableUUID(uuid=table.metadata.table_uuid),), ())
 
 
+class _NullablePartitionSpec(PartitionSpec):
+    """Allows null partition values for a required source, which may be in an optional struct."""
+
+    def partition_type(self, schema: Schema) -> StructType:
+        fields = super().partition_type(schema).fields
+        return StructType(*[each.model_copy(update={"required": False}) for each in fields])
+
+
+def _adjust_for_manifests(table: Table) -> dict[str, Any]:
+    """Return the metadata fields with which pyiceberg writes correct partition values."""
+    specs = [_NullablePartitionSpec(*e.fields, spec_id=n) for n, e in table.specs().items()]
+    fields = [field for each in specs for field in each.partition_type(table.schema()).fields]
+    properties = dict(table.properties)
+    if any(isinstance(each.field_type, DoubleType) for each in fields):
+        # pyiceberg rounds doubles to 32 bits when it reads a manifest.
+        properties[TableProperties.MANIFEST_MERGE_ENABLED] = "false"
+    return {"partition_specs": specs, "properties": properties}
+
+
 @dataclass(frozen=True)
 class LoadedTable:
     """A `TableVersion` of a real table.
@@ -143,6 +165,7 @@ class LoadedTable:
         snapshots = [*filter(None, [self.table.current_snapshot()])]
         view.metadata = view.metadata.model_copy(
             update={"snapshots": snapshots, "snapshot_log": [], "metadata_log": []}
+            | _adjust_for_manifests(self.table)
         )
         transaction = view.transaction()
         changed = {key: value for key, value in properties.items() if value is not None}

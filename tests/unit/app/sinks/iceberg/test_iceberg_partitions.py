@@ -10,6 +10,7 @@ from uuid import UUID
 
 import pyarrow as pa
 import pytest
+from pyiceberg.avro.decoder import StreamingBinaryDecoder
 from pyiceberg.partitioning import _to_partition_representation
 
 from onceflow.sinks.outbox import ProgressMoved
@@ -105,3 +106,20 @@ def test_source_of_an_earlier_partitioning_can_be_dropped(lake):
     lake.table.update_schema().delete_column("a").commit()
     lake.deliver(sink, {"id": 2, "a": 2})
     assert lake.table.current_snapshot().summary["total-records"] == "2"
+
+
+def test_required_source_may_have_a_null_partition_value(lake):
+    field = pa.field("id", pa.int32(), nullable=False)
+    sink = lake.create([field, ("a", pa.struct([field]))], [("id", "void"), ("a.id", "identity")])
+    lake.deliver(sink, {"id": 1})
+    assert [(each[0], each[1]) for _, each in lake.read_files()] == [(None, None)]
+
+
+def test_manifest_merging_does_not_round_partition_values(lake, monkeypatch):
+    merge = {"commit.manifest-merge.enabled": "true", "commit.manifest.min-count-to-merge": "2"}
+    sink = lake.create({"c": pa.float64()}, [("c", "identity")], merge)
+    for _ in range(2):
+        lake.deliver(sink, {"c": 0.1})
+    # Only pyiceberg's compiled decoder rounds doubles.
+    monkeypatch.setattr("pyiceberg.avro.file.new_decoder", StreamingBinaryDecoder)
+    assert [each.partition[0] for each in lake.list_files()] == [0.1, 0.1]
