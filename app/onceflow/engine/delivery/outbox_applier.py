@@ -354,6 +354,8 @@ class OutboxSinkWriter(OutboxState):
         else:
             self.context.transient_errors.record_or_raise(error)
             log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
+        # The frames are in a cycle, and would keep each failed batch until a garbage collection.
+        error.__traceback__ = None
         self.expired = {}
         self._answer_verifications(is_verified=False)
         await self._close_reader()
