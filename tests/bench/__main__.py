@@ -52,6 +52,7 @@ QUICK = Size(
     rows=100_000,
     changes=50_000,
     entries=1_000_000,
+    snapshots=500,
     bound_s=120.0,
     orders_plan=orders.Plan(portion_orders=10_000),
 )
@@ -82,7 +83,7 @@ def parse(arguments):
         metavar="PYTHON",
         help="of another checkout, which also runs orders",
     )
-    parser.add_argument("--rounds", type=int, help=f"interleaved; {ROUNDS}")
+    parser.add_argument("--rounds", type=int, help=f"interleaved; {ROUNDS}, or 1 for iceberg")
     parser.add_argument(
         "--only", default="", help="names or their first words, comma separated; * matches any text"
     )
@@ -132,7 +133,7 @@ def selected(turns, only):
         sys.exit(f"bench: nobody is called {', '.join(unknown)}; there are {known}")
     if not wanted:
         on_request = (UNMEASURED, GROWTH, BESIDE, ROUND_TRIP, PREFIX, *LARGE_STATE_BY_TIME)
-        on_request += (orders.GROWTH, "failover")
+        on_request += (orders.GROWTH, "failover", "iceberg")
         return [turn for turn in turns if not turn[0].startswith(on_request)]
     return [turn for turn in turns if any(is_selected(turn[0], name) for name in wanted)]
 
@@ -179,7 +180,8 @@ def main(arguments):
             file.flush()
 
         write(machine())
-        for number in range(1, (options.rounds or (1 if options.quick else ROUNDS)) + 1):
+        is_single = options.quick or all(name.startswith("iceberg") for name, _, _ in turns)
+        for number in range(1, (options.rounds or (1 if is_single else ROUNDS)) + 1):
             for name, _, measure in turns:
                 line = bench.run(name, number, measure)
                 lines.append(line)

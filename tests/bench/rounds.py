@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from itertools import product
 from pathlib import Path
 
+from bench import iceberg
 from bench.contestants import (
     COMMIT_MS,
     CONTESTANTS,
@@ -55,7 +56,7 @@ class Size:
     Nexmark and of the whole application, rows of a large table and of larger ones, their bytes
     and how many change; the round-trip time to a distant Kafka; the portions of the orders
     application, and the Python of another checkout that runs it as well; the entries of the table
-    that fails over."""
+    that fails over; the snapshots of an Iceberg table."""
 
     events: int
     restored: int
@@ -71,6 +72,7 @@ class Size:
     orders_plan: orders.Plan = field(default_factory=orders.Plan)
     baseline: Path | None = None
     entries: int = 10_000_000
+    snapshots: int = 5_000
 
 
 class Bench:
@@ -121,6 +123,8 @@ class Bench:
             ("pipeline", "ours, a whole application with its sinks", self._pipeline.measure, ())
         )
         found += [(each.name, each.title, self._queried, (each,)) for each in programs()]
+        for name, title, measure, arguments in iceberg.list_turns(self._size):
+            found.append((name, title, self._iceberg, (name, measure, arguments)))
         return [
             (name, title, functools.partial(measure, *arguments))
             for name, title, measure, arguments in found
@@ -192,6 +196,10 @@ class Bench:
             "pause_round_trips": pause_ms and round(pause_ms / round_trip_ms, 1),
             "verified": backlog["verified"] and steady["verified"],
         }
+
+    def _iceberg(self, name, measure, arguments):
+        with self._job(name, None, COMMIT_MS) as job:
+            return measure(job, *arguments)
 
     def _queried(self, program):
         return self._nexmark.measure(program, self._prepare(program))

@@ -9,6 +9,17 @@ from itertools import product
 SCENARIOS = ("steady", "add", "remove", "replace", "lose")
 """The scenarios of the failover benchmark."""
 
+ICEBERG_TABLES = (
+    {
+        "plain_per_cpu_s": "plain loop, events/s CPU",
+        "plain_peak_rss_mb": "its peak MB",
+        "plain_ratio": "ours / plain",
+        "plain_ratio_with_start": "with start-up",
+    },
+    {"agent_pause_s": "longest pause of the agent, s", "output_pause_s": "of committed output, s"},
+)
+"""The measures of the Iceberg benchmark, with their headings."""
+
 MEASURES = (
     "per_wall_s",
     "per_cpu_s",
@@ -22,6 +33,7 @@ MEASURES = (
     *(f"{scenario}_pause_s" for scenario in SCENARIOS),
     "following_share",
     "rocksdb_mb",
+    *(measure for table in ICEBERG_TABLES for measure in table),
 )
 
 
@@ -71,6 +83,9 @@ GOALS = (
     Goal("failover-onceflow", "lose_pause_s", 10 + 2, at_most=True),  # The session timeout is 10 s.
     Goal("failover-onceflow", "rocksdb_mb", 256, at_most=True),
     Goal("failover-following", "following_share", 0.25, at_most=True),
+    Goal("iceberg-arrow", "plain_ratio", 0.5),
+    Goal("iceberg-arrow", "peak_rss_mb", 10**9 >> 20, at_most=True),
+    Goal("iceberg-pause-commits", "output_pause_s", 0.5, at_most=True),
 )
 
 
@@ -197,6 +212,7 @@ def render(lines, titles, goals=GOALS, *, full=True):
     ]
     if failovers:
         text.append(_columns([("longest pause, s", *SCENARIOS), *failovers]))
+    text += _iceberg_tables(found)
     reached = [
         (row["goal"], row["wanted"], _goal_number(row["value"]), VERDICTS[row["holds"]])
         for row in verdicts(found, goals, full=full)
@@ -204,6 +220,17 @@ def render(lines, titles, goals=GOALS, *, full=True):
     if reached:
         text.append(_columns([("goal", "wanted", "measured", ""), *reached]))
     return "\n\n".join(text)
+
+
+def _iceberg_tables(found):
+    for headings in ICEBERG_TABLES:
+        rows = [
+            (name, *(_goal_number(each[measure]) for measure in headings))
+            for name, each in found.items()
+            if headings.keys() <= each.keys()
+        ]
+        if rows:
+            yield _columns([("", *headings.values()), *rows])
 
 
 def _ratio_rows(found):
