@@ -63,7 +63,7 @@ from onceflow.operate.progress_reporting import pluralize
 from onceflow.operate.target_app import CommandTarget
 from onceflow.operate.topology_export import list_required_resources
 from onceflow.settings import Settings, host_port
-from onceflow.sinks import Files
+from onceflow.sinks import Files, Iceberg
 from onceflow.sinks.gid import Scope
 from onceflow.state.open_file_budget import min_open_file_limit, raise_open_file_limit
 
@@ -234,6 +234,8 @@ async def _check_sink_opens(sink: Any, label: str, scope: Scope, timeout_s: floa
     except OnceflowError as error:
         return report.from_error(error)
     await asyncio.to_thread(sink.close)
+    if isinstance(sink, Iceberg):
+        return report.ok(f"{label}: the catalog responds, and the table is writable")
     return report.ok(f"{label}: opened and closed successfully")
 
 
@@ -485,7 +487,7 @@ class _PreflightCheckRunner:
         self.findings.append(await check_coordinator_health(settings, self.timeout_s))
         sinks = () if self.topology is None else self.topology.sinks
         if OptionalPreflightCheck.SINKS not in self.attempts:
-            why = "not opened, because opening it creates any missing tables"
+            why = "not opened, because opening it may create tables or files"
             self.findings += report_skipped_sinks(sinks, why)
         elif cluster_id is None or self.topology is None:
             self.findings += report_skipped_sinks(sinks, "requires a Kafka connection")

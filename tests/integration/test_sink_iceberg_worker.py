@@ -1,0 +1,157 @@
+"""The Iceberg sink in a worker and in ``onceflow check``, on a real Kafka."""
+
+from __future__ import annotations
+
+import json
+import re
+from urllib.request import urlopen
+
+import pyarrow as pa
+import pytest
+from pyiceberg.catalog import load_catalog
+from pyiceberg.types import StringType
+
+from harness.commands.operated_app import AppWithWorkers, apps_in_folder
+from harness.waiting import until
+from onceflow.localkafka.cluster_config import find_free_ports
+
+pytestmark = pytest.mark.kafka
+
+CREDENTIAL = "wJalrXUtnFEMI"
+"""It is also the name of the warehouse's directory, so that errors quote it."""
+
+BODY = """
+from onceflow.sinks import Iceberg
+
+interval_s = int(os.environ.get("INTERVAL_S", "0"))
+lake = Iceberg("shop.orders", catalog={properties!r}, commit_interval=interval_s, name="lake")
+
+@app.agent(app.topic(app.conf.id + "-in", value_serializer="json"), sink=[lake], name="store")
+async def store(stream):
+    async for order in stream:
+        yield order
+"""
+
+
+class Shop(AppWithWorkers):
+    def __init__(self, folder, kafka, app_id, catalog):
+        super().__init__(folder, kafka, app_id, BODY.format(properties=catalog.properties), 1)
+        catalog.create_namespace("shop")
+        self.table = catalog.create_table("shop.orders", pa.schema({"id": pa.int64()}))
+        self.source = self.topic(f"{app_id}-in")
+
+    def send_rows(self, *rows):
+        self.send(self.source, [(None, json.dumps(each).encode(), 0, None) for each in rows])
+
+    def wait_for_rows(self, worker, count):
+        def are_there():
+            assert worker.running
+            snapshot = self.table.refresh().current_snapshot()
+            return snapshot and int(snapshot.summary["total-records"] or 0) >= count
+
+        until(are_there, worker.tail)
+        return self.table.scan().to_arrow().sort_by("id").to_pylist()
+
+    def add_note_column(self):
+        with self.table.update_schema() as update:
+            update.add_column("note", StringType())
+
+    def check(self):
+        """Return the exit code of ``onceflow check``, and its finding about the sink."""
+        options = "--sinks", "--no-probe", "--timeout", "600", "-o", "json"
+        code, out, err = self.run("check", "APP", *options)
+        assert CREDENTIAL not in out + err
+        [finding] = [each for each in json.loads(out)["findings"] if each["check"] == "sinks"]
+        return code, str(finding)
+
+
+@pytest.fixture
+def shop(kafka, unique, tmp_path):
+    (tmp_path / "catalog").mkdir()
+    properties = {
+        "uri": f"sqlite:///{tmp_path}/catalog/tables.db",
+        "warehouse": f"file://{tmp_path}/{CREDENTIAL}",
+        "s3.secret-access-key": CREDENTIAL,
+    }
+    with load_catalog(**properties) as catalog, apps_in_folder(tmp_path) as apps:
+        apps.append(Shop(tmp_path, kafka, unique("shop"), catalog))
+        yield apps[0]
+
+
+def test_a_worker_rejects_a_misfit_follows_the_schema_and_hides_credentials(shop, tmp_path):
+    address = f"127.0.0.1:{find_free_ports(1)[0]}"
+    shop.send_rows({"id": 1}, {"id": 2.5}, {"id": 3})
+    worker = shop.program.start("one", ONCEFLOW_HTTP=address)
+    assert shop.wait_for_rows(worker, 2) == [{"id": 1}, {"id": 3}]
+
+    shop.add_note_column()
+    shop.send_rows({"id": 4, "note": "new"})
+    assert shop.wait_for_rows(worker, 3)[2:] == [{"id": 4, "note": "new"}]
+    assert shop.program.read(f"{shop.app_id}-dead-letter") == [(0, None, b'{"id": 2.5}')]
+    letters = str(shop.build_document("dlq", "list", "APP")).replace("\\", "")
+    assert "column 'id'" in letters
+    assert "its fraction would be lost" in letters
+
+    (tmp_path / CREDENTIAL).rename(tmp_path / "away")
+    shop.send_rows({"id": 5})
+    worker.wait_log("participant_unavailable.*/shop/orders/metadata")
+    for page in ("", "status.json", "metrics"):
+        with urlopen(f"http://{address}/{page}") as response:
+            assert CREDENTIAL not in response.read().decode()
+    assert CREDENTIAL not in worker.log()
+
+
+@pytest.mark.long
+def test_a_row_that_does_not_fit_the_cached_schema_waits_during_an_outage(shop, tmp_path):
+    shop.send_rows({"id": 1})
+    worker = shop.program.start("one")
+    shop.wait_for_rows(worker, 1)
+    away = (tmp_path / CREDENTIAL).rename(tmp_path / "away")
+    shop.send_rows({"id": 2, "note": "new"})
+    worker.wait_log("Its record waits")
+    worker.freeze()
+    away.rename(tmp_path / CREDENTIAL)
+    shop.add_note_column()
+    worker.thaw()
+    assert shop.wait_for_rows(worker, 2)[1:] == [{"id": 2, "note": "new"}]
+
+
+@pytest.mark.long
+def test_an_operator_discards_a_message_that_blocks_the_outbox(shop):
+    shop.add_note_column()
+    shop.send_rows({"id": 1}, {"id": 2, "note": "kept"})
+    worker = shop.program.start("one", INTERVAL_S="3600", ONCEFLOW_ON_STOP="leave")
+    shop.program.wait_values(f"{shop.app_id}-lake-outbox", 2)
+    until(lambda: shop.table.refresh().current_snapshot())
+    with shop.table.update_schema(allow_incompatible_changes=True) as update:
+        update.update_column("note", required=True)
+    worker.stop()
+
+    worker = shop.program.start("one", ONCEFLOW_ON_STOP="leave")
+    assert worker.wait() == 1, worker.tail()
+    offset = re.search(r"note.* is required.*-outbox\[0\] at offset (\d+)", worker.log())[1]
+    _, shown, _ = shop.run("outbox", "read", "APP", "--partition", "0", "--offset", offset)
+    assert '[{"id":1}]' in shown
+    group = shop.app_id  # The failed worker remains a member until its session times out.
+    until(lambda: not shop.admin.describe_consumer_groups([group])[group].result().members)
+    code, _, err = shop.run("outbox", "resume", "APP", f"--offset=0={int(offset) + 1}", "--execute")
+    assert code == 0, err
+    assert shop.wait_for_rows(shop.program.start("one"), 1) == [{"id": 2, "note": "kept"}]
+
+
+def test_check_verifies_the_catalog_the_table_and_write_access(shop, tmp_path):
+    def expect(wanted_code, text):
+        code, finding = shop.check()
+        assert text in finding
+        assert code == wanted_code
+
+    version, data = shop.table.metadata_location, tmp_path / CREDENTIAL / "shop/orders/data"
+    expect(0, "the table is writable")
+    assert shop.table.refresh().metadata_location == version
+    data.rmdir()
+    data.touch()
+    expect(1, "Cannot write to the Iceberg table shop.orders")
+    shop.table.catalog.drop_table("shop.orders")
+    expect(1, "Cannot load the Iceberg table shop.orders")
+    (tmp_path / "catalog").rename(tmp_path / "away")
+    expect(1, "Cannot connect to the catalog")
