@@ -89,6 +89,7 @@ nav:
           - sinks-mysql.md
           - sinks-sqlite.md
           - sinks-files.md
+          - sinks-iceberg.md
           - sinks-custom.md
           - schema-registry.md
           - debezium.md

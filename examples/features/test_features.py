@@ -244,6 +244,18 @@ async def test_file_sink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     assert pl.read_parquet("archive/day=2025-12-20/*.parquet").rows() == [("ann", "/")]
 
 
+async def test_iceberg_sink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    example = load("iceberg_sink")
+    example.create_table()
+    async with TopologyDriver(example.app, tmp_path / "state", sinks="real") as driver:
+        for name in ("ann", "bob", "ann"):
+            order = {"at": "2025-12-20T12:00:00Z", "customer": name, "cents": 300}
+            await driver.feed("orders", order, key=name)
+        await driver.finish()
+    assert example.query_totals() == {"ann": 600, "bob": 300}
+
+
 async def test_interactive_query(tmp_path: Path) -> None:
     example = load("interactive_query")
     async with TopologyDriver(example.app, tmp_path) as driver:

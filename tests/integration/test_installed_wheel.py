@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import shutil
 import subprocess
 import sys
 import zipfile
@@ -35,11 +37,16 @@ main()
 """
 
 
-def test_an_installed_wheel_runs_the_demo_and_a_users_program(tmp_path, monkeypatch):
-    monkeypatch.delenv("ONCEFLOW_BROKER", raising=False)
+@pytest.fixture
+def wheel(tmp_path):
     build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
     subprocess.run(build, cwd=_REPOSITORY, check=True, capture_output=True)
-    (wheel,) = tmp_path.glob("onceflow-*.whl")
+    (built,) = tmp_path.glob("onceflow-*.whl")
+    return built
+
+
+def test_an_installed_wheel_runs_the_demo_and_a_users_program(wheel, tmp_path, monkeypatch):
+    monkeypatch.delenv("ONCEFLOW_BROKER", raising=False)
     place = tmp_path / "site"
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(place)
@@ -62,3 +69,40 @@ def test_an_installed_wheel_runs_the_demo_and_a_users_program(tmp_path, monkeypa
     assert run("try", "shop:app", "orders.jsonl", "--key", "c") == "table spent  ann  7\n"
     verdict = run("demo", "--flights", "2000", "--kills", "1").splitlines()[-1]
     assert verdict.startswith("VERIFIED lost=0 doubled=0 wrong=0 flights=2000 ")
+
+
+@pytest.mark.timeout(900)
+def test_the_iceberg_example_needs_only_the_wheel_with_its_extra(wheel, kafka, unique, tmp_path):
+    environ = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    environ["PATH"] = f"{tmp_path}/venv/bin{os.pathsep}{environ['PATH']}"
+    environ["ONCEFLOW_BROKER"] = kafka.bootstrap
+
+    def run(command, code=0):
+        done = subprocess.run(
+            command,
+            shell=True,
+            cwd=tmp_path,
+            env=environ,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == code, done.stdout + done.stderr
+        return done
+
+    install = "uv pip install --python venv/bin/python" if shutil.which("uv") else "pip install"
+    run(f"'{sys.executable}' -m venv venv")
+    run(f"{install} {wheel.name}")
+    guide = (_REPOSITORY / "app/docs/sinks-iceberg.md").read_text("utf-8")
+    (tmp_path / "shop.py").write_text(re.search(r"```python\n(.*?)```", guide, re.DOTALL)[1])
+    assert "onceflow[iceberg]" in run("onceflow worker shop:app", code=2).stderr
+
+    run(f"{install} '{wheel.name}[iceberg]'")
+    topic = unique("orders")  # Other tests share the broker.
+    example = (_REPOSITORY / "examples/features/iceberg_sink.py").read_text("utf-8")
+    example = example.replace('"orders"', repr(topic)).replace("iceberg-sink", unique("lake"))
+    (tmp_path / "iceberg_sink.py").write_text(example.replace("localhost:9092", kafka.bootstrap))
+    session = re.search(r"\$ python iceberg_sink.*?(?=```)", guide, re.DOTALL)[0]
+    for step in session.replace(" orders ", f" {topic} ").split("$ ")[1:]:
+        command, _, shown = step.partition("\n")
+        assert run(command).stdout.endswith(shown)

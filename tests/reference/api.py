@@ -135,7 +135,8 @@ PAGES = (
         "Sinks",
         "onceflow.sinks",
         tuple(
-            Class(f"sinks:{name}") for name in ("PostgreSQL", "MySQL", "SQLite", "Files", "Delete")
+            Class(f"sinks:{name}")
+            for name in ("PostgreSQL", "MySQL", "SQLite", "Files", "Iceberg", "Delete")
         ),
     ),
     Page(
@@ -151,6 +152,7 @@ PAGES = (
                 "open encode prepare commit roll_back branches marker_row raise_marker close",
             ),
             Class("sinks:OutboxSink", "open encode progress write commit untold told close"),
+            Class("sinks:BatchPolicy"),
             Class("sinks.participant:EncodedRows"),
             Class("sinks.gid:Scope", "of"),
             Class("ids:BranchId"),

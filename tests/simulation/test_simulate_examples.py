@@ -24,6 +24,7 @@ FEATURES = {
     "filter_and_map": "orders",
     "foreign_key_join": "order-changes customer-changes",
     "hopping_window": "requests",
+    "iceberg_sink": "orders",
     "interactive_query": "orders",
     "keyed_timers": "heartbeats",
     "repartitioning": "orders",
