@@ -41,6 +41,8 @@ class SchemaFitter:
             each.name: create_converter(each, read_row, each.name) for each in schema
         }
         self._plain = pa.schema([*map(_to_plain_field, schema)])
+        self._plain_fields = [*self._plain]
+        self._safe_types = {each.name: _list_safe_types(each.type) for each in schema}
 
     def build_table(self, rows: Sequence[dict[str, Any]]) -> ArrowTable:
         """Return the results of `fit_row` as a table."""
@@ -56,7 +58,7 @@ class SchemaFitter:
             raise SerializationError(f"the columns {', '.join(names)} contain a duplicate name")
         columns = [
             self._fit_column(table[each.name] if each.name in names else pa.nulls(len(table)), each)
-            for each in self._plain
+            for each in self._plain_fields
         ]
         return pa.Table.from_arrays(columns, schema=self._plain)
 
@@ -66,6 +68,9 @@ class SchemaFitter:
         try:
             column.validate(full=True)
             array = column.combine_chunks() if isinstance(column, pa.ChunkedArray) else column
+            is_complete = len(array) and (plain.nullable or not array.null_count)
+            if is_complete and array.type in self._safe_types[plain.name]:
+                return array if array.type == plain.type else array.cast(plain.type)
             if pa.types.is_dictionary(array.type):
                 array = array.dictionary.cast(_drop_view(array.type.value_type)).take(array.indices)
             with suppress(pa.ArrowException):
@@ -78,6 +83,13 @@ class SchemaFitter:
             raise SerializationError(
                 f"column {plain.name!r} cannot be converted: {error}"
             ) from error
+
+
+def _list_safe_types(want: ArrowType) -> list[ArrowType]:
+    """Return common types whose values all fit a column, and so need no further checks."""
+    if pa.types.is_large_string(want):
+        return [want, pa.string()]
+    return [want] if want in (pa.int64(), pa.int32(), pa.float64(), pa.bool_()) else []
 
 
 def _drop_view(kind: ArrowType) -> ArrowType:
