@@ -47,7 +47,7 @@ def create_table(directory):
 def add_history(table, count):
     """Give a new table ``count`` snapshots and manifests, as copies of those of one append.
 
-    Real appends would take hours. The copies share one data file and one manifest list.
+    Real appends would take too long. The copies share one data file and one manifest list.
     """
     offsets = {f"onceflow.{'0' * 16}.lake.{n}": f"{'A' * 22}:1000000" for n in range(PARTITIONS)}
     table.append(pa.Table.from_pylist(rows_of(1, -1), SCHEMA), offsets)
@@ -212,7 +212,7 @@ def measure_pauses(job, interval_s, size):
         load.run_until(lambda: load.committed_s)
         load.run_for(WARM_UP_S)
         first, before = len(load.committed_s) - 1, count_versions()
-        load.run_for(size.latency_s * 2 / 3)
+        load.run_for(size.latency_s * 0.4)
         while has_commits and count_versions() < before + COMMITS_MIN:
             load.run_for(1)
         commits = count_versions() - before
@@ -235,7 +235,7 @@ def _find_longest_gap(times_s):
 def list_turns(size):
     """Return each turn's name, title, function, and the function's arguments after the job."""
     history = f"ours, a table of {size.snapshots:,} snapshots"
-    arrow, dicts = ("arrow", size.events, size.bound_s), ("dicts", size.events // 10, size.bound_s)
+    arrow, dicts = ("arrow", size.events, size.bound_s), ("dicts", size.events // 40, size.bound_s)
     return [
         ("iceberg-arrow", "ours, Arrow batches into Iceberg", measure_throughput, arrow),
         ("iceberg-dicts", "ours, one dict per row", measure_throughput, dicts),
