@@ -74,6 +74,7 @@ from onceflow.engine.failures.skip_without_abort import (
 from onceflow.environment import env
 from onceflow.errors import (
     OnceflowError,
+    ParticipantUnavailable,
     RecordError,
     RowsRefused,
     StaleAttempt,
@@ -538,7 +539,10 @@ class FailureHandler(EpochListener):
 
     def _report_outage(self, error: BaseException) -> None:
         self.context.transient_errors.record(error)
-        log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
+        if isinstance(error, ParticipantUnavailable):
+            log.warning(LogEvent.PARTICIPANT_UNAVAILABLE, error=str(error))
+        else:
+            log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
 
     def _on_reader_task_failed(
         self, reader: StreamReader, held: list[RecordEvent], error: BaseException
