@@ -62,8 +62,14 @@ PACKAGES = (
 LONG_PACKAGES = (Package("pgbouncer", "usr/sbin", ("pgbouncer",)),)
 """Needed by long tests only, and unpacked only on request."""
 
-MYSQL = "mysqld-8.4"
-"""MySQL's server, for long tests. The name has the version, because MariaDB has a mysqld too."""
+CONDA_PACKAGES = {
+    "mysql": ("mysql-server", "8.4", "mysqld"),
+    "seaweedfs": ("seaweedfs", "4.18", "weed"),
+}
+"""The package, version and program of servers for long tests that Debian does not package.
+
+Tests find a program as PROGRAM-VERSION, because MariaDB has a mysqld too.
+"""
 
 OTHER_NAMES = {"chromium": ("chromium-browser", "google-chrome")}
 """Alternative names under which a program is accepted."""
@@ -143,27 +149,30 @@ def unpack(packages):
             launcher.chmod(0o755)
 
 
-def get_mysql():
-    """Put MySQL into the cache. Debian does not package it, so it comes from conda-forge."""
-    prefix = CACHE / "mysql"
+def get_from_conda_forge(name):
+    """Put one of ``CONDA_PACKAGES`` into the cache, unless its program is there."""
+    package, version, program = CONDA_PACKAGES[name]
+    prefix, link = CACHE / name, CACHE / "bin" / f"{program}-{version}"
+    if find(link.name):
+        return
     command = ["micromamba", "create", "--yes", "--quiet", "--prefix", str(prefix)]
-    command += ["--override-channels", "--channel", "conda-forge", "mysql-server=8.4"]
+    command += ["--override-channels", "--channel", "conda-forge", f"{package}={version}"]
     if shutil.which("micromamba") is None or subprocess.run(command, check=False).returncode:
         print(
-            f"MySQL 8.4 is missing, so its test cannot run. Install micromamba, or link MySQL's "
-            f"mysqld into the PATH as {MYSQL}.",
+            f"{package} {version} is missing, so its tests cannot run. Install micromamba, or link "
+            f"its {program} into the PATH as {link.name}.",
             file=sys.stderr,
         )
         return
-    (CACHE / "bin").mkdir(exist_ok=True)
-    (CACHE / "bin" / MYSQL).unlink(missing_ok=True)
-    (CACHE / "bin" / MYSQL).symlink_to(prefix / "bin/mysqld")
+    link.parent.mkdir(exist_ok=True)
+    link.unlink(missing_ok=True)
+    link.symlink_to(prefix / "bin" / program)
 
 
 def main(names):
     """Returns the exit code: 0 if all of Debian's packages are there."""
-    if "mysql" in names and not find(MYSQL):
-        get_mysql()
+    for name in sorted(CONDA_PACKAGES.keys() & names):
+        get_from_conda_forge(name)
     if not (packages := missing(names)):
         return 0
     listed = ", ".join(each.name for each in packages)
