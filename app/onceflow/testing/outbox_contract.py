@@ -26,11 +26,12 @@ from onceflow.decisions.outbox_progress import Progress
 from onceflow.errors import LaterVersion, ParticipantUnavailable, RowsRefused, SerializationError
 from onceflow.limits import OUTBOX_UNTOLD_MAX
 from onceflow.sinks.gid import Scope
-from onceflow.sinks.outbox import OutboxRun, OutboxSink, ProgressMoved
+from onceflow.sinks.outbox import OnRefused, OutboxRun, OutboxSink, ProgressMoved
 
 E = TypeVar("E", bound=Exception)
 
 _TOPIC: Final = "topic-1"
+_INVALID_MESSAGE: Final = b"nonsense"
 LATER_MESSAGE: Final = b"\x93\x7f\xa4what\xa5comes"
 """An outbox message from a future format version, with unknown fields."""
 
@@ -47,9 +48,11 @@ class TargetSystem(ABC):
 
     Attributes:
         scope: The `Scope` (namespace) with which sinks are opened. No other test may use it.
+        stores_rejected_messages: Set it to False for a sink that supports only `on_error="stop"`.
     """
 
     scope: Scope
+    stores_rejected_messages: bool = True
 
     @abstractmethod
     def sink(self, name: str = "sink") -> OutboxSink:
@@ -83,6 +86,8 @@ class TargetSystem(ABC):
     @abstractmethod
     def refused(self, number: int) -> object:
         """Build a test row that the sink's `encode` accepts but the target system rejects.
+
+        Return None if there is no such row. The suite then uses an invalid message instead.
 
         Args:
             number: The number that identifies the row, starting at 1.
@@ -206,8 +211,9 @@ class OutboxContract:
 
     def test_a_refused_row_leaves_nothing_and_is_named(self, target: TargetSystem) -> None:
         sink = self._open_sink(target)
-        rows = [target.row(1), target.refused(2), target.row(3)]
-        run = _build_run_from_rows(sink, 0, rows)
+        run = _build_outbox_run(target, sink, 0, [1, 2, 3])
+        first, _, last = run.messages
+        run = replace(run, messages=[first, _encode_rejected_row(target, sink, 2), last])
         refusal = _assert_raises(RowsRefused, lambda: _write_and_commit(sink, run))
         _assert_equal(
             refusal.culprit in {1, None}, True, "culprit must be the rejected row's index, or None"
@@ -216,6 +222,10 @@ class OutboxContract:
         _assert_equal(len(sink.progress()), 0, "progress must not advance after RowsRefused")
         _write_and_commit(sink, run.part(range(1)))
         aside = run.part(range(1, 2))
+        if not target.stores_rejected_messages:
+            _assert_stops_at(sink, aside)
+            _assert_equal(target.visible(), [1], "the rows before a rejected row must be written")
+            return
         _write_and_commit(sink, aside.kept_aside("why"))
         _write_and_commit(sink, run.part(range(2, 3)))
         _assert_equal(target.visible(), [1, 3], "the rows that were not rejected must be written")
@@ -238,7 +248,7 @@ class OutboxContract:
         run = _build_outbox_run(target, sink, 0, [1, 2, 3])
         first, _, last = run.messages
         nonsense, later = (
-            replace(run, messages=[first, each, last]) for each in (b"nonsense", LATER_MESSAGE)
+            replace(run, messages=[first, each, last]) for each in (_INVALID_MESSAGE, LATER_MESSAGE)
         )
         refusal = _assert_raises(RowsRefused, sink.write, [nonsense])
         _assert_equal(
@@ -256,10 +266,13 @@ class OutboxContract:
         self, target: TargetSystem
     ) -> None:
         sink, others = self._open_sink(target), OUTBOX_UNTOLD_MAX
-        rows = [
-            _build_run_from_rows(sink, 0, [target.refused(1)], number=number)
-            for number in range(others + 1)
-        ]
+        rejected = [_encode_rejected_row(target, sink, 1)]
+        rows = [OutboxRun(number, _TOPIC, None, 1, [0], rejected) for number in range(others + 1)]
+        if not target.stores_rejected_messages:
+            _assert_stops_at(sink, rows[0])
+            _write_and_commit(sink, _build_outbox_run(target, sink, 0, [2], number=others))
+            _assert_equal(target.visible(), [2], "a rejected row must not block other partitions")
+            return
         sink.write([run.kept_aside("why") for run in rows])
         sink.commit()
         _assert_equal(
@@ -367,23 +380,23 @@ def _build_outbox_run(
     number: int = 0,
     topic_id: str = _TOPIC,
 ) -> OutboxRun:
-    run = _build_run_from_rows(sink, first, [target.row(each) for each in numbers], expected)
-    return OutboxRun(number, topic_id, expected, run.next_offset, run.offsets, run.messages)
-
-
-def _build_run_from_rows(
-    sink: OutboxSink,
-    first: int,
-    rows: list[object],
-    expected: int | None = None,
-    *,
-    number: int = 0,
-) -> OutboxRun:
-    messages: list[bytes] = []
-    for row in rows:
-        messages += sink.encode(row).payload
+    messages = [message for each in numbers for message in sink.encode(target.row(each)).payload]
     offsets = list(range(first, first + len(messages)))
-    return OutboxRun(number, _TOPIC, expected, offsets[-1] + 1, offsets, messages)
+    return OutboxRun(number, topic_id, expected, offsets[-1] + 1, offsets, messages)
+
+
+def _encode_rejected_row(target: TargetSystem, sink: OutboxSink, number: int) -> bytes:
+    row = target.refused(number)
+    return _INVALID_MESSAGE if row is None else sink.encode(row).payload[0]
+
+
+def _assert_stops_at(sink: OutboxSink, rejected: OutboxRun) -> None:
+    """Check that a sink which cannot store a rejected message leaves it in the outbox."""
+    _assert_equal(sink.on_error, OnRefused.STOP, "a sink that stores no rejected rows must stop")
+    before = dict(sink.progress())
+    _assert_raises(RowsRefused, _write_and_commit, sink, rejected)
+    _assert_equal(dict(sink.progress()), before, "progress must not pass a rejected row")
+    _assert_equal(sink.untold({rejected.number}), [], "untold() must return nothing")
 
 
 def _write_and_commit(sink: OutboxSink, run: OutboxRun) -> None:
