@@ -27,7 +27,7 @@ from pyiceberg.table.update import (
     SetSnapshotRefUpdate,
     TableUpdate,
 )
-from pyiceberg.types import DoubleType, StructType
+from pyiceberg.types import DoubleType, FixedType, StructType
 
 from onceflow.columns.exact_tables import SchemaFitter
 from onceflow.environment import random_uuid
@@ -84,11 +84,24 @@ def load_table(catalog: Catalog, name: str) -> Table:
             f"supports only version {_FORMAT_VERSION}. No rows will be written. Use a table with "
             f"the property format-version={_FORMAT_VERSION}."
         )
+    _check_partitioning(table, name)
     is_local = SyncedFileIO.parse_location(table.location())[0] == "file"
     if is_local and PY_IO_IMPL not in catalog.properties:
         catalog.properties[PY_IO_IMPL] = f"{SyncedFileIO.__module__}.{SyncedFileIO.__name__}"
         return catalog.load_table(name)
     return table
+
+
+def _check_partitioning(table: Table, name: str) -> None:
+    """Reject fixed partition values, which pyiceberg and Java encode differently in manifests."""
+    for field in table.spec().fields:
+        is_identity = str(field.transform) == "identity"
+        if is_identity and isinstance(table.schema().find_type(field.source_id), FixedType):
+            raise ConfigError(
+                f"The partition field {field.name!r} of the Iceberg table {name} has the type "
+                "fixed, so Iceberg's Java library could not read the table after a commit. No rows "
+                "will be written. Partition by a bucket of the column instead."
+            )
 
 
 def check_write_access(table: Table) -> None:
@@ -142,7 +155,9 @@ class LoadedTable:
     @property
     def is_empty(self) -> bool:
         snapshot = self.table.current_snapshot()
-        return snapshot is None or (snapshot.summary or {}).get("total-records") == "0"
+        if snapshot is None:
+            return True
+        return snapshot.summary is not None and snapshot.summary["total-records"] == "0"
 
     def create_fitter(self) -> SchemaFitter:
         return create_fitter(self.table.schema())

@@ -43,7 +43,8 @@ SOURCES = [
 
 @pytest.mark.parametrize(("kind", "values", "others"), SOURCES, ids=[str(e[0]) for e in SOURCES])
 def test_partition_values_equal_the_scalar_transforms(lake, kind, values, others):
-    transforms = {f"c{n}": each for n, each in enumerate(["identity", *others])}
+    names = others if pa.types.is_fixed_size_binary(kind) else ["identity", *others]
+    transforms = {f"c{n}": each for n, each in enumerate(names)}
     sink = lake.create({"id": pa.int32()} | dict.fromkeys(transforms, kind), transforms.items())
     values = [*values, None] * 2
     lake.deliver(sink, [{"id": n} | dict.fromkeys(transforms, e) for n, e in enumerate(values)])
