@@ -90,7 +90,7 @@ def test_programs_of_long_tests_are_downloaded_only_on_request(machine, capsys, 
     assert not (tmp_path / "cache").exists()
     assert prerequisites.main(["pgbouncer", "mysql"]) == 2
     assert "Missing: pgbouncer." in capsys.readouterr().err
-    assert prerequisites.find(prerequisites.MYSQL)
+    assert prerequisites.find("mysqld-8.4")
 
 
 @pytest.mark.usefixtures("machine")
