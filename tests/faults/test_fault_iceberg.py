@@ -244,15 +244,15 @@ def process_for_a_minute(run, records):
 
 
 def test_processing_goes_on_in_bounded_memory_during_an_outage_of_two_minutes(run):
-    run.start_all()
+    # Each retry fills a new consumer's queue. At 64 MiB, what malloc keeps would hide a leak.
+    run.start_all(ONCEFLOW_KAFKA__QUEUED_MAX_MESSAGES_KBYTES="4096")
     run.wait_delivered()
     delivered = run.sent
     with run.lake.s3.stopped():
         # While the catalog answers, workers keep reading the outbox and starting uploads.
-        run.feed(900, LARGE_ROW_BYTES)  # This fills the Kafka clients' queues of 64 MiB.
-        process_for_a_minute(run, 3)
+        process_for_a_minute(run, 30)
         peaks = {worker: read_peak_bytes(worker) for worker in run.workers.values()}
-        added_bytes = process_for_a_minute(run, 66)
+        added_bytes = process_for_a_minute(run, 50)
         for worker, peak_bytes in peaks.items():
             assert read_peak_bytes(worker) - peak_bytes < added_bytes / 2
             worker.wait_log('"participant_unavailable"')
