@@ -138,6 +138,9 @@ _READING: Settings = {
 BACKGROUND_READING = {"fetch.wait.max.ms": "500"}
 """The options of a reader that stays at the end of its partitions. New records end the wait."""
 
+BATCH_READING = BACKGROUND_READING | {"queued.max.messages.kbytes": "4096"}
+"""The options of a reader that fills a buffer of its own, and is replaced after each failure."""
+
 
 @dataclass(frozen=True)
 class ClientConfig:

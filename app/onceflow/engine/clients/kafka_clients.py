@@ -40,7 +40,7 @@ from onceflow.kafka.committed_offsets import (
     OffsetReadConsistency,
     OffsetsPending,
 )
-from onceflow.kafka.configuration import BACKGROUND_READING, ClientConfig, ClientHooks
+from onceflow.kafka.configuration import ClientConfig, ClientHooks
 from onceflow.kafka.errors import get_local_broker_hint
 from onceflow.kafka.idempotent_producer import NonTransactionalProducer
 from onceflow.kafka.producer import TransactionalProducer
@@ -212,16 +212,16 @@ class KafkaClients(AdminClientProvider):
         positions: Mapping[Partition, int],
         watermarks: Mapping[Partition, LogStartAndEndOffsets] | None = None,
         *,
-        is_background: bool = False,
+        options: Mapping[str, str] | None = None,
     ) -> ChangelogReader:
         """Open a reader at the offsets in ``positions``, for use by one thread. Blocks.
 
         ``watermarks`` holds the partitions' start and end offsets. If it is None, the reader
-        fetches them. A background reader leaves the pooled consumer to takeovers, and sends few
-        requests while there are no new records.
+        fetches them. A reader with ``options``, which the user's settings override, leaves the
+        pooled consumer to takeovers.
         """
-        if is_background:
-            config = replace(self.config, options={**BACKGROUND_READING, **self.config.options})
+        if options:
+            config = replace(self.config, options={**options, **self.config.options})
             return self.factories.readers(config, self.admin.client).open(positions, watermarks)
         readers = self._readers or self.factories.readers(self.config, self.admin.client)
         return readers.open(positions, watermarks)

@@ -22,6 +22,7 @@ from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from onceflow.decisions.commit.crash_points import CrashPoint
@@ -47,6 +48,7 @@ from onceflow.errors import (
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.changelog_reader import ChangelogReader
 from onceflow.kafka.committed_offsets import OffsetsPending
+from onceflow.kafka.configuration import BATCH_READING
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import (
     ADMIN_S_MAX,
@@ -494,7 +496,9 @@ class OutboxSinkWriter(OutboxState):
             self.read_to[number] = self._adopt_progress(number, at)
         positions = {each: self.read_to[each.number] for each in self.partitions}
         reader = await self.thread.run(
-            self.clients.open_reader, positions, timeout_s=ADMIN_S_MAX * STUCK_FACTOR
+            partial(self.clients.open_reader, options=BATCH_READING if self.policy else None),
+            positions,
+            timeout_s=ADMIN_S_MAX * STUCK_FACTOR,
         )
         self._reader = reader
         for partition, wanted in positions.items():

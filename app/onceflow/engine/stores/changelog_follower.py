@@ -23,6 +23,7 @@ from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.environment import env
 from onceflow.ids import Partition
 from onceflow.kafka.blocking_admin_requests import LogStartAndEndOffsets
+from onceflow.kafka.configuration import BACKGROUND_READING
 from onceflow.limits import RESTORE_POLL_RECORDS, RESTORE_POLL_S
 from onceflow.state.restore import RestoreLoader, StoreKeyLayout
 
@@ -61,7 +62,8 @@ class ChangelogFollower:
         self.reached = ChangelogEnds(starts, wall_ms())
         self._clients = clients
         self._starts = starts
-        self._open_reader = partial(clients.open_reader, starts, marks, is_background=is_background)
+        options = BACKGROUND_READING if is_background else None
+        self._open_reader = partial(clients.open_reader, starts, marks, options=options)
         self._thread = env.executor(1, "onceflow-changelogs")
         self._readers: list[ChangelogReader] = []
 
