@@ -10,9 +10,16 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing
 from typing import TYPE_CHECKING, NamedTuple
 
-from onceflow.decisions.dataflow import describe_processor
+from onceflow.decisions.dataflow import (
+    AGENT,
+    CALLBACK,
+    Access,
+    Edge,
+    EdgeOrigin,
+    describe_processor,
+)
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress, window_overlap_ms
-from onceflow.decisions.upgrade.table_manifest import StandbyPlan, TableTreatment
+from onceflow.decisions.upgrade.table_manifest import Manifest, StandbyPlan, TableTreatment
 from onceflow.engine.clients.offset_backup import find_paused_agents
 from onceflow.engine.clients.upgrade_role_enforcement import (
     map_renamed_tables_and_agents,
@@ -161,7 +168,7 @@ def find_static_cutover_blockers(progress: Progress) -> Iterator[str]:
             "them would be incomplete. List the topic in uses= of the sender, and run "
             f"'onceflow reset' for {standby}."
         )
-    for table, writers in sorted(plan.lost_writers.items()):
+    for table, writers in _list_lost_writers(plan, progress.standby.manifest):
         names = ", ".join(map(describe_processor, writers))
         yield (
             f"In {active}, table {table} is written by {names}, but {standby} has rebuilt it "
@@ -186,6 +193,20 @@ def find_static_cutover_blockers(progress: Progress) -> Iterator[str]:
             f"These agents are paused in {active}, and would run in {standby}: "
             f"{', '.join(paused)}. Resume them with 'onceflow agent resume' in {active}."
         )
+
+
+def _list_lost_writers(
+    plan: StandbyPlan, manifest: Manifest | None
+) -> Iterator[tuple[str, list[str]]]:
+    """Yield the plan's lost writers by table, except those that have written since it was made."""
+    written: set[Edge] = set()
+    if manifest is not None:
+        current = {AGENT + e for e in manifest.agents} | {CALLBACK + e for e in manifest.tables}
+        own = [each.edge for each in manifest.edges if each.origin is not EdgeOrigin.INHERITED]
+        written = {each for each in own if each.processor in current}
+    for table, writers in sorted(plan.lost_writers.items()):
+        if lost := [each for each in writers if Edge(each, Access.WRITES, table) not in written]:
+            yield table, lost
 
 
 def _describe_possible_renames(progress: Progress) -> Iterator[str]:
