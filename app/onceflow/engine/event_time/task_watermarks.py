@@ -128,6 +128,7 @@ class TaskWatermarks(EpochListener):
         self.upstream = upstream
         self._late_warner = LateRecordWarner(context, state)
         self._is_pending = self._is_due = False
+        self._held: set[TaskId] = set()
         self._has_moved = False
         """Whether the watermark of a source topic has advanced since the last commit.
 
@@ -232,6 +233,27 @@ class TaskWatermarks(EpochListener):
             return reached_ms
         place = task.id.number, table.partition_count
         return upgrade.cap_watermark_ms(table.name, place, get_window_timing(table), reached_ms)
+
+    def _find_tasks_held_for_active_version(self) -> set[TaskId]:
+        """Return the tasks in which `limit_to_active_version` may delay due results.
+
+        If the application reads these results, their watermark must wait, or they would be late.
+        """
+        policy, held = self._context.upgrade_policy, set[TaskId]()
+        if not (policy.is_shadow and self._graph.result_topics):
+            return held
+        for task in self.tasks_with_pending_watermarks():
+            pending = cast("WatermarkState", task.pending)
+            for table, part in self.event_time_tables(task):
+                own_ms = pending.table_watermark_ms(self.feeding_topics(table, task))
+                if (
+                    table.closes_windows()
+                    and table.name not in policy.frozen_tables
+                    and (self.limit_to_active_version(table, task, own_ms) or 0) < (own_ms or 0)
+                    and (table.is_dirty() or part.has_due_rows(own_ms))
+                ):
+                    held.add(task.id)
+        return held
 
     def find_blocking_partitions(self, task: Task, feeds: FeedingTopics) -> set[Partition]:
         """Return the task's input partitions that can hold back a table's watermark.
@@ -448,7 +470,11 @@ class TaskWatermarks(EpochListener):
                     )
                 task.pending = after
         self._track_source_watermark_advance()
-        is_marked = any(task.has_marked_due for task in self.tasks_with_pending_watermarks())
+        self._held = self._find_tasks_held_for_active_version()
+        is_marked = any(
+            task.has_marked_due or (task.has_marked_held and task.id not in self._held)
+            for task in self.tasks_with_pending_watermarks()
+        )
         self._is_due = (
             self._has_due_entries() or is_marked or self._is_idle_commit_due(now_ms, limit_ms)
         )
@@ -667,8 +693,11 @@ class TaskWatermarks(EpochListener):
 
     def get_watermarks_to_commit(self) -> dict[Partition, MarkerWatermark]:
         """Return each partition's new watermark, to store in its committed offset's metadata."""
+        self._held |= self._find_tasks_held_for_active_version()  # Callbacks may have set timers.
         return {
-            partition: MarkerWatermark(at.watermark_ms, has_due_left=task.has_due_left)
+            partition: MarkerWatermark(
+                at.watermark_ms, has_due_left=task.has_due_left or task.id in self._held
+            )
             for task in self.tasks.values()
             if task.pending is not None
             for partition, at in task.pending.inputs.items()
@@ -681,7 +710,7 @@ class TaskWatermarks(EpochListener):
         if self._is_pending:
             self._committed_ms, self._has_moved = self.process_ms(), False
             for task in self.tasks_with_pending_watermarks():
-                task.has_marked_due = task.has_due_left
+                task.has_marked_due, task.has_marked_held = task.has_due_left, task.id in self._held
             self._searched.clear()
             self._adopt_pending_watermarks()
 

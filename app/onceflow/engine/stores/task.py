@@ -38,6 +38,7 @@ class Task:
             advanced further to close the remaining windows.
         has_due_left: whether the last transaction left some due windows for the next
             transaction to close.
+        has_marked_held: whether the last commit left due results to wait for the active version.
         has_marked_due: the value of ``has_due_left`` in the last committed offset metadata.
             Downstream tables wait as long as this flag is True. So the task must commit
             again to clear the flag, even if it finds no window to close.
@@ -57,6 +58,7 @@ class Task:
     read: WatermarkState = field(default_factory=WatermarkState)
     has_due_left: bool = False
     has_marked_due: bool = False
+    has_marked_held: bool = False
 
 
 OpenTasks: TypeAlias = dict[TaskId, Task]
