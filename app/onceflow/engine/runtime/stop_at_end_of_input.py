@@ -267,7 +267,14 @@ class BoundedRunDriver:
             offsets = {p: at.offset for p, at in committed.items() if at.offset is not None}
             # For this worker's partitions, count only offsets already applied to the stores.
             offsets |= self.inbox.machine.committed_offsets
-            await self._ends.fetch_end_offsets(offsets)
+            # Looking for records takes a new consumer, so leave out those that the worker has.
+            inputs, own = (
+                self.tasks.watermarks.progress.inputs,
+                self.inbox.machine.committed_offsets,
+            )
+            busy = {p for p, at in own.items() if p in inputs and inputs[p].reached > at}
+            if unsure := {p: at for p, at in offsets.items() if p not in busy}:
+                await self._ends.fetch_end_offsets(unsure)
             left = {
                 f"{partition.topic}[{partition.number}]": end - at
                 for partition, end in ends.items()
@@ -278,10 +285,10 @@ class BoundedRunDriver:
                 )
                 < end
             }
-            busy = [
+            joins = [
                 each.name for each in self.state_registry.table_joins if each.has_pending_output()
             ]
-            return left | {f"join {name}": 1 for name in busy}
+            return left | {f"join {name}": 1 for name in joins}
         except OnceflowError as error:
             self.context.transient_errors.record_or_raise(error)
             return {"Kafka is unavailable": 1}
