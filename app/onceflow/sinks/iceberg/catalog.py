@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from pyiceberg import exceptions
 from pyiceberg.catalog import Catalog, load_catalog
@@ -94,7 +94,7 @@ def load_table(catalog: Catalog, name: str) -> Table:
 
 def _check_partitioning(table: Table, name: str) -> None:
     """Reject fixed partition values, which pyiceberg and Java encode differently in manifests."""
-    for field in table.spec().fields:
+    for field in cast("Sequence[Any]", table.spec().fields):
         is_identity = str(field.transform) == "identity"
         if is_identity and isinstance(table.schema().find_type(field.source_id), FixedType):
             raise ConfigError(
@@ -126,7 +126,7 @@ class _NullablePartitionSpec(PartitionSpec):
 
 def _adjust_for_manifests(table: Table) -> dict[str, Any]:
     """Return the metadata fields with which pyiceberg writes correct partition values."""
-    specs = [_NullablePartitionSpec(*e.fields, spec_id=n) for n, e in table.specs().items()]
+    specs = [_NullablePartitionSpec.model_construct(**vars(e)) for e in table.specs().values()]
     fields = [field for each in specs for field in each.partition_type(table.schema()).fields]
     properties = dict(table.properties)
     if any(isinstance(each.field_type, DoubleType) for each in fields):
