@@ -540,7 +540,7 @@ class FailureHandler(EpochListener):
     def _report_outage(self, error: BaseException) -> None:
         self.context.transient_errors.record(error)
         if isinstance(error, ParticipantUnavailable):
-            log.warning(LogEvent.PARTICIPANT_UNAVAILABLE, error=str(error))
+            log.warning(LogEvent.PARTICIPANT_UNAVAILABLE, operation="encode", error=str(error))
         else:
             log.warning(LogEvent.KAFKA_UNREACHABLE, error=str(error))
 

@@ -30,6 +30,7 @@ from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
 from onceflow.observe.redaction import HIDDEN, is_secret_name, redact_text
 from onceflow.output_name_suffix import add_name_suffix
+from onceflow.public_names import get_public_name
 from onceflow.sinks.gid import Scope, derive_sink_name, validate_sink_name
 from onceflow.sinks.iceberg.messages import decode_message, encode_messages
 from onceflow.sinks.iceberg.protocol import SnapshotSink
@@ -227,7 +228,7 @@ class Iceberg(SnapshotSink, SqlTableSink):
         )
         if error is None or isinstance(error, OnceflowError):
             return outcome.result()
-        text = f"{type(error).__name__}: {error}"
+        text = f"{get_public_name(type(error))}: {error}"
         for secret in sorted(self._secrets, key=len, reverse=True):
             text = text.replace(secret, HIDDEN)
         raise _CallFailedError(redact_text(text), error)
