@@ -12,13 +12,7 @@ from typing import Any, cast
 
 from pyiceberg.io.pyarrow import PyArrowFile, PyArrowFileIO
 
-
-def _sync_directory(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+from onceflow.sinks.files.transaction_files import create_directory_durably, sync_directory
 
 
 class _SyncedStream(io.BufferedWriter):
@@ -28,17 +22,14 @@ class _SyncedStream(io.BufferedWriter):
         try:
             self.flush()
             os.fsync(self.fileno())
-            _sync_directory(Path(self.name).parent)
+            sync_directory(Path(self.name).parent)
         finally:
             super().close()
 
 
 class _SyncedFile(PyArrowFile):
     def create(self, overwrite: bool = False) -> Any:  # noqa: FBT001, FBT002 - pyiceberg's signature
-        for directory in reversed(Path(self._path).parents):
-            if not directory.exists():
-                directory.mkdir(exist_ok=True)
-                _sync_directory(directory.parent)
+        create_directory_durably(Path(self._path).parent)
         return _SyncedStream(io.FileIO(self._path, "w" if overwrite else "x"))
 
 
