@@ -37,7 +37,7 @@ export PATH := $(PATH):$(HOME)/.cache/onceflow/programs/bin
 PREREQUISITES = PYTHONPATH=tests $(BIN)/python -m harness.programs.prerequisites
 
 .PHONY: help setup develop programs long-programs maven lint check test-fast test long run faults sim \
-	nexmark bench bench-consensus docs reference clean
+	nexmark bench counts bench-consensus docs reference clean
 
 help: ## show this help
 	@awk 'BEGIN { FS = ":.*## " } /^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' \
@@ -137,6 +137,9 @@ nexmark: maven $(DEVELOPING) ## run the Nexmark queries and verify them with Duc
 
 bench: programs $(DEVELOPING) ## run comparative benchmarks (output: a table and JSON lines); ARGS=--quick for a short run
 	$(BIN)/python tests/bench $(ARGS)
+
+counts: $(DEVELOPING) ## count calls, Kafka records and RocksDB operations per order; ARGS=--instructions adds cachegrind
+	PYTHONPATH=tests $(BIN)/python -m bench.counts.report $(ARGS)
 
 bench-consensus: $(DEVELOPING) ## benchmark the coordinator cluster against etcd; ARGS=--quick for a short run
 	$(BIN)/python tests/bench_consensus $(ARGS)

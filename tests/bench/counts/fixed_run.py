@@ -1,0 +1,147 @@
+"""Runs the orders application on a fixed input with fixed commits, and prints its counts as JSON.
+
+The engine and RocksDB are real. Kafka is in memory, and only the records that it gets are counted.
+The engine's clock stands still, so that no time slice or time budget ever ends.
+
+The input is that of the timed benchmark, with a tenth of the orders per second and of the keys.
+Windows, sessions and joins therefore reach the same steady state after a tenth of the work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import importlib
+import json
+import os
+import sys
+from collections import Counter
+from itertools import repeat
+from pathlib import Path
+from typing import Any
+
+from bench.counts.meters import InstructionMeter, Meter, OperationMeter
+from bench.orders.workload import OrderGenerator, Portion, ResultLedger, Shape
+from onceflow.environment import env
+from onceflow.limits import YOUNG_OBJECTS_MAX
+from onceflow.testing import TopologyDriver
+from onceflow.testing.memory_clients import PendingRecord
+
+SHAPE = Shape(customers=2_000, products=100)
+ORDER_INTERVAL_MS = 10
+EPOCH_ORDERS = 2_000
+WARM_UP_EPOCHS, MEASURED_EPOCHS = 10, 3
+"""The warm-up lasts until the first window closes, and the measurement for one window."""
+
+TIMEOUT_S = 600.0
+
+
+class SparseOrderGenerator(OrderGenerator):
+    """Draws one order per `ORDER_INTERVAL_MS`, instead of one per millisecond."""
+
+    def _add_order(self, portion: Portion) -> None:
+        if not self._now_ms % ORDER_INTERVAL_MS:
+            super()._add_order(portion)
+
+
+class CountingDriver(TopologyDriver):
+    """Processes each portion in exactly one epoch."""
+
+    def __init__(self, app: Any, directory: Path, stages: list[str]) -> None:
+        super().__init__(app, directory, settle_s=TIMEOUT_S, size_limits="enforce")
+        self.ledgers = {stage: ResultLedger() for stage in stages}
+        self.counts: Counter[str] = Counter()
+
+    async def _start_app(self) -> None:
+        self._runtime.context.diagnostics.is_sampling = True  # as in a worker
+        await super()._start_app()
+
+    def release(self, portion: Portion) -> None:
+        """Append a portion to the input topics."""
+        inputs = {"in-orders": portion.orders}
+        if "paid" in self.ledgers:
+            inputs["in-payments"] = portion.payments
+        for topic, records in inputs.items():
+            self._log.add([PendingRecord(topic, k, v, None, at_ms) for k, v, at_ms in records], {})
+        for stage, ledger in self.ledgers.items():
+            ledger.expect(portion.results[stage])
+
+    async def run_epoch(self, meter: Meter | None = None) -> None:
+        """Process and commit the released input, and what the previous epoch repartitioned."""
+        log, loop = self._log, asyncio.get_running_loop()
+        add, on_change = log.add, log.on_change
+
+        async def add_unmetered(records: list[PendingRecord], offsets: Any) -> Any:
+            if meter is None:
+                return add(records, offsets)
+            meter.stop()
+            self.counts["kafka_records"] += len(records)
+            self.counts["kafka_bytes"] += sum(
+                len((r.key or b"") + (r.value or b"")) for r in records
+            )
+            locations = add(records, offsets)
+            gc.freeze()  # A worker does not hold Kafka's records.
+            meter.start()
+            return locations
+
+        # The transaction thread commits, but a meter belongs to the thread of the event loop.
+        log.add = lambda *args: asyncio.run_coroutine_threadsafe(
+            add_unmetered(*args), loop
+        ).result()
+        log.on_change = lambda: None
+        gc.freeze()
+        if meter:
+            meter.start()
+        await self._wait_for_processing()
+        await self._commit_current_epoch()
+        if meter:
+            meter.stop()
+        log.add, log.on_change = add, on_change
+
+    def count_wrong_results(self) -> int:
+        """Return the number of missing and unexpected results."""
+        for stage, ledger in self.ledgers.items():
+            ledger.receive((each.key, each.value) for each in self.outputs(f"out-{stage}"))
+        return sum(ledger.wrong for ledger in self.ledgers.values())
+
+
+async def count_work(stages: str, directory: Path, meter: Meter) -> dict[str, float]:
+    """Return the counts per order. Exit if a result is wrong."""
+    os.environ.update(
+        BENCH_IN="in",
+        BENCH_OUT="out",
+        BENCH_GROUP="counts",
+        BENCH_BROKER="onceflow://127.0.0.1:1",
+        BENCH_DATA=str(directory),
+        BENCH_STAGES=stages,
+        BENCH_PARTITIONS=str(SHAPE.partitions),
+    )
+    app, generator = importlib.import_module("bench.apps.orders").app, SparseOrderGenerator(SHAPE)
+    async with CountingDriver(app, directory / "state", stages.split(",")) as driver:
+        env.monotonic = repeat(env.monotonic()).__next__
+        for epoch in range(WARM_UP_EPOCHS + MEASURED_EPOCHS):
+            driver.release(generator.draw_portion(EPOCH_ORDERS * ORDER_INTERVAL_MS))
+            await driver.run_epoch(meter if epoch >= WARM_UP_EPOCHS else None)
+        driver.release(generator.draw_closing_portion())
+        await driver.settle()
+        if wrong := driver.count_wrong_results():
+            sys.exit(f"{wrong} results of {stages} are wrong")
+    return _per_order({**meter.counts, **driver.counts})
+
+
+def _per_order(counts: dict[str, int]) -> dict[str, float]:
+    orders = EPOCH_ORDERS * MEASURED_EPOCHS
+    return {name: round(count / orders, 3) for name, count in counts.items()}
+
+
+def main(stages: str, directory: str, kind: str) -> None:
+    gc.set_threshold(YOUNG_OBJECTS_MAX)
+    meter = InstructionMeter(Path(directory)) if kind == "instructions" else OperationMeter()
+    counts: dict[str, Any] = asyncio.run(count_work(stages, Path(directory), meter))
+    if isinstance(meter, OperationMeter):
+        counts["functions"] = _per_order(dict(meter.count_calls_by_function().most_common()))
+    print(json.dumps(counts), file=sys.__stdout__)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
