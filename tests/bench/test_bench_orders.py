@@ -99,7 +99,7 @@ def names(only, **size):
 def test_a_stage_or_an_engine_can_be_selected():
     assert names("orders-paid") == ["paid-onceflow", "paid-streams", "paid-quix"]
     baselines = names("orders-*-baseline", baseline=Path("python"))
-    assert baselines == [f"{each}-baseline" for each in (*STAGES, "whole")]
+    assert baselines == [f"{each}-baseline" for each in (*STAGES, *workload.MODEL_STAGES, "whole")]
 
 
 def test_growth_runs_only_when_selected_by_name():

@@ -2,6 +2,8 @@
 
 import operator
 import os
+from datetime import UTC, datetime
+from decimal import Decimal
 
 import faust
 
@@ -89,3 +91,39 @@ if "paid" in STAGES:
         async for order, payment in stream:
             if order.order == payment.order:
                 await paid_out.send(key=order.order, value=payment.cents)
+
+
+def declare_spending(stage, model):
+    """Declare running totals whose table value is a model with a Decimal and a datetime."""
+    spending = app.Table(stage, value_type=model)
+    spending_out = app.topic(f"{OUTPUT}-{stage}", key_type=str, value_type=model)
+
+    @app.agent(orders, name=f"add_to_{stage}")
+    async def add_to_spending(stream):
+        async for event in stream.events():
+            order = event.value
+            amount = Decimal(order.cents).scaleb(-2)
+            if (before := spending.get(order.customer)) is not None:
+                amount += before.amount
+            last_at = datetime.fromtimestamp(int(event.message.timestamp), UTC)
+            spent = spending[order.customer] = model(amount=amount, last_at=last_at)
+            await spending_out.send(key=order.customer, value=spent)
+
+
+if "decimals" in STAGES:
+
+    class Spending(faust.Record, include_metadata=False):
+        amount: Decimal
+        last_at: datetime
+
+    declare_spending("decimals", Spending)
+
+
+if "pydantic" in STAGES:
+    import pydantic
+
+    class SpendingModel(pydantic.BaseModel):
+        amount: Decimal
+        last_at: datetime
+
+    declare_spending("pydantic", SpendingModel)

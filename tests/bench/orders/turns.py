@@ -13,14 +13,21 @@ from typing import Any
 
 from bench.contestants import Job
 from bench.orders.driver import Driver, create_topics, drive
-from bench.orders.workload import MAX_PORTION_ORDERS, STAGES, OrderGenerator, Portion, Shape
+from bench.orders.workload import (
+    MAX_PORTION_ORDERS,
+    MODEL_STAGES,
+    STAGES,
+    OrderGenerator,
+    Portion,
+    Shape,
+)
 from bench.peers import quix, streams
 from bench.places import PEERS, TESTS, NotRun
 from bench.process import ContestantProcess
 from bench.watch import ProcessTree, Usage
 
 GROWTH = "orders-growth-"
-WORKLOADS = {stage: (stage,) for stage in STAGES} | {"whole": STAGES}
+WORKLOADS = {stage: (stage,) for stage in STAGES + MODEL_STAGES} | {"whole": STAGES}
 FAST_WORKLOADS = ("totals", "sales")
 """They are measured on twice as many portions, because one takes only about a second."""
 
@@ -104,6 +111,8 @@ def comparison(plan: Plan, baseline: Path | None) -> list[Entrant]:
         if baseline is not None:
             command = onceflow_command(baseline)
             entrants.append(entrant(f"{name}-baseline", "ours, another checkout", command))
+        if workload in MODEL_STAGES:
+            continue
         command = functools.partial(streams.command, program="Orders", layout=",".join(stages))
         entrants.append(
             entrant(f"{name}-streams", "Kafka Streams", command, prepare=streams.prepare)

@@ -7,6 +7,7 @@ Orders and payments are keyed by customer.
 from __future__ import annotations
 
 import random
+import time
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -15,6 +16,9 @@ from bench.load import SEED, START_MS
 from bench.topics import PARTITIONS
 
 STAGES = ("totals", "sales", "visits", "paid")
+MODEL_STAGES = ("decimals", "pydantic")
+"""Running totals in a model with a Decimal and a datetime. The whole application has neither."""
+
 WINDOW_MS, WINDOW_GRACE_MS = 60_000, 120_000
 GAP_MS, SESSION_GRACE_MS = 30_000, 5_000
 MAX_PAYMENT_DELAY_MS = 4_000
@@ -32,6 +36,7 @@ CLOSING_KEY, CLOSING_KEYS_PER_PARTITION, CLOSING_DELAY_MS = b"end", 32, 600_000
 
 ORDER = b'{"order":"%s","customer":"%s","product":"%s","cents":%d}'
 PAYMENT = b'{"order":"%s","cents":%d}'
+SPENDING = b'{"amount":"%d.%02d","last_at":"%d-%02d-%02dT%02d:%02d:%02dZ"}'
 
 Record = tuple[bytes, bytes, int]
 """The key, value and timestamp of an input record."""
@@ -56,7 +61,7 @@ class Portion:
     orders: list[Record] = field(default_factory=list)
     payments: list[Record] = field(default_factory=list)
     results: dict[str, list[Result]] = field(
-        default_factory=lambda: {stage: [] for stage in STAGES}
+        default_factory=lambda: {stage: [] for stage in STAGES + MODEL_STAGES}
     )
 
 
@@ -112,6 +117,9 @@ class OrderGenerator:
         count, total_cents = self._totals.get(customer, (0, 0))
         total = self._totals[customer] = (count + 1, total_cents + cents)
         portion.results["totals"].append((customer, b'{"orders":%d,"cents":%d}' % total))
+        spending = (customer, SPENDING % (*divmod(total[1], 100), *time.gmtime(at_ms // 1000)[:6]))
+        for stage in MODEL_STAGES:
+            portion.results[stage].append(spending)
         self._sales[at_ms - at_ms % WINDOW_MS][product] += cents
         self._extend_session(customer, at_ms)
 
