@@ -16,6 +16,7 @@ import json
 import os
 import sys
 from collections import Counter
+from functools import cache
 from itertools import repeat
 from pathlib import Path
 from typing import Any
@@ -24,14 +25,17 @@ from bench.counts.meters import InstructionMeter, Meter, OperationMeter
 from bench.orders.workload import OrderGenerator, Portion, ResultLedger, Shape
 from onceflow.environment import env
 from onceflow.limits import YOUNG_OBJECTS_MAX
-from onceflow.testing import TopologyDriver
+from onceflow.testing import TopologyDriver, memory_clients
 from onceflow.testing.memory_clients import PendingRecord
 
 SHAPE = Shape(customers=2_000, products=100)
 ORDER_INTERVAL_MS = 10
 EPOCH_ORDERS = 2_000
-WARM_UP_EPOCHS, MEASURED_EPOCHS = 10, 3
-"""The warm-up lasts until the first window closes, and the measurement for one window."""
+MEASURED_EPOCHS = 3
+"""They span one window."""
+
+WARM_UP_EPOCHS = {"sales": 10, "paid": 8}
+"""The epochs until a stage's state begins to expire, if they are more than `MEASURED_EPOCHS`."""
 
 TIMEOUT_S = 600.0
 
@@ -89,20 +93,27 @@ class CountingDriver(TopologyDriver):
             add_unmetered(*args), loop
         ).result()
         log.on_change = lambda: None
+        loop.time = repeat(0.0).__next__  # No timer of a background task fires.
         gc.freeze()
         if meter:
             meter.start()
-        await self._wait_for_processing()
+        while self._compute_lag(self._get_processed_offsets()):
+            self._raise_if_failed()
+            await asyncio.sleep(0)
         await self._commit_current_epoch()
         if meter:
             meter.stop()
         log.add, log.on_change = add, on_change
+        del loop.time
 
-    def count_wrong_results(self) -> int:
-        """Return the number of missing and unexpected results."""
+    async def verify(self, closing_portion: Portion) -> None:
+        """Close all windows, and exit if a result is missing or unexpected."""
+        self.release(closing_portion)
+        await self.settle()
         for stage, ledger in self.ledgers.items():
             ledger.receive((each.key, each.value) for each in self.outputs(f"out-{stage}"))
-        return sum(ledger.wrong for ledger in self.ledgers.values())
+            if ledger.wrong:
+                sys.exit(f"{ledger.wrong} results of {stage} are wrong")
 
 
 async def count_work(stages: str, directory: Path, meter: Meter) -> dict[str, float]:
@@ -119,13 +130,12 @@ async def count_work(stages: str, directory: Path, meter: Meter) -> dict[str, fl
     app, generator = importlib.import_module("bench.apps.orders").app, SparseOrderGenerator(SHAPE)
     async with CountingDriver(app, directory / "state", stages.split(",")) as driver:
         env.monotonic = repeat(env.monotonic()).__next__
-        for epoch in range(WARM_UP_EPOCHS + MEASURED_EPOCHS):
+        warm_up = max(WARM_UP_EPOCHS.get(stage, MEASURED_EPOCHS) for stage in driver.ledgers)
+        for epoch in range(warm_up + MEASURED_EPOCHS):
             driver.release(generator.draw_portion(EPOCH_ORDERS * ORDER_INTERVAL_MS))
-            await driver.run_epoch(meter if epoch >= WARM_UP_EPOCHS else None)
-        driver.release(generator.draw_closing_portion())
-        await driver.settle()
-        if wrong := driver.count_wrong_results():
-            sys.exit(f"{wrong} results of {stages} are wrong")
+            await driver.run_epoch(meter if epoch >= warm_up else None)
+        if isinstance(meter, OperationMeter):  # Every report includes such a run.
+            await driver.verify(generator.draw_closing_portion())
     return _per_order({**meter.counts, **driver.counts})
 
 
@@ -136,6 +146,7 @@ def _per_order(counts: dict[str, int]) -> dict[str, float]:
 
 def main(stages: str, directory: str, kind: str) -> None:
     gc.set_threshold(YOUNG_OBJECTS_MAX)
+    memory_clients.partition_for = cache(memory_clients.partition_for)  # shortens the run
     meter = InstructionMeter(Path(directory)) if kind == "instructions" else OperationMeter()
     counts: dict[str, Any] = asyncio.run(count_work(stages, Path(directory), meter))
     if isinstance(meter, OperationMeter):
