@@ -282,7 +282,7 @@ class Stream(faust.Stream[V_co]):
         try:
             while not self.should_stop:
                 batch = await cursor.next_batch()
-                repartitioner = None if gate.closed else self._repartitioner
+                repartitioner = self._repartitioner
                 if repartitioner and await self._repartition_in_bulk(repartitioner, batch):
                     continue
                 values = values_of(batch.run)
@@ -854,7 +854,12 @@ class Stream(faust.Stream[V_co]):
         ):
             return False
         cursor, punctuator = channel.cursor, get_punctuator(self.app)
-        start, stop = cursor.index, cursor.find_turn_end(batch, len(batch.run))
+        start, stop = cursor.index, len(batch.run)
+        if cursor.gate.closed:
+            if not await cursor.gate.wait_until_record_allowed(cursor, batch):
+                return True
+            stop = cursor.gate.find_batch_read_limit(batch)
+        stop = cursor.find_turn_end(batch, stop)
         if stop == start:
             return False
         if punctuator is not None and punctuator.must_pause(cursor, batch, start):
