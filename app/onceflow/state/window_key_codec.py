@@ -26,7 +26,8 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Collection, Iterable, Iterator
-from operator import neg
+from itertools import repeat
+from operator import itemgetter, neg
 from typing import NamedTuple, cast
 
 import orjson
@@ -43,6 +44,8 @@ _AFTER_USUAL = b"\\"
 # A changelog key takes the fast path if its first two bytes lie between these: a bracket, and no
 # zero byte after it.
 
+_get_bounds = itemgetter(slice(BOUNDS_BYTES))
+_get_inner = itemgetter(slice(BOUNDS_BYTES, None))
 _DOUBLE = struct.Struct(">d")
 _BITS = struct.Struct(">Q")
 _SIGN = 1 << 63
@@ -78,7 +81,7 @@ def encode_sortable_seconds(seconds: float) -> bytes:
 def decode_sortable_seconds(encoded: bytes) -> float:
     """Decode eight bytes from `encode_sortable_seconds` back to a number of seconds."""
     if encoded[0] & 0x80:  # it is not negative
-        return -cast("float", _DOUBLE.unpack(encoded)[0])
+        return -_DOUBLE.unpack(encoded)[0]
     (bits,) = cast("tuple[int]", _BITS.unpack(encoded))
     return cast("float", _DOUBLE.unpack(_BITS.pack(bits ^ _ALL))[0])
 
@@ -180,30 +183,33 @@ def from_changelog_keys(keys: Iterable[bytes]) -> list[bytes]:
 
 def to_changelog_keys(store_keys: Collection[bytes]) -> list[bytes]:
     """Convert many store keys of a windowed table to changelog keys."""
-    bounds = [key[:BOUNDS_BYTES] for key in store_keys]
+    bounds, inners = [*map(_get_bounds, store_keys)], [*map(_get_inner, store_keys)]
+    if not inners or min(inners)[:1] <= _WHOLE_KEY:
+        return [*map(to_changelog_key, store_keys)]
     distinct = dict.fromkeys(bounds)
     # Not cached between calls, because the times in timer index entries rarely repeat.
-    texts = dict(zip(distinct, _format_bounds_column(distinct), strict=True))
-    join = b"".join
-    return [
-        key[BOUNDS_BYTES + 1 :]
-        if key[BOUNDS_BYTES : BOUNDS_BYTES + 1] == _WHOLE_KEY
-        else join((b"[", key[BOUNDS_BYTES:], b",[", texts[each], b"]]"))
-        for key, each in zip(store_keys, bounds, strict=True)
-    ]
+    affixes = dict(zip(distinct, zip(repeat(b"["), _format_suffixes(distinct)), strict=True))
+    # Each inner key acts as the separator between its prefix and its suffix.
+    return [*map(bytes.join, inners, map(affixes.__getitem__, bounds))]
 
 
-def _format_bounds_column(bounds: Collection[bytes]) -> list[bytes]:
-    """Format each of these encoded window bounds as ``start,end``."""
-    if not bounds:
-        return []
+def build_changelog_key(inner: bytes, start_s: float, end_s: float) -> bytes:
+    """Return the changelog key of a window, given the JSON of its table key."""
+    if inner.startswith(_WHOLE_KEY):
+        return inner[1:]
+    return b"[%b,%b]" % (inner, orjson.dumps((start_s, end_s)))
+
+
+def _format_suffixes(bounds: Collection[bytes]) -> list[bytes]:
+    """Format each of these encoded window bounds as ``,[start,end]]``."""
     joined = b"".join(bounds)
     seconds: Iterator[float]
     if min(joined[::8]) & 0x80:  # No time is negative, so only the sign bits differ.
         seconds = map(neg, struct.unpack(f">{len(joined) // 8}d", joined))
     else:
         seconds = (decode_sortable_seconds(joined[at : at + 8]) for at in range(0, len(joined), 8))
-    return orjson.dumps([*zip(seconds, seconds, strict=True)])[2:-2].split(b"],[")
+    text = orjson.dumps([*zip(seconds, seconds, strict=True)])
+    return (b"," + text[1:]).replace(b"],", b"]] ,").split()
 
 
 # Two memos of pure functions, emptied when full: windows come in time order, so an entry that was

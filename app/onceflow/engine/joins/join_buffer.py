@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from itertools import islice
+from itertools import islice, repeat
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -439,7 +439,8 @@ class JoinBufferPartition(GraceWindowPartition):
         """Return the join buffer's rows to which the current transaction has added records."""
         rows = PartitionRowChanges()
         for segment in self.segments.values():
-            rows.store_keys += [b"%b%b]" % (segment.prefix, tail) for tail in segment.changed]
+            # Each tail acts as the separator between the prefix and the bracket.
+            rows.store_keys += map(bytes.join, segment.changed, repeat((segment.prefix, b"]")))
             rows.values += [pack_buffered_records(segment.rows[tail]) for tail in segment.changed]
         rows.changelog_keys = to_changelog_keys(rows.store_keys)
         return rows

@@ -729,7 +729,7 @@ class TablePartition(ExpiringPartition):
         """
         rows = self.changed_rows()
         if self.expired.keys:
-            self.expired.add_to(rows, self.codec.changelog_key)
+            self.expired.add_to(rows, self.codec.changelog_keys(self.expired.keys))
         if self.closed is not None:
             self.closed.add_to(rows, to_changelog_key(GRACE_KEY))
         return rows

@@ -12,7 +12,6 @@ not step over deleted entries.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable
 from enum import Enum
 from functools import cached_property
 from itertools import islice
@@ -123,14 +122,14 @@ class ExpiredRows:
         self.keys.clear()
         self.stop = b""
 
-    def add_to(self, rows: PartitionRowChanges, changelog_key: Callable[[bytes], bytes]) -> None:
+    def add_to(self, rows: PartitionRowChanges, changelog_keys: list[bytes]) -> None:
         """Add the deletion of the expired keys to ``rows``.
 
-        The keys get tombstones in the changelog, and are deleted from the state store.
+        They get tombstones under ``changelog_keys``, and are deleted from the state store.
         """
         produced = rows.get_changelog_values()
         rows.changelog_values = [*produced, *([None] * len(self.keys))]
-        rows.changelog_keys = [*rows.changelog_keys, *map(changelog_key, self.keys)]
+        rows.changelog_keys = [*rows.changelog_keys, *changelog_keys]
         if self.stop and len(self.keys) >= _RANGE_ROWS_MIN:
             rows.deleted_ranges.append((b"", self.stop))
         else:

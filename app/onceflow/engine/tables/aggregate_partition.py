@@ -267,7 +267,7 @@ class FixedWindowPartition(AggregatePartition):
         expired.keys = [key for key, _ in stored if key not in late]
         expired.stop = stored[-1][0] + b"\x00" if stored else b""
         if expired.keys:
-            expired.add_to(rows, bytes)
+            expired.add_to(rows, expired.keys)
         return dict(stored) | cast("dict[bytes, bytes]", late)
 
     # -- watermarks, for windows that close permanently --
