@@ -30,9 +30,10 @@ with a real table key, because no table key is a JSON object with an empty membe
 from __future__ import annotations
 
 import re
-from operator import itemgetter
+from operator import attrgetter
 
 import orjson
+from msgspec.json import encode as encode_json
 
 from onceflow.decisions.event_time.timer_index import TimerOrSession, TimerOrSessionRow
 from onceflow.state.window_key_codec import (
@@ -130,21 +131,16 @@ def due_timers_end_key(watermark_ms: int) -> bytes:
 
 def pack_timer_or_session_row(timed: TimerOrSessionRow) -> bytes:
     """Encode the timers or session windows of one table key as a value for the state store."""
-    if len(timed.spans) == 1 and not timed.pages:  # Most keys have one timer or session.
-        first, last, row = timed.spans[0]
-        if row:
-            return b"[%d,[%d,%d,%d]]\n%b" % (timed.index_time_ms, first, last, len(row), row)
-    spans = "".join(
-        [
-            f",[{first},{last},{0 if row is None else len(row) or _EMPTY}]"
-            for first, last, row in timed.spans
-        ]
-    )
+    head: list[object] = [timed.index_time_ms]
+    values = [b"", b"\n"]
+    for span in timed.spans:
+        row = span.row
+        head.append((span.first_ms, span.last_ms, 0 if row is None else len(row) or _EMPTY))
+        values.append(row or b"")
     if timed.pages:
-        spans += f',{{"pages":[{",".join(map(str, timed.pages))}]}}'
-    return b"".join(
-        [f"[{timed.index_time_ms}{spans}]\n".encode(), *[row or b"" for _, _, row in timed.spans]]
-    )
+        head.append({"pages": timed.pages})
+    values[0] = encode_json(head)
+    return b"".join(values)
 
 
 def unpack_timer_or_session_row(row: bytes) -> TimerOrSessionRow:
@@ -163,5 +159,5 @@ def unpack_timer_or_session_row(row: bytes) -> TimerOrSessionRow:
             start += size
         else:
             spans.append(TimerOrSession(first_ms, last_ms, b"" if size == _EMPTY else None))
-    spans.sort(key=itemgetter(1))  # Earlier versions had them in the order of their first times.
+    spans.sort(key=attrgetter("last_ms"))  # Earlier versions sorted them by their first times.
     return TimerOrSessionRow(index_time_ms, tuple(spans), pages)

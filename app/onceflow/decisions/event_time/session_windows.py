@@ -20,7 +20,7 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from operator import itemgetter
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.event_time.timer_index import total_value_bytes
@@ -90,12 +90,12 @@ class SessionWindows:
             closed_until_ms: sessions that end at or before this time are closed.
         """
         begin = end = bisect_left(spans, max(at_ms - self.gap_ms, closed_until_ms + 1), key=_LAST)
-        while end < len(spans) and spans[end][0] <= at_ms + self.gap_ms:
+        while end < len(spans) and spans[end].first_ms <= at_ms + self.gap_ms:
             end += 1
         return begin, end
 
 
-_LAST = itemgetter(1)
+_LAST = attrgetter("last_ms")
 
 ENTRIES_MAX: Final = 8_000
 """The maximum number of session windows in one state store row.

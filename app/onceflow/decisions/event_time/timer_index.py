@@ -17,12 +17,11 @@ row and not the index.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import NamedTuple
 
 from msgspec import Struct
 
 
-class TimerOrSession(NamedTuple):
+class TimerOrSession(Struct, frozen=True, order=True, gc=False):
     """A timer, or an open session window. Both are stored in the same form.
 
     Fields:

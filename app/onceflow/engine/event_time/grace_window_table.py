@@ -144,8 +144,8 @@ class MergedWindowSet(WindowSet):
     merging to the table's `WindowWrapper`, which must provide two methods:
 
     - ``at(key, timestamp)`` returns the key's value at that time, or ABSENT.
-    - ``change(key, event, update)`` writes the result of ``update(get_value)`` at the record's
-      event time. ``update`` can call ``get_value()`` to read the old value.
+    - ``change(key, event, op, operand)`` writes ``op(old value, operand)`` at the record's event
+      time, or just ``operand`` if ``op`` is None.
     """
 
     def apply(self, op: Callable[[Any, Any], Any], value: Any, event: Any = None) -> Any:
@@ -154,7 +154,7 @@ class MergedWindowSet(WindowSet):
         The timestamp of the record that is being processed selects the window to update.
         """
         wrapper: Any = self.wrapper
-        wrapper.change(self.key, event or self.event, lambda present: op(present(), value))
+        wrapper.change(self.key, event or self.event, op, value)
         return self
 
     def _get_value_at_time(self, timestamp: float) -> Any:

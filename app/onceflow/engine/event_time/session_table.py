@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial, reduce
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
 from faust.tables.wrappers import WindowWrapper as FaustWindowWrapper
 
@@ -43,7 +43,7 @@ from onceflow.engine.event_time.window_and_timer_callbacks import WindowOrTimerC
 from onceflow.engine.event_time.windowed_table import WindowWrapper, admit_assignment
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
 from onceflow.engine.execution.engine_faults import report_engine_fault
-from onceflow.engine.execution.record_event import RecordEvent, current_record
+from onceflow.engine.execution.record_event import RecordEvent, current_record, get_current_ref
 from onceflow.engine.execution.stream_reader import InFlightBatch
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.table_base import (
@@ -60,6 +60,8 @@ from onceflow.state.window_key_codec import GRACE_KEY
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import WindowRange
+
+_new: Final = object.__new__
 
 
 def configure_sessions(
@@ -179,6 +181,31 @@ class SessionTablePartition(TimerOrSessionPartition):
         self.late_records.clear()
 
     # -- the sessions of a key --
+
+    def try_extend_only_session(
+        self, cell: TableCacheEntry, at_ms: int, op: Callable[[Any, Any], Any], operand: Any
+    ) -> bool:
+        """Apply an in-order record to a key's only session. Return False in any other case.
+
+        Most records are of this kind. They merge nothing, and leave the timer index as it is.
+        """
+        timed = cell.value
+        if timed.__class__ is not TimerOrSessionRow or timed.pages or len(timed.spans) != 1:
+            return False
+        [before] = timed.spans
+        last_ms, old_row = before.last_ms, before.row or b""
+        if not self.closed_until_ms < last_ms <= at_ms <= last_ms + self.windows.gap_ms:
+            return False
+        row = self.codec.row_of(op(self.codec.value_of(old_row), operand))
+        session = TimerOrSession(before.first_ms, at_ms, row)
+        self.check_span_size(cell, session)
+        try:
+            extended = TimerOrSessionRow(timed.index_time_ms, (session,))
+            self._write_row(cell, extended, len(row) - len(old_row))
+        except Exception as error:
+            report_engine_fault(error)
+            raise
+        return True
 
     def find_touched_sessions(self, cell: TableCacheEntry, at_ms: int) -> TouchedSessions:
         """Return the open sessions that a record at ``at_ms`` extends.
@@ -368,6 +395,12 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
 
     ValueType = MergedWindowSet
 
+    def __getitem__(self, key: Any) -> MergedWindowSet:
+        reference = get_current_ref(None)
+        made = _new(MergedWindowSet)  # without its constructor, as in `WindowWrapper`
+        made.key, made.wrapper, made.event = key, self, reference and reference()
+        return made
+
     def get_timestamp(self, event: Any = None) -> float:
         """Return the timestamp in seconds of ``event``, or by default of the current record."""
         event = event or current_record()
@@ -381,12 +414,12 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
                 "time as the timestamp."
             )
 
-    def change(self, key: Any, event: Any, change: Callable[[Callable[[], Any]], Any]) -> None:
+    def change(
+        self, key: Any, event: Any, op: Callable[[Any, Any], Any] | None, operand: Any
+    ) -> None:
         """Update the value of the session window to which the record ``event`` belongs.
 
-        The callback ``change`` returns the session's new value. Its argument is a function that
-        returns the current value.
-
+        The new value is ``op(current value, operand)``, or ``operand`` if ``op`` is None.
         If the record is late, the table stays unchanged, and the record goes to
         `divert_late_record`.
         """
@@ -394,7 +427,7 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         try:
             part: SessionTablePartition = table.part_for_write()  # pyright: ignore[reportAssignmentType] - cast() would cost a call
         except WrongThreadError as wrong:
-            wrong.loop.call(self.change, key, event, change)
+            wrong.loop.call(self.change, key, event, op, operand)
             return
         if event.__class__ is RecordEvent:
             batch = event.batch
@@ -405,6 +438,8 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         else:
             at_ms = round(self.get_timestamp(event) * 1000)
         cell = part.get_timer_or_session_cell(key)
+        if op is not None and part.try_extend_only_session(cell, at_ms, op, operand):
+            return
         touched = part.find_touched_sessions(cell, at_ms)
         first_ms = last_ms = at_ms
         if touched:
@@ -416,7 +451,9 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         elif at_ms <= part.closed_until_ms:
             divert_late_record(table, part, event, [part.session_window(at_ms, at_ms)])
             return
-        value = change(lambda: part.merge_sessions(touched) if touched else table.__missing__(key))
+        value = operand
+        if op is not None:
+            value = op(part.merge_sessions(touched) if touched else table.__missing__(key), operand)
         session = TimerOrSession(first_ms, last_ms, part.codec.row_of(value))
         part.check_span_size(cell, session)
         part.replace_sessions(cell, touched, session)
@@ -447,7 +484,7 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         if value.__class__ is MergedWindowSet and value.wrapper is self and value.key is key:
             return
         if admit_assignment(self, key, value, overlaps=False):
-            self.change(key, current_record(), lambda _: value)
+            self.change(key, current_record(), None, value)
 
     @callable_from_any_thread
     def __delitem__(self, key: Any) -> None:

@@ -383,10 +383,12 @@ class SlidingWindowWrapper(GraceWindowWrapper):
         values = self.read_window_values(key, timestamp)
         return merge_frozen_values(self._sliding.merge, values) if values else ABSENT
 
-    def change(self, key: Any, event: Any, change: Callable[[Callable[[], Any]], Any]) -> None:
+    def change(
+        self, key: Any, event: Any, op: Callable[[Any, Any], Any] | None, operand: Any
+    ) -> None:
         """Update the value that ``key`` has at the timestamp of the record ``event``.
 
-        The new value is ``change(get_current)``, where ``get_current()`` returns the current value.
+        The new value is ``op(current value, operand)``, or ``operand`` if ``op`` is None.
         If the record is late, the table stays unchanged and the record is passed to
         `divert_late_record`.
         """
@@ -394,7 +396,7 @@ class SlidingWindowWrapper(GraceWindowWrapper):
         try:
             part = cast("SlidingTablePartition", table.part_for_write())
         except WrongThreadError as wrong:
-            wrong.loop.call(self.change, key, event, change)
+            wrong.loop.call(self.change, key, event, op, operand)
             return
         timestamp = self.get_timestamp(event)
         at_ms = round(timestamp * 1000)
@@ -405,13 +407,11 @@ class SlidingWindowWrapper(GraceWindowWrapper):
             return
 
         def apply_change(present: Any) -> Any:
-            value = cast("SlidingWindowCodec", part.codec).freeze_value(
-                change(
-                    lambda: (
-                        table.__missing__(key) if present is None else decode_frozen_value(present)
-                    )
-                )
-            )
+            value = operand
+            if op is not None:
+                old = table.__missing__(key) if present is None else decode_frozen_value(present)
+                value = op(old, operand)
+            value = cast("SlidingWindowCodec", part.codec).freeze_value(value)
             if value.__class__ is EncodedValue:
                 part.changed_bytes += len(value.row)
             return value
@@ -424,7 +424,7 @@ class SlidingWindowWrapper(GraceWindowWrapper):
     def __setitem__(self, key: Any, value: Any) -> None:
         # A value may be merged into a minimum or maximum any number of times.
         if admit_assignment(self, key, value, overlaps=self._sliding.merge not in (min, max)):
-            self.change(key, current_record(), lambda _: value)
+            self.change(key, current_record(), None, value)
 
     @callable_from_any_thread
     def __delitem__(self, key: Any) -> None:

@@ -437,7 +437,7 @@ class StoredTable(TableMapping[K, V]):
         ):
             self._check_topic_may_write(record)
         # The partition is missing only if it was revoked, and then the write is rejected.
-        part = cast("TablePartition", self.parts.get(batch.number))
+        part: Any = self.parts.get(batch.number)
         admit_send_or_write(gate, record, TABLE_WRITE, self.name, part, create_savepoint)
         return part
 

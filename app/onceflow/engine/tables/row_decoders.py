@@ -18,6 +18,7 @@ from typing import Any, ClassVar, NamedTuple
 
 import orjson
 from faust.exceptions import DecodeError
+from msgspec.structs import astuple
 
 from onceflow.columns import session_aggregation
 from onceflow.columns.aggregate_spec import AggregateSpec
@@ -242,7 +243,7 @@ class TimerOrSessionRowDecoder(TableRowDecoder):
         del key
         return [
             (WindowBounds(first_ms, last_ms + self.gap_ms), self.decode_value(raw))
-            for first_ms, last_ms, raw in unpack_timer_or_session_row(row).spans
+            for first_ms, last_ms, raw in map(astuple, unpack_timer_or_session_row(row).spans)
         ]
 
 
