@@ -108,9 +108,8 @@ def split_timer_index_key(store_key: bytes) -> tuple[int, bytes]:
 
     The index entry says when that row must be checked for due timers or session windows.
     """
-    return round(decode_sortable_seconds(store_key[:8]) * 1000), ROWS_FROM + store_key[
-        BOUNDS_BYTES:
-    ]
+    due_ms = round(decode_sortable_seconds(store_key[:8]) * 1000)
+    return due_ms, ROWS_FROM + store_key[BOUNDS_BYTES:]
 
 
 def extract_table_key_json(changelog_key: bytes) -> bytes:

@@ -24,7 +24,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from heapq import heappop, heappush
-from typing import Generic, NamedTuple, TypeVar
+from typing import Generic, TypeVar
+
+from msgspec import Struct
 
 from onceflow.errors import invariant
 
@@ -82,10 +84,12 @@ class DueWindowOrTimerQueue(Generic[Key]):
 
     def _enqueue(self, due_ms: int, key: Key) -> None:
         if due_ms > self._watermark_ms:
-            self.complete_until_ms = min(self.complete_until_ms, due_ms - 1)
+            if due_ms <= self.complete_until_ms:
+                self.complete_until_ms = due_ms - 1
         else:
             heappush(self._due_heap, (due_ms, key))
-            self.earliest_ms = min(self.earliest_ms, due_ms)
+            if due_ms < self.earliest_ms:  # noqa: PLR1730 - `min` is slower
+                self.earliest_ms = due_ms
 
     def next_due_ms(self) -> int | None:
         """Return the due time of the next window or timer, or None if nothing is due."""
@@ -114,14 +118,15 @@ class DueWindowOrTimerQueue(Generic[Key]):
         ):
             index_time_ms, key = self._next_index_entry
             due_ms = self._due_of(key)
-            invariant(
-                due_ms is None or due_ms >= index_time_ms,
-                "INV-ALARM-1: an alarm must fire on time",
-                key=key,
-                alarm_ms=index_time_ms,
-                due_ms=due_ms,
-            )
             if due_ms is not None:
+                if due_ms < index_time_ms:
+                    invariant(
+                        due_ms >= index_time_ms,
+                        "INV-ALARM-1: an alarm must fire on time",
+                        key=key,
+                        alarm_ms=index_time_ms,
+                        due_ms=due_ms,
+                    )
                 self._enqueue(due_ms, key)
             self._next_index_entry = next(self._index_entries, None)
         return bool(self._due_heap)
@@ -134,7 +139,7 @@ class DueWindowOrTimerQueue(Generic[Key]):
         return heappop(self._due_heap)[1]
 
 
-class FiringOrderKey(NamedTuple):
+class FiringOrderKey(Struct, frozen=True, order=True, gc=False):
     """The sort key that orders the firing of windows and timers: due time, then ``rank``.
 
     Each window or timer belongs to a table. ``rank`` is that table's index in the task's list of
@@ -159,14 +164,18 @@ class FiringQueue(Generic[Key]):
 
     def peek_next(self) -> FiringOrderKey | None:
         """Return the sort key of the next due window or timer, or None if nothing is due."""
-        while self._tables:
-            least_ms = [each.earliest_ms for each in self._tables]
-            due_ms = min(least_ms)
-            rank = least_ms.index(due_ms)
+        tables, verified = self._tables, None
+        while tables:
+            first = tables[0]
+            for each in tables:
+                if each.earliest_ms < first.earliest_ms:
+                    first = each
+            due_ms = first.earliest_ms
             if due_ms == _END_MS:
                 break
-            if self._tables[rank].next_due_ms() == due_ms:
-                return FiringOrderKey(due_ms, rank)
+            if first is verified or first.next_due_ms() == due_ms:
+                return FiringOrderKey(due_ms, tables.index(first))
+            verified = first  # Its lower bound is now exact.
         return None
 
     def pop(self, position: FiringOrderKey) -> Key:
@@ -202,7 +211,7 @@ class FiringQueue(Generic[Key]):
 
         The list has one item per table, in the queue's order of tables.
         """
-        due_ms, now = self.now
+        due_ms, fired = self.now.due_ms, self.now.rank + 1
         # Tables that fire later get 1 ms less, so that their windows with the same due time are
         # still open.
-        return [due_ms if rank <= now else due_ms - 1 for rank in range(len(self._tables))]
+        return [due_ms] * min(fired, len(self._tables)) + [due_ms - 1] * (len(self._tables) - fired)

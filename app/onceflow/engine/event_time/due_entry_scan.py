@@ -41,6 +41,8 @@ class DueEntryCollector:
         stored: The keys and values that were read from the store below ``horizon``.
     """
 
+    is_writable_by_callbacks = True
+
     def __init__(self, table: StoredTable, part: TablePartition, watermark_ms: int) -> None:
         self.table = table
         self.part = part
@@ -49,12 +51,13 @@ class DueEntryCollector:
         self.horizon = part.horizon_key(watermark_ms)
         self.stored = self.read_due_rows()
         self.index_entries = sorted(map(self.parse_index_key, self.due_index_keys()))
+        self._callback_watermark_ms: int | None = None
+        due_of = self.get_due_ms
         if part.expiry.backlog:
+            due_of = self._get_due_ms_with_backlog
             self._read_to_ms = self.parse_index_key(next(reversed(self.stored)))[0]
             insort(self.index_entries, (self._read_to_ms, MORE_DUE_KEY))
-        self.entries = DueWindowOrTimerQueue(
-            self.iter_index_entries(), self._get_due_ms, watermark_ms
-        )
+        self.entries = DueWindowOrTimerQueue(self.iter_index_entries(), due_of, watermark_ms)
 
     def read_due_rows(self) -> dict[bytes, bytes]:
         """Read the stored windows, timers or sessions that the watermark has reached.
@@ -64,7 +67,15 @@ class DueEntryCollector:
         """
         return dict(self.part.expiry.scan_expired(self.horizon))
 
-    def _get_due_ms(self, row_key: bytes) -> int | None:
+    def set_callback_watermark(self, watermark_ms: int) -> None:
+        """Set the watermark that decides which writes of the next callback are late."""
+        if watermark_ms > self.watermark_ms:  # noqa: PLR1730 - `min` is slower
+            watermark_ms = self.watermark_ms
+        if watermark_ms != self._callback_watermark_ms:
+            self._callback_watermark_ms = watermark_ms
+            self.part.set_watermark(watermark_ms)
+
+    def _get_due_ms_with_backlog(self, row_key: bytes) -> int | None:
         return self._read_to_ms if row_key == MORE_DUE_KEY else self.get_due_ms(row_key)
 
     def iter_index_entries(self) -> Iterator[tuple[int, bytes]]:

@@ -56,7 +56,7 @@ from onceflow.engine.stores.window_expiry import WindowCloseTimeStore
 from onceflow.engine.stores.window_type import LatenessPolicy, WindowRowFormat, WindowType
 from onceflow.errors import ConfigError
 from onceflow.state.timer_codec import session_page_key, unpack_timer_or_session_row
-from onceflow.state.window_key_codec import GRACE_KEY
+from onceflow.state.window_key_codec import GRACE_KEY, build_changelog_key
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.fixed_windows import WindowRange
@@ -380,8 +380,7 @@ class SessionTablePartition(TimerOrSessionPartition):
         The timestamp in the arguments is the end of the session.
         """
         found, value = self.to_table_item(key, span)
-        of_windows = self.codec.of_windows
-        text = of_windows.changelog_key(of_windows.store_key(found))
+        text = build_changelog_key(self.codec.text_of(key), *found[1])
         end_ms = span.last_ms + self.windows.gap_ms
         return WindowOrTimerCallbackArgs(found, value, end_ms, text, span.row, end_ms)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from itertools import compress
+from itertools import compress, filterfalse
 from typing import Any, ClassVar, cast
 
 from onceflow.decisions.event_time.end_of_input import DueTimeRange
@@ -361,7 +361,7 @@ class TimerOrSessionPartition(TablePartition):
         happen after the grace period was shortened: the shorter period applies to a row only once
         the row gets a new index entry.
         """
-        cell = self.find_cache_entry_by_store_key(row_key)
+        cell = self.by_store_key.get(row_key) or self.find_cache_entry_by_store_key(row_key)
         timed = cell.value if cell.fresh else self.decode_cell(cell)
         if timed is ABSENT:
             return None
@@ -375,7 +375,7 @@ class TimerOrSessionPartition(TablePartition):
         The row holds one key's timer or sessions. Its entry becomes too early when, for example,
         a record extends a session.
         """
-        cell = self.find_cache_entry_by_store_key(row_key)
+        cell = self.by_store_key.get(row_key) or self.find_cache_entry_by_store_key(row_key)
         timed = cell.value if cell.fresh else self.decode_cell(cell)
         if timed is not ABSENT:
             due_ms = self.compute_due_ms(timed.spans[0])
@@ -465,15 +465,9 @@ class DueTimersOrSessions(DueEntryCollector):
 
         The result reflects the current transaction's uncommitted changes to the index.
         """
-        index_changes, horizon = self.part.index_changes, self.horizon
-        found = {
-            key
-            for key in self.stored
-            if index_changes.get(key, self.part.index_entry_value) is not None
-        }
-        return found | {
-            key for key, row in index_changes.items() if row is not None and key < horizon
-        }
+        changes, horizon = self.part.index_changes, self.horizon
+        added = compress(changes, changes.values())
+        return {*filterfalse(changes.__contains__, self.stored), *[k for k in added if k < horizon]}
 
     def get_due_ms(self, row_key: bytes) -> int | None:
         """Return when a row's timer or earliest session is due; None if there is no such row."""

@@ -19,7 +19,9 @@ from collections.abc import Coroutine, Generator
 from contextlib import suppress
 from hashlib import sha256
 from types import coroutine
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
+
+from msgspec import Struct
 
 from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.execution.callback_requests import finish_requests
@@ -62,7 +64,7 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 
-class WindowOrTimerId(NamedTuple):
+class WindowOrTimerId(Struct, frozen=True, gc=False):
     """Identifies the window or timer for which a callback runs."""
 
     table: str
@@ -71,7 +73,7 @@ class WindowOrTimerId(NamedTuple):
     timestamp_ms: int = 0
 
 
-class WindowOrTimerCallbackArgs(NamedTuple):
+class WindowOrTimerCallbackArgs(Struct, frozen=True):
     """The arguments of a window or timer callback, in decoded and in encoded form.
 
     The encoded form is used to build the callback's synthetic input record.

@@ -213,8 +213,7 @@ class _DueWindowAndTimerCloser:
         self.queue = FiringQueue([each.entries for each in parts])
         self.next_position = self.queue.peek_next()
         self._parts = parts
-        self._last_position = self.queue.now
-        self._watermarks_ms: list[int] = []
+        self._writable = [pair for pair in enumerate(parts) if pair[1].is_writable_by_callbacks]
         self._has_more_stored = False
         """Whether the state store has further due windows or timers that were not loaded."""
 
@@ -249,21 +248,18 @@ class _DueWindowAndTimerCloser:
         due_rows: DueEntryCollector,
         arguments: WindowOrTimerCallbackArgs,
     ) -> None:
-        queue, parts = self.queue, self._parts
-        if queue.now != self._last_position:
-            self._last_position = queue.now
-            self._watermarks_ms = queue.get_watermarks_during_callback_ms()
-            for each, watermark_ms in zip(parts, self._watermarks_ms, strict=True):
-                each.part.set_watermark(min(watermark_ms, each.watermark_ms))
+        watermarks_ms = self.queue.get_watermarks_during_callback_ms()
+        for rank, each in self._writable:
+            each.set_callback_watermark(watermarks_ms[rank])
         await callbacks.run_callback(
             due_rows.table,
             due_rows.part,
             arguments,
             due_rows.callback_time_ms(arguments),
-            queue.now.due_ms,
+            self.queue.now.due_ms,
         )
-        for each, watermark_ms in zip(parts, self._watermarks_ms, strict=True):
-            each.requeue_written_rows(watermark_ms)
+        for rank, each in self._writable:
+            each.requeue_written_rows(watermarks_ms[rank])
 
     async def close_all(self, callbacks: WindowAndTimerCallbackRunner, called_before: int) -> None:
         """Close the due windows and timers, within the limits of one transaction.
@@ -378,8 +374,8 @@ async def _close_entries_in_time_order(
     for _ in range(len(tasks) * EXPIRED_ROWS_PER_EPOCH):
         if not queue or queue[0][0].due_ms > until_ms:
             return until_ms
-        (due_ms, _), number = queue[0]
-        due = tasks[number]
+        position, number = queue[0]
+        due, due_ms = tasks[number], position.due_ms
         due.set_overdue_timer_firing_time(round_up_to_second(due_ms))
         if (
             callbacks.call_count > called_before and callbacks.is_out_of_time

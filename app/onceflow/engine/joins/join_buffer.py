@@ -530,6 +530,7 @@ class ExpiredJoinBufferBlocks(ClosedWindowCollector):
     """
 
     part: JoinBufferPartition
+    is_writable_by_callbacks = False
 
     def read_due_rows(self) -> dict[bytes, bytes]:
         self.part.expiry.backlog = False
