@@ -128,7 +128,7 @@ class TimerOrSessionPartition(TablePartition):
             `take_changed_row_keys`; None while writes are not tracked.
     """
 
-    __slots__ = ("changed", "closing_ms", "index_changes", "watermark_ms")
+    __slots__ = ("_transient_index_keys", "changed", "closing_ms", "index_changes", "watermark_ms")
 
     codec: TimerOrSessionCodec
     rows_from = ROWS_FROM
@@ -146,6 +146,8 @@ class TimerOrSessionPartition(TablePartition):
     def __init__(self, codec: TimerOrSessionCodec, number: int, store: Any) -> None:
         super().__init__(cast("TableCodec", codec), number, store)
         self.index_changes: dict[bytes, bytes | None] = {}
+        self._transient_index_keys: list[bytes] = []
+        """The index entries that the current transaction added and then deleted."""
         self.watermark_ms: int | None = None
         self.closing_ms: int | None = None
         self.changed: list[bytes] | None = None
@@ -217,7 +219,7 @@ class TimerOrSessionPartition(TablePartition):
             timed = cell.value if cell.fresh else self.decode_cell(cell)
             if not spans:
                 if timed is not ABSENT:
-                    self.index_changes[timer_index_key(cell.store_key, timed.index_time_ms)] = None
+                    self._delete_index_entry(cell, timed)
                     self.set_value_without_encoding(cell, ABSENT)
                 return
             last_ms = spans[0].last_ms
@@ -266,7 +268,7 @@ class TimerOrSessionPartition(TablePartition):
         before, index_time_ms = cell.value, timed.index_time_ms
         if before is ABSENT or before.index_time_ms != index_time_ms:
             if before is not ABSENT:
-                self.index_changes[timer_index_key(cell.store_key, before.index_time_ms)] = None
+                self._delete_index_entry(cell, before)
             self.index_changes[timer_index_key(cell.store_key, index_time_ms)] = (
                 self.index_entry_value
             )
@@ -278,6 +280,12 @@ class TimerOrSessionPartition(TablePartition):
         self.set_value_without_encoding(cell, timed)
         if self.changed is not None:
             self.changed.append(cell.store_key)
+
+    def _delete_index_entry(self, cell: TableCacheEntry, timed: TimerOrSessionRow) -> None:
+        key = timer_index_key(cell.store_key, timed.index_time_ms)
+        if key in self.index_changes:
+            self._transient_index_keys.append(key)
+        self.index_changes[key] = None
 
     def take_changed_row_keys(self) -> Iterable[bytes]:
         """Return the store keys of the rows written since the last call, without duplicates.
@@ -416,6 +424,9 @@ class TimerOrSessionPartition(TablePartition):
     def seal(self) -> PartitionRowChanges:
         """Return the rows and timer index entries that the current transaction changed."""
         rows = super().seal()
+        for key in self.find_unstored_keys(self._transient_index_keys):
+            if self.index_changes.get(key, b"") is None:
+                del self.index_changes[key]
         rows.store_keys += self.index_changes
         rows.changelog_keys += to_changelog_keys(self.index_changes)
         rows.values += self.index_changes.values()
@@ -429,6 +440,7 @@ class TimerOrSessionPartition(TablePartition):
     def clear_epoch_state(self) -> None:
         """Reset the index changes and other per-transaction state after a commit or abort."""
         self.index_changes.clear()
+        self._transient_index_keys.clear()
         self.changed = self.closing_ms = None
 
 

@@ -694,7 +694,7 @@ class StoredTable(TableMapping[K, V]):
         if self.split_keys is not None and self.layout is StoreKeyLayout.PLAIN:
             self.misrouted_reads.check_missed_keys(self.parts, self.partition_count)
         changed = {n: part for n, part in self.parts.items() if part.has_rows}
-        sealed = {number: part.seal() for number, part in changed.items()}
+        sealed = {number: rows for number, part in changed.items() if (rows := part.seal())}
         if self._unchecked_partitions and self.split_keys is not None and self.layout in _KEYS_FROM:
             new, start = self._unchecked_partitions & sealed.keys(), _KEYS_FROM[self.layout]
             self._unchecked_partitions -= new
