@@ -2,9 +2,9 @@
 
     python tests/bench [--quick] [--only batch,streams] [--output FILE]
 
-One real Kafka, one input, one contestant at a time. The exit code is 0 if all that ran was whole
-and verified. Figures of a machine that does other work at the same time are worth their ratios at
-best: the load stands in every line.
+One real Kafka, one input, and one contestant at a time unless ``--side-by-side`` is given. The exit
+code is 0 if all that ran was whole and verified. Figures of a machine that does other work at the
+same time are worth their ratios at best: the load stands in every line.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ sys.path[:] = [str(Path(__file__).resolve().parents[1])] + [
 import confluent_kafka  # noqa: E402
 import orjson  # noqa: E402
 
+from bench.baseline import Baseline, unpack_commit  # noqa: E402
 from bench.contestants import (  # noqa: E402
     BESIDE,
     GROWTH,
@@ -36,7 +37,8 @@ from bench.contestants import (  # noqa: E402
 )
 from bench.nexmark import PREFIX  # noqa: E402
 from bench.orders import turns as orders  # noqa: E402
-from bench.places import CACHE  # noqa: E402
+from bench.orders.side_by_side import group_by_workload  # noqa: E402
+from bench.places import CACHE, NotRun  # noqa: E402
 from bench.rounds import Bench, Size  # noqa: E402
 from bench.table import MEASURES, goals_with, medians, render, verdicts  # noqa: E402
 from onceflow.localkafka import LocalKafka  # noqa: E402
@@ -54,9 +56,9 @@ QUICK = Size(
     entries=1_000_000,
     snapshots=500,
     bound_s=120.0,
-    orders_plan=orders.Plan(portion_orders=10_000),
+    orders_plan=orders.Plan(portion_orders=10_000, warm_up_limit_s=0),
 )
-ROUNDS = 5
+ROUNDS, SIDE_BY_SIDE_ROUNDS = 5, 3
 
 
 def parse(arguments):
@@ -78,29 +80,56 @@ def parse(arguments):
         help=f"of orders; {FULL.orders_plan.warm_up} {FULL.orders_plan.measured}",
     )
     parser.add_argument(
-        "--baseline",
-        type=Path,
-        metavar="PYTHON",
-        help="of another checkout, which also runs orders",
+        "--warm-up-limit-s",
+        type=float,
+        help=f"for a level rate of Kafka Streams in orders; {FULL.orders_plan.warm_up_limit_s:g}",
     )
-    parser.add_argument("--rounds", type=int, help=f"interleaved; {ROUNDS}, or 1 for iceberg")
+    other = parser.add_mutually_exclusive_group()
+    other.add_argument("--against", metavar="COMMIT", help="which also runs orders and latency")
+    other.add_argument(
+        "--baseline", type=Path, metavar="PYTHON", help="of another checkout, which does the same"
+    )
+    parser.add_argument(
+        "--side-by-side",
+        action="store_true",
+        help="run the contestants of each orders workload at the same time",
+    )
+    parser.add_argument(
+        "--rounds",
+        type=int,
+        help=f"{ROUNDS}; {SIDE_BY_SIDE_ROUNDS} with --side-by-side, or 1 for iceberg",
+    )
     parser.add_argument(
         "--only", default="", help="names or their first words, comma separated; * matches any text"
     )
+    parser.add_argument("--without", default="", help="names to leave out, written as for --only")
     parser.add_argument("--quick", action="store_true", help="a tenth of it, one round")
     parser.add_argument("--output", type=Path, help="JSON lines; .cache/bench/results.jsonl")
     parser.add_argument("--list", action="store_true", help="show the names and end")
     return parser.parse_args(arguments)
 
 
+def baseline_of(options):
+    """Return the other version of onceflow that the options name, or None."""
+    if options.against is None:
+        return options.baseline and Baseline("another checkout", options.baseline)
+    try:
+        return unpack_commit(options.against)
+    except NotRun as error:
+        sys.exit(f"bench: {error}")
+
+
 def size_of(options):
     """How much is to be done."""
     size = QUICK if options.quick else FULL
     named = {name: getattr(options, name) for name in ("restored", "row_bytes", "round_trip_ms")}
-    named |= {"baseline": options.baseline, "entries": options.entries}
+    named |= {"baseline": baseline_of(options), "entries": options.entries}
+    plan = size.orders_plan
     if options.portions:
-        warm_up, measured = options.portions
-        named["orders_plan"] = replace(size.orders_plan, warm_up=warm_up, measured=measured)
+        plan = replace(plan, warm_up=options.portions[0], measured=options.portions[1])
+    if options.warm_up_limit_s is not None:
+        plan = replace(plan, warm_up_limit_s=options.warm_up_limit_s)
+    named["orders_plan"] = plan
     if options.rows:
         named |= {"rows": options.rows[0], "more_rows": tuple(options.rows[1:])}
     size = replace(size, **{name: value for name, value in named.items() if value is not None})
@@ -138,6 +167,27 @@ def selected(turns, only):
     return [turn for turn in turns if any(is_selected(turn[0], name) for name in wanted)]
 
 
+def choose_turns(turns, options):
+    """Return the turns of ``--only``, except those of ``--without``."""
+    left_out = selected(turns, options.without) if options.without else []
+    return [turn for turn in selected(turns, options.only) if turn not in left_out]
+
+
+def run_rounds(bench, turns, options):
+    """Yield the lines of all rounds. Contestants that cannot run side by side take turns."""
+    names = [name for name, _, _ in turns]
+    is_single = options.quick or all(name.startswith("iceberg") for name in names)
+    usual_rounds = SIDE_BY_SIDE_ROUNDS if options.side_by_side else ROUNDS
+    rounds = options.rounds or (1 if is_single else usual_rounds)
+    for group in group_by_workload(names) if options.side_by_side else ():
+        say(f"side by side: {', '.join(group)}")
+        yield from bench.run_side_by_side(group, rounds)
+        turns = [turn for turn in turns if turn[0] not in group]
+    for number in range(1, rounds + 1):
+        for name, _, measure in turns:
+            yield bench.run(name, number, measure)
+
+
 def machine():
     """What the figures were measured on."""
     return {
@@ -159,8 +209,8 @@ def say(text):
 def main(arguments):
     """Run the benchmarks; returns the exit code."""
     options = parse(arguments)
-    size = size_of(options)
     CACHE.mkdir(parents=True, exist_ok=True)
+    size = size_of(options)
     output = options.output or CACHE / "results.jsonl"
     if options.list:
         for name, title, _ in Bench("", CACHE, size, say).turns():
@@ -172,7 +222,7 @@ def main(arguments):
         LocalKafka(heap_mb=HEAP_MB, progress=say) as kafka,
     ):
         bench = Bench(kafka.bootstrap, Path(root), size, say)
-        turns = selected(bench.turns(), options.only)
+        turns = choose_turns(bench.turns(), options)
         lines = []
 
         def write(line):
@@ -180,18 +230,15 @@ def main(arguments):
             file.flush()
 
         write(machine())
-        is_single = options.quick or all(name.startswith("iceberg") for name, _, _ in turns)
-        for number in range(1, (options.rounds or (1 if is_single else ROUNDS)) + 1):
-            for name, _, measure in turns:
-                line = bench.run(name, number, measure)
-                lines.append(line)
-                write(line)
-                say(f"round {number}: {orjson.dumps(line).decode()}")
+        for line in run_rounds(bench, turns, options):
+            lines.append(line)
+            write(line)
+            say(orjson.dumps(line).decode())
         found, goals = medians(lines, MEASURES), goals_with(size.more_rows)
         is_of_state = all(name.startswith("state-") for name, _, _ in turns)
         full = size.changes >= FULL.changes if is_of_state else size.events >= FULL.events
         full = full and size.entries >= FULL.entries
-        reached = verdicts(found, goals, full=full)
+        reached = verdicts(found, goals, lines, full=full)
         write({"name": "medians", "medians": found, "goals": reached})
     say("\n" + render(lines, [(name, title) for name, title, _ in turns], goals, full=full))
     say(f"\nJSON lines: {output}; load average over the last minute: {os.getloadavg()[0]:.1f}")

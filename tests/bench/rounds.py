@@ -10,12 +10,13 @@ import functools
 import os
 import tempfile
 import uuid
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from itertools import product
 from pathlib import Path
 
 from bench import iceberg
+from bench.baseline import Baseline
 from bench.contestants import (
     COMMIT_MS,
     CONTESTANTS,
@@ -36,6 +37,7 @@ from bench.failover import Deployment, OnceflowWorker, StreamsWorker
 from bench.latency import Latency, phases_of
 from bench.load import fill_events
 from bench.nexmark import Nexmark, programs
+from bench.orders import measurement, side_by_side
 from bench.orders import turns as orders
 from bench.pipeline import Pipeline
 from bench.places import NotRun, RunFailed
@@ -55,7 +57,7 @@ class Size:
     """How much is done: events of the full input, records restored, seconds of latency, events of
     Nexmark and of the whole application, rows of a large table and of larger ones, their bytes
     and how many change; the round-trip time to a distant Kafka; the portions of the orders
-    application, and the Python of another checkout that runs it as well; the entries of the table
+    application, and another version of onceflow that runs it as well; the entries of the table
     that fails over; the snapshots of an Iceberg table."""
 
     events: int
@@ -70,7 +72,7 @@ class Size:
     bound_s: float = 300.0
     round_trip_ms: int = 25
     orders_plan: orders.Plan = field(default_factory=orders.Plan)
-    baseline: Path | None = None
+    baseline: Baseline | None = None
     entries: int = 10_000_000
     snapshots: int = 5_000
 
@@ -91,18 +93,18 @@ class Bench:
         self._prepared = {}
         self._restore = None
         self._states = {}
+        plan = size.orders_plan
+        self._entrants = orders.comparison(plan, size.baseline) + orders.growth(plan)
         self._nexmark = Nexmark(bootstrap, root, size, say)
         self._pipeline = Pipeline(bootstrap, root, size)
 
     def turns(self):
         """Every name with its title and the function that takes its turn."""
         contestants = (*CONTESTANTS, *ON_REQUEST)
-        plan = self._size.orders_plan
-        entrants = orders.comparison(plan, self._size.baseline) + orders.growth(plan)
-        found = [(each.name, each.title, self._orders, (each,)) for each in entrants]
+        found = [(each.name, each.title, self._orders, (each,)) for each in self._entrants]
         found += [(each.name, each.title, self._throughput, (each,)) for each in contestants]
         for kind, (commit_ms, rate, environ) in LATENCY_WITH.items():
-            for name, each in LATENCY_OF.items():
+            for name, each in _latency_contestants(self._size.baseline).items():
                 title = f"{each.title}, {rate:,} events/s, commit every {commit_ms} ms"
                 arguments = (each, commit_ms, rate, environ)
                 found.append((f"latency-{name}-{kind}", title, self._latency, arguments))
@@ -135,15 +137,30 @@ class Bench:
         line = {"name": name, "round": number, "load1": round(os.getloadavg()[0], 1)}
         try:
             return line | measure()
-        except NotRun as error:
-            return line | {"verified": False, "not_run": str(error)}
-        except (RunFailed, TimeoutError) as error:
-            return line | {"verified": False, "failed": str(error)}
+        except (NotRun, RunFailed, TimeoutError) as error:
+            return line | _describe_failure(error)
+
+    def run_side_by_side(self, names, rounds):
+        """Run contestants of the orders benchmarks at the same time, and return their lines."""
+        load = {"load1": round(os.getloadavg()[0], 1)}
+        lines, running = [], {}
+        with ExitStack() as stack:
+            for entrant in (each for each in self._entrants if each.name in names):
+                try:
+                    prepared = self._prepare(entrant)
+                    job = stack.enter_context(self._job(entrant.name, None, COMMIT_MS))
+                    running[entrant.name] = stack.enter_context(
+                        measurement.start(entrant, prepared, job, **side_by_side.SETTINGS)
+                    )
+                except (NotRun, RunFailed, TimeoutError) as error:
+                    lines.append({"name": entrant.name} | _describe_failure(error))
+            lines += side_by_side.SideBySide(running).measure(rounds)
+        return [line | load for line in lines]
 
     def _orders(self, entrant):
         prepared = self._prepare(entrant)
         with self._job(entrant.name, None, COMMIT_MS) as job:
-            return orders.measure(entrant, prepared, job)
+            return measurement.measure_alone(entrant, prepared, job)
 
     def _throughput(self, contestant, address=None):
         prepared = self._prepare(contestant)
@@ -246,10 +263,11 @@ class Bench:
             try:
                 self._prepared[contestant.prepare] = contestant.prepare()
             except NotRun as error:
-                self._prepared[contestant.prepare] = error
+                # A stored traceback would keep the Kafka clients of the callers open.
+                self._prepared[contestant.prepare] = NotRun(str(error))
         found = self._prepared[contestant.prepare]
         if isinstance(found, NotRun):
-            raise found
+            raise NotRun(str(found))
         return found
 
     def _input(self, source):
@@ -275,6 +293,18 @@ class Bench:
         directory = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=self._root))
         names = (source or f"{group}-in", f"{group}-out")
         return Job(self._bootstrap, *names, group, directory, commit_ms)
+
+
+def _describe_failure(error):
+    return {"verified": False, "not_run" if isinstance(error, NotRun) else "failed": str(error)}
+
+
+def _latency_contestants(baseline):
+    if baseline is None:
+        return LATENCY_OF
+    ours = LATENCY_OF["batch"]
+    title, command = f"{ours.title}, {baseline.title}", baseline.adapt(ours.command)
+    return LATENCY_OF | {"baseline": replace(ours, name="baseline", title=title, command=command)}
 
 
 def _process(contestant, prepared, job, environ, address=None):

@@ -6,6 +6,8 @@ import statistics
 from dataclasses import dataclass
 from itertools import product
 
+from bench.orders.workload import MODEL_STAGES, STAGES
+
 SCENARIOS = ("steady", "add", "remove", "replace", "lose")
 """The scenarios of the failover benchmark."""
 
@@ -51,14 +53,17 @@ class Goal:
 KEPT_RATES = {"new": 0.8, "skewed": 0.8, "even": 0.5}
 """By the kind of keys: how much of its rate an agent keeps with a larger table."""
 
-ORDERS_WORKLOADS = ("totals", "sales", "visits", "paid", "whole")
+ORDERS_WORKLOADS = (*STAGES, *MODEL_STAGES, "whole")
+ORDERS_PAIRS = (
+    *(("onceflow", peer) for peer in ("baseline", "handwritten", "streams", "bare", "quix")),
+    *(("batch", peer) for peer in ("onceflow", "handwritten", "streams")),
+)
 
 GOALS = (
-    *(
-        Goal(f"orders-{workload}-onceflow", "per_cpu_s", 3, f"orders-{workload}-streams")
-        for workload in ORDERS_WORKLOADS
-    ),
-    Goal("orders-totals-onceflow", "per_cpu_s", 0.4, "orders-totals-bare"),
+    *(Goal(f"orders-{each}-onceflow", "per_cpu_s", 1, f"orders-{each}-streams") for each in STAGES),
+    Goal("orders-whole-onceflow", "per_cpu_s", 2, "orders-whole-streams"),
+    Goal("orders-whole-onceflow", "per_cpu_s", 0.5, "orders-whole-handwritten"),
+    Goal("orders-whole-batch", "per_cpu_s", 4, "orders-whole-streams"),
     Goal("batch-1k", "per_cpu_s", 400_000),
     Goal("batch-1k", "per_wall_s", 350_000),
     Goal("batch-100k", "per_cpu_s", 90_000),
@@ -91,8 +96,8 @@ GOALS = (
 
 RATIOS = (
     *(
-        (f"orders-{workload}-onceflow", f"orders-{workload}-{peer}")
-        for workload, peer in product(ORDERS_WORKLOADS, ("streams", "bare", "quix", "baseline"))
+        (f"orders-{workload}-{engine}", f"orders-{workload}-{peer}")
+        for workload, (engine, peer) in product(ORDERS_WORKLOADS, ORDERS_PAIRS)
     ),
     *(
         (f"orders-growth-{variant}", "orders-growth-base")
@@ -152,16 +157,27 @@ def phase_medians(lines):
     }
 
 
-def verdicts(found, goals, *, full=True):
+def round_ratios(lines, name, peer, measure):
+    """Return the ratio of a measure in each round that two contestants ran side by side."""
+    runs = whole(line for line in lines if line.get("side_by_side") and line.get(measure))
+    peers = {line["round"]: line[measure] for line in runs.get(peer, ())}
+    ours = {line["round"]: line[measure] for line in runs.get(name, ())}
+    return [value / peers[number] for number, value in ours.items() if number in peers]
+
+
+def verdicts(found, goals, lines=(), *, full=True):
     """Each goal whose figures were measured: what was asked, the figure, and whether it holds.
 
     A run that is not full gives no verdict: it is over before a virtual machine is warm, and most
-    of what we read ahead was read before the count begins.
+    of what we read ahead was read before the count begins. Contestants that ran side by side in
+    ``lines`` are judged by the median of their ratios per round.
     """
     rows = []
     for goal in goals:
         value = found.get(goal.name, {}).get(goal.measure)
-        if value is not None and goal.peer is not None:
+        if ratios := round_ratios(lines, goal.name, goal.peer, goal.measure):
+            value = statistics.median(ratios)
+        elif value is not None and goal.peer is not None:
             peer = found.get(goal.peer, {}).get(goal.measure)
             value = value / peer if peer else None
         if value is None:
@@ -188,8 +204,7 @@ def render(lines, titles, goals=GOALS, *, full=True):
     found, text = medians(lines, MEASURES), []
     head = ("", "events/s wall", "events/s CPU", "peak MB", "disk MB", "p50 ms", "p99 ms", "runs")
     text.append(_columns([head, *(_row(name, title, found, lines) for name, title in titles)]))
-    if ratios := _ratio_rows(found):
-        text.append(_columns([("ratio", *head[1:4]), *ratios]))
+    text += _ratio_tables(found, lines)
     phases = phase_medians(lines)
     if phases:
         names = list(dict.fromkeys(name for each in phases.values() for name in each))
@@ -215,7 +230,7 @@ def render(lines, titles, goals=GOALS, *, full=True):
     text += _iceberg_tables(found)
     reached = [
         (row["goal"], row["wanted"], _goal_number(row["value"]), VERDICTS[row["holds"]])
-        for row in verdicts(found, goals, full=full)
+        for row in verdicts(found, goals, lines, full=full)
     ]
     if reached:
         text.append(_columns([("goal", "wanted", "measured", ""), *reached]))
@@ -233,12 +248,22 @@ def _iceberg_tables(found):
             yield _columns([("", *headings.values()), *rows])
 
 
-def _ratio_rows(found):
-    return [
-        (f"{name} / {peer}", *(f"{found[name][m] / found[peer][m]:.2f}" for m in MEASURES[:3]))
-        for name, peer in RATIOS
-        if name in found and peer in found
-    ]
+def _ratio_tables(found, lines):
+    in_turns, side_by_side = [], []
+    for name, peer in RATIOS:
+        if rates := round_ratios(lines, name, peer, "per_cpu_s"):
+            memory = round_ratios(lines, name, peer, "peak_rss_mb")
+            cells = (f"{statistics.median(each):.2f}" for each in (rates, memory))
+            by_round = " ".join(f"{rate:.2f}" for rate in rates)
+            side_by_side.append((f"{name} / {peer}", *cells, by_round))
+        elif all("per_wall_s" in found.get(each, ()) for each in (name, peer)):
+            cells = (f"{found[name][each] / found[peer][each]:.2f}" for each in MEASURES[:3])
+            in_turns.append((f"{name} / {peer}", *cells))
+    if in_turns:
+        yield _columns([("ratio", "events/s wall", "events/s CPU", "peak MB"), *in_turns])
+    if side_by_side:
+        head = ("median ratio, side by side", "events/s CPU", "peak MB", "events/s CPU by round")
+        yield _columns([head, *side_by_side])
 
 
 def _row(name, title, found, lines):
@@ -246,6 +271,8 @@ def _row(name, title, found, lines):
     shown = [_number(found.get(name, {}).get(measure)) for measure in MEASURES[:6]]
     bad = [line for line in mine if not line.get("verified")]
     state = f" {_trouble(bad[0])}" if bad else ""
+    if levels := [line["level"] for line in mine if "level" in line]:
+        state += ", level after warm-up" if all(levels) else ", NOT LEVEL after warm-up"
     return (f"{name}  {title}", *shown, f"{len(mine) - len(bad)}/{len(mine)}{state}")
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 from collections import Counter, defaultdict
-from pathlib import Path
 
 import orjson
 import pytest
 
-from bench.__main__ import selected
+from bench.__main__ import choose_turns, parse, selected
+from bench.baseline import Baseline
 from bench.orders import workload
 from bench.orders.soak import GROWTH_LIMITS, find_growing, peaks, take_sample
 from bench.orders.workload import CLOSING_KEY, STAGES, OrderGenerator, ResultLedger, Shape
@@ -97,9 +97,16 @@ def names(only, **size):
 
 
 def test_a_stage_or_an_engine_can_be_selected():
-    assert names("orders-paid") == ["paid-onceflow", "paid-streams", "paid-quix"]
-    baselines = names("orders-*-baseline", baseline=Path("python"))
+    engines = ("onceflow", "batch", "handwritten", "streams", "quix")
+    assert names("orders-paid") == [f"paid-{each}" for each in engines]
+    baselines = names("orders-*-baseline", baseline=Baseline("old"))
     assert baselines == [f"{each}-baseline" for each in (*STAGES, *workload.MODEL_STAGES, "whole")]
+
+
+def test_contestants_can_be_left_out():
+    options = parse(["--only", "orders-paid", "--without", "*-quix,*-streams,*-handwritten"])
+    turns = choose_turns(Bench("", CACHE, Size(1, 1, 1.0), print).turns(), options)
+    assert [name for name, *_ in turns] == ["orders-paid-onceflow", "orders-paid-batch"]
 
 
 def test_growth_runs_only_when_selected_by_name():
@@ -112,10 +119,10 @@ def test_the_table_shows_ratios_to_the_peers():
         measures = {"per_wall_s": rate, "per_cpu_s": rate, "peak_rss_mb": 100}
         return {"name": name, "verified": True} | measures
 
-    lines = [line("orders-paid-onceflow", 296), line("orders-paid-streams", 100)]
+    lines = [line("orders-paid-onceflow", 96), line("orders-paid-streams", 100)]
     rows = [row.split() for row in render(lines, []).splitlines()]
-    assert ["orders-paid-onceflow", "/", "orders-paid-streams", "2.96", "2.96", "1.00"] in rows
-    assert rows[-1][-2:] == ["2.96", "MISSED"]
+    assert ["orders-paid-onceflow", "/", "orders-paid-streams", "0.96", "0.96", "1.00"] in rows
+    assert rows[-1][-2:] == ["0.96", "MISSED"]
 
 
 def samples(resource, use):

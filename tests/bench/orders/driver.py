@@ -24,8 +24,8 @@ from bench.topics import WARNINGS, make_topics
 from bench.watch import LOOK_S
 
 REQUEST_S = 30.0
-WAIT_S = 120.0
-"""The limit for each wait. The slowest engine needs a quarter of it for a portion."""
+WAIT_S = 300.0
+"""The limit for each wait. The slowest engine needs a tenth of it for a portion on its own."""
 
 READ_RECORDS, READ_S = 20_000, 0.01
 TRAILING_MARKERS = 4
@@ -101,6 +101,7 @@ class ResultReader:
         self, consumer: Consumer, prefix: str, stages: Sequence[str], partitions: int
     ) -> None:
         self.ledgers = {stage: ResultLedger() for stage in stages}
+        self.is_paused = False
         self._consumer = consumer
         self._by_topic = {f"{prefix}-{stage}": self.ledgers[stage] for stage in stages}
         self._partitions = [
@@ -113,10 +114,13 @@ class ResultReader:
     def pause(self) -> None:
         """Stop fetching until `resume`."""
         self._consumer.pause(self._partitions)
+        self.is_paused = True
 
     def resume(self) -> None:
         """Fetch results again."""
-        self._consumer.resume(self._partitions)
+        if self.is_paused:
+            self._consumer.resume(self._partitions)
+        self.is_paused = False
 
     def read(self, quiet_s: float = READ_S) -> None:
         """Read results until none has arrived for ``quiet_s``."""
@@ -145,6 +149,7 @@ class Driver:
         self._job = job
         self._process = process
         self._group = group
+        self._is_cancelled = False
         self._producer = Producer(
             {
                 "bootstrap.servers": job.bootstrap,
@@ -157,8 +162,13 @@ class Driver:
         )
         self._producer.init_transactions(REQUEST_S)
 
-    def release(self, portion: Portion) -> float:
-        """Write a portion and make it visible at once. Return the monotonic time of that."""
+    def release(self, portion: Portion) -> None:
+        """Write a portion and make it visible at once."""
+        self.write(portion)
+        self.commit()
+
+    def write(self, portion: Portion) -> None:
+        """Write a portion in a transaction that stays open until `commit`."""
         inputs = {"orders": portion.orders}
         if "paid" in self.results.ledgers:
             inputs["payments"] = portion.payments
@@ -170,23 +180,37 @@ class Driver:
             for key, value, at_ms in records:
                 produce(topic, value, key, timestamp=at_ms)
         self._producer.flush(REQUEST_S)
+
+    def commit(self) -> float:
+        """Make the written portion visible. Return the monotonic time of that."""
         released_s = time.monotonic()
         self._producer.commit_transaction(REQUEST_S)
         return released_s
+
+    def cancel(self) -> None:
+        """Make the waits of another thread fail."""
+        self._is_cancelled = True
 
     def wait_for_workers(self, workers: int) -> None:
         """Wait until each worker process has partitions."""
         self._wait(lambda: self._group.find_assignment(workers), "the workers did not start")
 
     def wait_for_input(self) -> None:
-        """Wait until the released input is committed, also behind repartition topics."""
+        """Wait until the released input is committed, also behind repartition topics.
+
+        Unless the reader is paused, it reads the due results meanwhile.
+        """
+        if not self.results.is_paused:
+            self.wait_for_results()
         self._wait(self._group.has_no_lag, "the input was not committed")
 
     def wait_for_results(self) -> None:
         """Wait until the results that the released input makes due are committed."""
+        was_paused = self.results.is_paused
         self.results.resume()
         self._wait(self.results.read_due, "results are missing")
-        self.results.pause()
+        if was_paused:
+            self.results.pause()
 
     def finish(self, closing_portion: Portion) -> dict[str, int]:
         """Close all windows. Return the number of results, and how many of them are wrong."""
@@ -205,7 +229,7 @@ class Driver:
     def _wait(self, is_done: Callable[[], bool], failure: str) -> None:
         deadline_s = time.monotonic() + WAIT_S
         while not is_done():
-            if time.monotonic() > deadline_s or not self._process.alive():
+            if self._is_cancelled or time.monotonic() > deadline_s or not self._process.alive():
                 counts = {
                     stage: (len(ledger.missing), ledger.unexpected.total())
                     for stage, ledger in self.results.ledgers.items()

@@ -10,7 +10,8 @@ from pathlib import Path
 
 from bench.contestants import Job
 from bench.orders.driver import Driver, drive
-from bench.orders.turns import Entrant, Plan, disk_bytes, onceflow_command
+from bench.orders.measurement import disk_bytes
+from bench.orders.turns import Entrant, Plan, onceflow_command
 from bench.orders.workload import STAGES, OrderGenerator
 from bench.places import RunFailed
 from bench.process import ContestantProcess

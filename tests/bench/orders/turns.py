@@ -1,30 +1,27 @@
-"""The contestants of the orders benchmarks, and how one turn is measured."""
+"""The contestants of the orders benchmarks."""
 
 from __future__ import annotations
 
 import functools
 import os
 import sys
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from bench.baseline import Baseline, Command
 from bench.contestants import Job
-from bench.orders.driver import Driver, create_topics, drive
+from bench.orders.driver import create_topics
 from bench.orders.workload import (
     MAX_PORTION_ORDERS,
     MODEL_STAGES,
     STAGES,
-    OrderGenerator,
-    Portion,
     Shape,
 )
 from bench.peers import quix, streams
 from bench.places import PEERS, TESTS, NotRun
 from bench.process import ContestantProcess
-from bench.watch import ProcessTree, Usage
 
 GROWTH = "orders-growth-"
 WORKLOADS = {stage: (stage,) for stage in STAGES + MODEL_STAGES} | {"whole": STAGES}
@@ -47,20 +44,23 @@ class Plan:
     portion_orders: int = MAX_PORTION_ORDERS
     warm_up: int = 2
     measured: int = 1
+    warm_up_limit_s: float = 300.0
+    """After this time, an engine whose rate is not level gets no further portion to warm up."""
 
 
 @dataclass(frozen=True)
 class Entrant:
-    """One engine on one workload. ``command`` takes the result of ``prepare``, and the job."""
+    """One engine on one workload."""
 
     name: str
     title: str
-    command: Callable[[Any, Job], list[str]]
+    command: Command
     plan: Plan
     stages: tuple[str, ...] = STAGES
     prepare: Callable[[], Any] = lambda: None
     shape: Shape = Shape()  # noqa: RUF009 - it is frozen
     workers: int = 1
+    has_jit: bool = False
 
     def start(self, prepared: Any, job: Job, **settings: str) -> ContestantProcess:
         """Create the job's topics, and return its process for use in ``with``."""
@@ -80,10 +80,14 @@ class Entrant:
         return ContestantProcess(self.command(prepared, job), environ | settings, job.directory)
 
 
-def onceflow_command(python: str | Path = sys.executable) -> Callable[[Any, Job], list[str]]:
-    """Return the command of the onceflow that is installed next to an interpreter."""
-    program = Path(python).absolute().with_name("onceflow")
-    return lambda *_: [str(program), "worker", "bench.apps.orders:app"]
+def onceflow_command(module: str = "orders") -> Command:
+    """Return the command of a worker for a module of ``bench.apps``."""
+    program = Path(sys.executable).absolute().with_name("onceflow")
+    return lambda *_: [str(program), "worker", f"bench.apps.{module}:app"]
+
+
+def _handwritten_command(*_: object) -> list[str]:
+    return [sys.executable, str(PEERS / "handwritten_orders_program.py")]
 
 
 def _bare_command(_: None, job: Job) -> list[str]:
@@ -99,8 +103,8 @@ def _refuse_sessions() -> None:
     raise NotRun(QUIX_SESSIONS)
 
 
-def comparison(plan: Plan, baseline: Path | None) -> list[Entrant]:
-    """Return all engines on all workloads. ``baseline`` is the Python of another onceflow."""
+def comparison(plan: Plan, baseline: Baseline | None) -> list[Entrant]:
+    """Return all engines on all workloads."""
     entrants: list[Entrant] = []
     for workload, stages in WORKLOADS.items():
         name = f"orders-{workload}"
@@ -109,13 +113,19 @@ def comparison(plan: Plan, baseline: Path | None) -> list[Entrant]:
         entrant = functools.partial(Entrant, plan=own_plan, stages=stages)
         entrants.append(entrant(f"{name}-onceflow", "ours, ordinary agents", onceflow_command()))
         if baseline is not None:
-            command = onceflow_command(baseline)
-            entrants.append(entrant(f"{name}-baseline", "ours, another checkout", command))
+            command = baseline.adapt(onceflow_command())
+            entrants.append(entrant(f"{name}-baseline", f"ours, {baseline.title}", command))
         if workload in MODEL_STAGES:
             continue
+        entrants += [
+            entrant(f"{name}-batch", "ours, batch API", onceflow_command("orders_batch")),
+            entrant(f"{name}-handwritten", "hand-written loop", _handwritten_command),
+        ]
         command = functools.partial(streams.command, program="Orders", layout=",".join(stages))
         entrants.append(
-            entrant(f"{name}-streams", "Kafka Streams", command, prepare=streams.prepare)
+            entrant(
+                f"{name}-streams", "Kafka Streams", command, prepare=streams.prepare, has_jit=True
+            )
         )
         if workload == "totals":
             entrants.append(entrant(f"{name}-bare", "client alone with a dict", _bare_command))
@@ -143,80 +153,3 @@ def growth(plan: Plan) -> list[Entrant]:
         replace(base, name=f"{GROWTH}{name}", title=f"the same, {title}", **changes)
         for name, (title, changes) in variants.items()
     ]
-
-
-@functools.cache
-def draw_input(shape: Shape, plan: Plan) -> tuple[list[Portion], Portion]:
-    """Return the portions of a plan and the closing portion. They are drawn once per run."""
-    generator = OrderGenerator(shape)
-    count = plan.warm_up + plan.measured
-    portions = [generator.draw_portion(plan.portion_orders) for _ in range(count)]
-    return portions, generator.draw_closing_portion()
-
-
-def measure(entrant: Entrant, prepared: Any, job: Job) -> dict[str, object]:
-    """Run one turn, and return its figures.
-
-    The measured interval begins and ends with an engine that has committed all input and all due
-    results. It therefore contains the work for its own orders, however far an engine reads ahead.
-    """
-    plan, began_s = entrant.plan, time.monotonic()
-    portions, closing_portion = draw_input(entrant.shape, plan)
-    with (
-        entrant.start(prepared, job) as process,
-        drive(job, entrant.stages, entrant.shape.partitions, process) as driver,
-    ):
-        tree = ProcessTree(process.pid)
-        driver.results.pause()
-        driver.wait_for_workers(entrant.workers)
-        warm_up = _process_portions(driver, tree, portions[: plan.warm_up])
-        measured = _process_portions(driver, tree, portions[plan.warm_up :])
-        usage = Usage(
-            events=plan.portion_orders * len(portions),
-            counted=plan.portion_orders * plan.measured,
-            wall_s=sum(wall_s for wall_s, _ in measured),
-            cpu_s=sum(cpu_s for _, cpu_s in measured),
-            peak_rss_mb=tree.peak_rss_mb(),
-            complete=True,
-        )
-        disk_mb = disk_bytes(job.directory / "state") >> 20
-        verdict = driver.finish(closing_portion)
-    return (usage.figures() | verdict) | {
-        "disk_mb": disk_mb,
-        "portions_cpu_s": [round(cpu_s, 2) for _, cpu_s in warm_up + measured],
-        "turn_s": round(time.monotonic() - began_s, 1),
-        "verified": verdict["wrong"] == 0,
-    }
-
-
-def _process_portions(
-    driver: Driver, tree: ProcessTree, portions: list[Portion]
-) -> list[tuple[float, float]]:
-    """Return the wall time and CPU time of each portion.
-
-    Wall time counts from a portion's release to its commit. CPU time also counts between portions,
-    so that it includes deferred work such as compactions.
-    """
-    times, before_cpu_s = [], tree.cpu_s()
-    for portion in portions:
-        released_s = driver.release(portion)
-        driver.wait_for_input()
-        wall_s = time.monotonic() - released_s
-        if portion is portions[-1]:
-            driver.wait_for_results()
-        cpu_s = tree.cpu_s()
-        times.append((wall_s, cpu_s - before_cpu_s))
-        before_cpu_s = cpu_s
-    return times
-
-
-def disk_bytes(directory: Path) -> int:
-    """Return the size of the files below a directory, while a process creates and deletes them."""
-    total = 0
-    for folder, _, names in os.walk(directory):
-        for name in names:
-            try:
-                total += Path(folder, name).stat().st_size
-            except FileNotFoundError:
-                continue
-    return total

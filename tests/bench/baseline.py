@@ -1,0 +1,64 @@
+"""Another version of onceflow, which runs the benchmark applications of this checkout."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from bench.contestants import Job
+from bench.places import CACHE, TESTS, NotRun
+
+PACKAGES = ("app/onceflow", "consensus/onceflow_consensus")
+
+Command = Callable[[Any, Job], list[str]]
+"""Returns a contestant's command line, given the result of its ``prepare`` and its job."""
+
+
+@dataclass(frozen=True)
+class Baseline:
+    """The Python of a virtual environment, and sources that replace its installed onceflow."""
+
+    title: str
+    python: Path = Path(sys.executable)
+    sources: tuple[Path, ...] = ()
+
+    def adapt(self, command: Command) -> Command:
+        """Return a command of the current virtual environment, changed to run this version."""
+
+        def adapted(prepared: Any, job: Job) -> list[str]:
+            program, *arguments = command(prepared, job)
+            python = self.python.absolute()
+            own = python if program == sys.executable else python.with_name(Path(program).name)
+            paths = os.pathsep.join(map(str, (*self.sources, TESTS)))
+            return ["env", f"PYTHONPATH={paths}", str(own), *arguments]
+
+        return adapted
+
+
+def unpack_commit(revision: str, cache: Path = CACHE) -> Baseline:
+    """Unpack the packages of a commit, once. They use the current environment's dependencies.
+
+    Raises:
+        NotRun: the repository has no such commit.
+    """
+    commit = _git("rev-parse", "--verify", "--short=8", f"{revision}^{{commit}}").decode().strip()
+    place = cache / f"commit-{commit}"
+    if not place.is_dir():
+        with tempfile.TemporaryDirectory(dir=cache, prefix="unpacking-") as work:
+            archive = _git("archive", "--prefix=tree/", commit, *PACKAGES)
+            subprocess.run(["tar", "-x", "-C", work], input=archive, check=True)
+            Path(work, "tree").rename(place)
+    return Baseline(f"commit {commit}", sources=tuple((place / each).parent for each in PACKAGES))
+
+
+def _git(*arguments: str) -> bytes:
+    done = subprocess.run(["git", *arguments], cwd=TESTS.parent, capture_output=True, check=False)
+    if done.returncode:
+        raise NotRun(f"git {' '.join(arguments)} failed: {done.stderr.decode().strip()}")
+    return done.stdout
