@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import random
 from collections import defaultdict
-from operator import itemgetter
+from operator import attrgetter
 
 import pytest
+from msgspec.structs import astuple
 
 from harness.sampling import seeds
 from onceflow.columns import session_aggregation
@@ -43,14 +44,14 @@ class Model:
             first_ms, last_ms = min(touched[0][0], at_ms), max(touched[-1][1], at_ms)
         values = [value, *(each for span in touched for each in span.row)]
         changed = [*spans[:begin], *spans[end:], TimerOrSession(first_ms, last_ms, values)]
-        self.spans[key] = sorted(changed, key=itemgetter(1))
+        self.spans[key] = sorted(changed, key=attrgetter("last_ms"))
         return True
 
     def end(self, clock_ms):
         """Return what is over, as (key, first, last, values)."""
         over_ms, ended = self.windows.closed_until_ms(clock_ms), []
         for key, spans in self.spans.items():
-            ended += [(key, *span) for span in spans if span.last_ms <= over_ms]
+            ended += [(key, *astuple(span)) for span in spans if span.last_ms <= over_ms]
             self.spans[key] = [span for span in spans if span.last_ms > over_ms]
         return ended
 
@@ -165,7 +166,7 @@ class Life:
                 assert alarm_ms <= min(each.last_ms for each in held) + self.windows.close_delay_ms
                 found += [(key, *told_of(each)) for each in held]
         assert alarms == {key for key in self.store if key < SESSION_KEY_PREFIX}
-        spans = [(key, *span) for key, spans in self.model.spans.items() for span in spans]
+        spans = [(key, *astuple(span)) for key, spans in self.model.spans.items() for span in spans]
         assert sorted(found) == sorted(self.expected(spans))
         assert sorted(self.shown) == sorted((key, first_ms) for key, first_ms, *_ in spans)
 

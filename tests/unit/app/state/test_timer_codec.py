@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from operator import itemgetter
+from operator import attrgetter
 
 import orjson
 from hypothesis import given
@@ -32,7 +32,9 @@ SPANS = st.lists(
 
 @given(TIMES, SPANS, st.lists(TIMES, max_size=3), st.text(" \n\t\r", max_size=4))
 def test_timer_rows_round_trip_after_any_metadata_prefix(alarm_ms, spans, pages, note):
-    timed = TimerOrSessionRow(alarm_ms, tuple(sorted(spans, key=itemgetter(1))), tuple(pages))
+    timed = TimerOrSessionRow(
+        alarm_ms, tuple(sorted(spans, key=attrgetter("last_ms"))), tuple(pages)
+    )
     assert unpack_timer_or_session_row(note.encode() + pack_timer_or_session_row(timed)) == timed
 
 

@@ -141,7 +141,7 @@ def test_the_fast_paths_agree_with_the_paged_rows(seed):
         touched = key.pages().find_touched_sessions(at, closed)
         if len(spans) == 1:
             assert key.windows.is_touched(spans[0], at, closed) == bool(touched)
-        times = [at, *(time for _, span in touched for time in span[:2])]
+        times = [at, *(time for _, span in touched for time in (span.first_ms, span.last_ms))]
         added = TimerOrSession(min(times), max(times), b"2" * chance.choice([1, 1, 400_000]))
         row = replace_newest_sessions(spans, touched, added)
         taken.add(row and len(row))

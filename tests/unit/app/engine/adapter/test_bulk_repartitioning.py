@@ -1,0 +1,69 @@
+"""``group_by`` forwards records in bulk, also while a commit waits for it."""
+
+import faust
+import pytest
+
+import onceflow
+from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.engine.adapter.repartition import Repartitioner
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.testing import TopologyDriver
+
+
+class Item(faust.Record):
+    product: str
+    number: int
+
+
+def declare():
+    app, seen = onceflow.App("shop", topic_partitions=1), []
+    items = app.topic("items", key_type=str, value_type=Item)
+
+    @app.agent(items)
+    async def collect(stream):
+        async for key, item in stream.group_by(Item.product).items():
+            seen.append((key, item.number))
+
+    return app, items, seen
+
+
+async def test_a_reader_that_catches_up_for_a_commit_forwards_in_bulk(tmp_path, monkeypatch):
+    (app, items, seen), calls, rekey = declare(), [], Repartitioner.rekey_records
+    runtime = get_runtime(app)
+
+    def record_call(self, batch, start, stop):
+        rekeyed = rekey(self, batch, start, stop)
+        calls.append((runtime.gate.closed, len(rekeyed.keys)))
+        return rekeyed
+
+    @app.agent(items)
+    async def run_ahead(stream):
+        async for _ in stream.batches():
+            runtime.inbox.post(ev.CommitDue(ev.CommitReason.INTERVAL))
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed(items, Item("p0", 0))
+        await driver.settle()
+        monkeypatch.setattr(Repartitioner, "rekey_records", record_call)
+        await driver.feed_many(items, [("k", Item(f"p{n % 7}", n)) for n in range(1, 2_001)])
+        await driver.settle()
+    assert seen == [(f"p{n % 7}", n) for n in range(2_001)]
+    assert any(is_closed for is_closed, _ in calls)
+    assert sum(count for _, count in calls) == 2_000
+
+
+@pytest.mark.parametrize(
+    ("odd", "expected"),
+    [
+        (b"{", []),
+        (b'{"product":null,"number":9}', [(None, 9)]),
+        (b'{"product":7,"number":9}', [(7, 9)]),
+    ],
+)
+async def test_an_odd_record_does_not_affect_its_neighbours(tmp_path, odd, expected):
+    app, items, seen = declare()
+    async with TopologyDriver(app, tmp_path) as driver:
+        for values in ([Item("a", 0)], [Item("b", 1), odd, Item("c", 2)]):
+            await driver.feed_many(items, [("k", value) for value in values])
+            await driver.settle()
+    assert seen == [("a", 0), ("b", 1), *expected, ("c", 2)]
