@@ -9,6 +9,7 @@ reports any damage. If the error was transient, the iterator finds a row that th
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple, cast
 from weakref import WeakSet
@@ -116,6 +117,12 @@ class StoreReader:
         self._scans.add(scan)
         return scan
 
+    def list_keys_to_delete(self, table: str, start: bytes, stop: bytes, limit: int) -> list[bytes]:
+        """Return the first keys with ``start <= key < stop``, without filling the block cache."""
+        return [
+            *islice(self._scan_keys(self._families[table], start, stop, is_cached=False), limit)
+        ]
+
     def first_key(self, table: str, start: bytes | None = None) -> bytes | None:
         """Return the lowest key of a table, or None if there is no key.
 
@@ -162,11 +169,13 @@ class StoreReader:
             raise self._report_read_error(error, _list_bounds(start, stop)) from error
 
     def _scan_keys(
-        self, family: Rdict, start: bytes | None, stop: bytes | None
+        self, family: Rdict, start: bytes | None, stop: bytes | None, *, is_cached: bool = True
     ) -> Generator[bytes, None, None]:
         last, writes = None, self._database.writes_ended
         try:
-            keys = family.keys(from_key=start, read_opt=_build_read_options_with_upper_bound(stop))
+            options = _build_read_options_with_upper_bound(stop)
+            options.fill_cache(is_cached)  # pyright: ignore[reportCallIssue] - the stub lacks the argument
+            keys = family.keys(from_key=start, read_opt=options)
             for last in cast("Iterator[bytes]", keys):
                 yield last
             self._check_scan_is_complete(

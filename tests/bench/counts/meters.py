@@ -105,8 +105,8 @@ class OperationMeter:
     def _count_scanned_keys(self, method: str) -> None:
         original = getattr(StoreReader, method)
 
-        def counted(*arguments: Any) -> Iterator[Any]:
-            for item in original(*arguments):
+        def counted(*arguments: Any, **options: Any) -> Iterator[Any]:
+            for item in original(*arguments, **options):
                 self.counts["store_reads"] += self._is_on
                 yield item
 

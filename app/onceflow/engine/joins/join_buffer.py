@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from itertools import islice, repeat
+from itertools import repeat
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -514,8 +514,7 @@ class JoinBufferPartition(GraceWindowPartition):
         for side in JoinSide:
             self.segments.pop(b'%b["%b",' % (bounds, side.encode()), None)
         self._plans.clear()
-        rows = self.store.scan_keys(self.codec.name, bounds, bounds + _AFTER)
-        found = list(islice(rows, rows_max))
+        found = self.store.list_keys_to_delete(self.codec.name, bounds, bounds + _AFTER, rows_max)
         if found:
             self.expired.keys += found
             self.expired.stop = found[-1] + b"\x00"
