@@ -26,8 +26,9 @@ from onceflow.engine.execution.engine_faults import report_engine_fault
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
+from onceflow.engine.stores.codec_protocol import TableCodec
 from onceflow.engine.stores.table_base import StoredTable, TableKindBehavior, WindowClosingPolicy
-from onceflow.engine.stores.table_partition import TableCodec, TablePartition
+from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.state.restore import StoreKeyLayout
 from onceflow.state.timer_codec import (

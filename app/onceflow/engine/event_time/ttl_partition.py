@@ -35,7 +35,8 @@ from onceflow.engine.execution.record_event import RecordEvent, current_record, 
 from onceflow.engine.execution.uncommitted_records import get_watermark_times
 from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.engine.stores.cache_entry import ABSENT, TableCacheEntry
-from onceflow.engine.stores.table_partition import TableCodec, TablePartition
+from onceflow.engine.stores.codec_protocol import TableCodec
+from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.stores.window_expiry import ExpiryScanner, ExpiryTimeSource
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError, invariant

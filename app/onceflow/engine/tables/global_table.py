@@ -27,12 +27,13 @@ from faust.types import AppT
 from onceflow.engine.api_types import K, V
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
 from onceflow.engine.stores.cache_entry import ABSENT
+from onceflow.engine.stores.codec_protocol import find_equal_store_key
 from onceflow.engine.stores.global_table_replica import (
     GlobalTableReplica,
     ReplicaSpec,
     get_replica_manager,
 )
-from onceflow.engine.stores.table_partition import TablePartition, find_equal_store_key
+from onceflow.engine.stores.table_partition import TablePartition
 from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
 from onceflow.engine.tables.table import Table
 from onceflow.observe.log_events import LogEvent
