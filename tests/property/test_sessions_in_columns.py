@@ -41,7 +41,7 @@ class Model:
             return False
         first_ms, last_ms = at_ms, at_ms
         if touched:
-            first_ms, last_ms = min(touched[0][0], at_ms), max(touched[-1][1], at_ms)
+            first_ms, last_ms = min(touched[0].first_ms, at_ms), max(touched[-1].last_ms, at_ms)
         values = [value, *(each for span in touched for each in span.row)]
         changed = [*spans[:begin], *spans[end:], TimerOrSession(first_ms, last_ms, values)]
         self.spans[key] = sorted(changed, key=attrgetter("last_ms"))
