@@ -85,12 +85,14 @@ class TableFacts(NamedTuple):
         fed_by: Its input topics, if the engine alone writes it.
         delay_ms: The event time between the timestamp of a callback and its call.
         results: The topics to which an aggregate emits.
+        pairs: The topics to which a stream-stream join emits.
     """
 
     has_event_time: bool = False
     fed_by: frozenset[str] | None = None
     delay_ms: int = 0
     results: frozenset[str] = frozenset()
+    pairs: frozenset[str] = frozenset()
 
 
 class UpstreamTopicSources(NamedTuple):
@@ -278,6 +280,24 @@ class Dataflow:
             for source in self.get_feeds(name):
                 targets[source] |= self._find_result_topics(name)
         return find_transitive_closure(self._find_result_topics(table), targets)
+
+    @cached_property
+    def downstream_tables(self) -> Mapping[str, set[str]]:
+        """Maps each table to those that its callback may write, also through their callbacks."""
+        writable = {name for name, table in self._tables.items() if table.fed_by is None}
+        used = {e: self._targets[CALLBACK + e, Access.USES] & writable for e in self._tables}
+        return {name: find_transitive_closure(used[name], used) for name in self._tables}
+
+    @cached_property
+    def awaited_tables(self) -> frozenset[str]:
+        """The event-time tables and joins whose results reach another one through a topic."""
+        feeding = {e: self.find_upstream_topics(self.get_feeds(e)) for e in self._timed_tables}
+        return frozenset(
+            name
+            for name in self._timed_tables
+            for topic in self._find_result_topics(name) | self._tables[name].pairs
+            if any(topic in topics for other, topics in feeding.items() if other != name)
+        )
 
     @cached_property
     def tables_using_others(self) -> frozenset[str]:

@@ -343,6 +343,7 @@ def declare_join(app: AppT, left: Any, right: Any, arguments: JoinArguments) -> 
         if unmatched_timers is None
         else [*pairs.topics, unmatched_timers.changelog_topic_name]
     )
+    join_table.pairs_topics = frozenset(map(str, pairs.topics))
     join_table.alike = frozenset(map(str, own))
     app.tables.add(join_table)
     _add_join_agent(join_table, pairs, JoinInputTopics(app, given=inputs, topics=sorted(inputs)))

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.event_time.upstream_close_times import record_upstream_close_times
 from onceflow.engine.event_time.window_and_timer_callbacks import WindowAndTimerCallbackRunner
 from onceflow.engine.event_time.window_closing import (
     close_due_entries,
@@ -162,6 +163,7 @@ class OpenEpoch:
         This is the last output before the commit. Return the changelog topics that were written to.
         """
         update, unfrozen = self.context.metrics.update, self.context.exclude_read_only_tables
+        record_upstream_close_times(self.context, self.edges.graph.flow, self.tasks.watermarks)
         for source in unfrozen([*self.state_registry.table_joins, *self.state_registry.aggregates]):
             produced = await source.emit(self.clients.transaction, self.tasks.watermarks)
             for topic, records in produced.items():

@@ -203,6 +203,7 @@ class StoredTable(TableMapping[K, V]):
             must then be in the partition that its key hashes to.
         fed_by: the topics whose records change the table. With None, the topics come from
             the dataflow graph.
+        pairs_topics: the topic of a stream-stream join's results, if this table is its buffer.
         unmatched_join: the buffer table of an outer join. It is set only on the table that
             holds the join's timers.
     """
@@ -221,6 +222,7 @@ class StoredTable(TableMapping[K, V]):
     is_foreign_key_target = False
     follower: str | None = None
     fed_by: frozenset[str] | None = None
+    pairs_topics: frozenset[str] = frozenset()
     unmatched_join: StoredTable | None = None
 
     def __init__(self, app: AppT, *, late: Any = None, uses: Any = None, **options: Any) -> None:
@@ -707,6 +709,10 @@ class StoredTable(TableMapping[K, V]):
                 self._unchecked_partitions.clear()
         if self.split_keys is not None:
             self.split_keys.warn_if_partitions_share_key(sealed, self.kind.text_of)
+        for number, part in self.parts.items():
+            has_new_close_time = part.closed is not None and part.closed.is_new
+            if has_new_close_time and number not in changed and len(rows := part.seal()):
+                sealed[number] = rows
         return sealed
 
     def is_dirty(self) -> bool:

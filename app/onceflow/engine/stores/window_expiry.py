@@ -314,6 +314,11 @@ class WindowCloseTimeStore:
         self._is_stored = False
 
     @property
+    def recorded_watermark_ms(self) -> int | None:
+        """The highest watermark that `record_closed` has received since the last abort."""
+        return None if self._closed_ms is None else self._closed_ms + self._grace_ms
+
+    @property
     def is_new(self) -> bool:
         """Whether the stored time may be out of date, because more windows were closed."""
         return self._closed_ms is not None and not self._is_stored

@@ -200,6 +200,7 @@ class WindowedAggregate(LookupMixin):
                 "records, or remove these options. See app/docs/event-time.md."
             )
         self.fed_by, self.materialized_topics = None, frozenset[str]()
+        self.pairs_topics = frozenset[str]()
         self.late = None if windows.late is None else resolve_late_topic(app, windows.late, name)
         self._new_part = self._partition_factory(self.spec)
         self.changelog_topic = app.topic(

@@ -303,7 +303,8 @@ class DataflowGraph:
             results = frozenset(each for each in read if aggregate.sends_results_to({each}))
             return TableFacts(source.follows_clock, results=results)
         fed_by = source.materialized_topics.union(source.fed_by or ()) or None
-        return TableFacts(source.follows_clock, fed_by, source.callback_delay_ms)
+        pairs = source.pairs_topics
+        return TableFacts(source.follows_clock, fed_by, source.callback_delay_ms, pairs=pairs)
 
     def find_tables_used_by_callback(self, table: TableDeclaration) -> list[Any]:
         """Return the other tables that a table's callback is known to use."""

@@ -25,6 +25,9 @@ class TableDeclaration(Protocol):
     def fed_by(self) -> frozenset[str] | None: ...
 
     @property
+    def pairs_topics(self) -> frozenset[str]: ...
+
+    @property
     def materialized_topics(self) -> frozenset[str]: ...
 
     @property
