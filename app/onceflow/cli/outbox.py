@@ -112,7 +112,8 @@ def read(
             raise ConfigError(f"{outbox.topic} has no partition {partition}.")
         for at, at_ms, value in islice(read_messages(runtime, outbox, partition, offset), limit):
             message = value or b""
-            rows = outbox_message_to_json(message).decode() or outbox.sink.format_message(message)
+            rows = outbox_message_to_json(message).decode()
+            rows = rows or outbox.sink.format_outbox_message(message)
             print_text(f"{outbox.sink.name} {at} {format_utc_time(at_ms)} {rows}")
 
 

@@ -362,7 +362,7 @@ class OutboxSink(ABC):
         """
         return all(self.replace_progress(number, *each) for number, each in changes.items())
 
-    def format_message(self, message: bytes) -> str:
+    def format_outbox_message(self, message: bytes) -> str:
         """Return the rows of a message as text for `onceflow outbox read`. This is optional.
 
         Args:

@@ -154,7 +154,7 @@ class Iceberg(SnapshotSink, SqlTableSink):
             # The record is not at fault. The outbox writer meets the same error, and stops.
             raise ParticipantUnavailable(str(error)) from error
 
-    def format_message(self, message: bytes) -> str:
+    def format_outbox_message(self, message: bytes) -> str:
         try:
             _, rows = decode_message(message)
             return msgspec.json.encode(rows.to_pylist() if is_columnar(rows) else rows).decode()

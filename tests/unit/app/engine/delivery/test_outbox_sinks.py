@@ -18,7 +18,7 @@ from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ConfigError, DataAtRisk, ParticipantUnavailable, RowsRefused
 from onceflow.sinks import SQLite, sql_outbox
 from onceflow.sinks.gid import Scope
-from onceflow.sinks.outbox import OutboxRun
+from onceflow.sinks.outbox import OutboxRun, OutboxSink
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 TABLE = {"word": "TEXT CHECK (word <> 'bad')"}
@@ -380,3 +380,15 @@ async def test_a_sink_added_while_the_worker_runs_ends_it(tmp_path, path):
     with pytest.raises(WorkerFailed, match="added while the worker was running") as failed:
         await drive(app, tmp_path, "a", meanwhile=add)
     assert failed.value.exit_code == 2
+
+
+def test_a_custom_sink_keeps_its_own_format_message():
+    class Chat:
+        def format_message(self, user, text):
+            return f"{user}: {text}"
+
+    class ChatSink(OutboxSink, Chat):
+        pass
+
+    assert ChatSink.format_message is Chat.format_message
+    assert ChatSink.format_outbox_message(None, b"hi") == "b'hi'"

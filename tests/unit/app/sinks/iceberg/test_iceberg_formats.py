@@ -59,7 +59,7 @@ def test_messages_of_version_1_are_unchanged_and_readable(lake):
     lake.write(sink, [ARROW_MESSAGE, ROW_MESSAGE])
     sink.commit()
     assert lake.read() == [dict.fromkeys(ROW) | {"i": 7}, ROW]
-    assert json.loads(sink.format_message(ARROW_MESSAGE)) == [{"i": 7}]
+    assert json.loads(sink.format_outbox_message(ARROW_MESSAGE)) == [{"i": 7}]
 
 
 def test_later_version_is_not_taken_for_damage():
@@ -100,7 +100,7 @@ def test_damaged_messages_raise_only_the_documented_errors(seed):
     [arrow] = encode_messages(FITTER.build_table([FITTER.fit_row(ROW)]), 0, FITTER).payload
     for original in [ROW_MESSAGE, arrow] * 500:
         message = damage(rng, original)
-        assert sink.format_message(message)
+        assert sink.format_outbox_message(message)
         with suppress(SerializationError, LaterVersion):
             _, rows = decode_message(message)
             if isinstance(rows, list):
