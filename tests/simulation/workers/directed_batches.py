@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+
+from confluent_kafka import Producer
+
 import onceflow
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.environment import env
 from onceflow.simulation.simulation import Simulation
 from onceflow.sinks import BatchPolicy
 from simulation.workers.capacities import override_capacities
@@ -114,6 +119,38 @@ def bounded_run_inherits_outbox(simulation: Simulation) -> None:
     loader.expect_all_rows(0)
 
 
+def bounded_run_waits_behind_open_transaction(simulation: Simulation) -> None:
+    """It also waits for committed rows that an open transaction hides from consumers."""
+    loader = Loader(simulation, BatchPolicy(0.3))
+    loader.process(2)
+    loader.expect_all_rows(10)
+    settings = {"transactional.id": "killed", "transaction.timeout.ms": 15_000}
+    producer = simulation.kafka.client(Producer, settings)
+    producer.init_transactions(10)
+    producer.begin_transaction()
+    for number in range(2):
+        producer.produce("loader-outbox-outbox", b"aborted", partition=number)
+    producer.flush(10)
+    loader.process(10)
+    loader.worker.lose_disk()
+    _restart_as_bounded_run(simulation, loader.worker)
+    loader.expect_all_rows(0)
+
+
+def progress_read_outlasts_slow_write(simulation: Simulation) -> None:
+    """A bounded run's progress read does not time out behind a call that may take longer."""
+    loader = Loader(simulation, BatchPolicy(0.3, timeout_s=1))
+    loader.process(2)
+
+    async def read_behind_write(app) -> None:
+        outbox = get_runtime(app).outbox_sinks.appliers["outbox"]
+        write = outbox.call_sink(env.event().wait, 10, timeout_s=20)
+        await asyncio.gather(write, outbox.read_progress())
+
+    loader.worker.call(read_behind_write, 60)
+    loader.expect_all_rows(10)
+
+
 def bounded_run_inherits_prepared_rows(simulation: Simulation) -> None:
     """It also commits the transaction that its predecessor has left prepared."""
     script = Script(simulation)
@@ -132,6 +169,8 @@ BATCH_SCENARIOS = {
         *(
             batch_flushed_at_shutdown,
             bounded_run_inherits_outbox,
+            bounded_run_waits_behind_open_transaction,
+            progress_read_outlasts_slow_write,
             bounded_run_inherits_prepared_rows,
         ),
     )

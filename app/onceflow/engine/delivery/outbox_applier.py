@@ -455,7 +455,7 @@ class OutboxSinkWriter(OutboxState):
         count = OUTBOX_POLL_RECORDS
         if self.policy:
             count = min(count, self._buffer.estimate_missing_messages())
-        reading = self.thread.run(reader.poll, count, OUTBOX_POLL_S, timeout_s=ADMIN_S_MAX)
+        reading = self.run_on_thread(reader.poll, count, OUTBOX_POLL_S, timeout_s=ADMIN_S_MAX)
         try:
             runs = await reading
         except DataAtRisk as error:
@@ -471,7 +471,7 @@ class OutboxSinkWriter(OutboxState):
         reader, self._reader = self._reader, None
         self._discard_buffer()
         if reader is not None:
-            await self.thread.run(reader.close, timeout_s=ADMIN_S_MAX)
+            await self.run_on_thread(reader.close, timeout_s=ADMIN_S_MAX)
 
     async def _seek_to_sink_offsets(self, numbers: frozenset[int]) -> None:
         """Start reading the outbox partitions ``numbers`` where the sink left off.
@@ -495,7 +495,7 @@ class OutboxSinkWriter(OutboxState):
         for number, at in self.progress.items():
             self.read_to[number] = self._adopt_progress(number, at)
         positions = {each: self.read_to[each.number] for each in self.partitions}
-        reader = await self.thread.run(
+        reader = await self.run_on_thread(
             partial(self.clients.open_reader, options=BATCH_READING if self.policy else None),
             positions,
             timeout_s=ADMIN_S_MAX * STUCK_FACTOR,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -61,6 +62,18 @@ class OutboxState:
         self.advanced_s = env.monotonic()
         self.expired: dict[int, int] = {}
         self.thread = BlockingCallThread(f"onceflow-{sink.name}")
+        self._thread_lock = asyncio.Lock()
+
+    async def run_on_thread(
+        self, operation: Callable[..., T], *arguments: object, timeout_s: float
+    ) -> T:
+        """Run a call on the sink's thread. Its timeout starts when earlier calls have returned.
+
+        A bounded run reads the progress while the writer works, and a write may be allowed to take
+        much longer than that read.
+        """
+        async with self._thread_lock:
+            return await self.thread.run(operation, *arguments, timeout_s=timeout_s)
 
     async def call_sink(
         self, operation: Callable[..., T], *arguments: object, timeout_s: float | None = None
@@ -71,7 +84,7 @@ class OutboxState:
             OutcomeUnknown: the call is stuck; the worker must exit.
         """
         stuck_s = (timeout_s or self.timeout_s) * STUCK_FACTOR
-        return await self.thread.run(operation, *arguments, timeout_s=stuck_s)
+        return await self.run_on_thread(operation, *arguments, timeout_s=stuck_s)
 
     async def read_progress(self) -> dict[int, Progress]:
         """Return a copy of the sink's progress rows."""

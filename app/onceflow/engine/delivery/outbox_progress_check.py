@@ -127,7 +127,13 @@ class OutboxProgressChecker:
         return 0 if at is None or at.has_row else at.offset
 
     async def has_undelivered_messages(self, ends: Mapping[Partition, int]) -> bool:
-        """Return whether the sink lacks a committed message before any of these offsets."""
+        """Return whether the sink lacks a committed message before any of these offsets.
+
+        An open transaction before them counts too, because it hides the messages that follow it.
+        """
+        stable = await self._clients.admin.last_stable_offsets(ends)
+        if any(stable[each] < end for each, end in ends.items()):
+            return True
         found = await self._outbox.read_progress()
         starts = {
             each: found[each.number].offset

@@ -169,7 +169,8 @@ class OutboxSinks(EpochListener):
         for name, applier in self.appliers.items():
             if applier.topic_id and name not in self._final_ends:
                 partitions = [Partition(applier.topic, n) for n in range(applier.partition_count)]
-                self._final_ends[name] = await self.clients.admin.last_stable_offsets(partitions)
+                # Committed rows may lie beyond the last stable offset, behind an open transaction.
+                self._final_ends[name] = await self.clients.admin.fetch_end_offsets(partitions)
             numbers = applier.partition_numbers
             if (
                 name not in self._final_ends
