@@ -63,6 +63,7 @@ CAPACITIES = {
     "engine.stores.equal_key_lookup._KEYS_SURVEYED": (2, 3),
     # The memory budget is a setting with a minimum, so entries count as huge instead.
     "engine.stores.table_partition._CELL_BYTES": (30_000_000, 200_000_000),
+    "engine.joins.restored_join_records._CACHED_KEYS_MAX": (1, 2, 3),
 }
 """The values that a seed may give to each capacity."""
 

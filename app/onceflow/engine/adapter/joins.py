@@ -455,9 +455,15 @@ def _create_unmatched_timers(
 ) -> Timers:
     """Create the timers that emit the unmatched records of an outer join."""
 
-    async def emit_unmatched(_: str, content: bytes) -> None:
+    async def emit_unmatched(timer: str, content: bytes) -> None:
         record = cast("RecordEvent", current_record())
         key, value = unpack_joined_values(content)
+        join = cast("StreamJoinBufferTable", timers.unmatched_join)
+        set_ms = record.batch.run.event_times[record.index]
+        at_ms = join.find_unmatched_time_ms(record.batch.number, timer, key or b"", set_ms)
+        if at_ms > set_ms:
+            timers.set(timer, at_ms / 1000, content)
+            return
         get_runtime(app).context.metrics.update(
             metric_definitions.JOINED_UNMATCHED, 1, name.removesuffix("-alone")
         )

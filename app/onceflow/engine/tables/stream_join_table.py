@@ -35,6 +35,7 @@ from onceflow.engine.joins.join_buffer import (
     build_join_side_spec,
     is_row_full,
 )
+from onceflow.engine.joins.restored_join_records import RestoredJoinRecords
 from onceflow.engine.output.oversized_records import RecordTooLarge, find_large_records
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
 from onceflow.engine.tables.table import Table
@@ -50,6 +51,7 @@ from onceflow.state.join_buffer_codec import (
 )
 
 if TYPE_CHECKING:
+    from onceflow.engine.stores.table_partition import TablePartition
     from onceflow.engine.tables.timers import Timers
 
 _RECORDS_PER_STEP: Final = 2_048
@@ -189,6 +191,33 @@ class StreamJoinBufferTable(Table):
             topic for topic, each in naming.items() if each.keys is not None
         }
         self._pair_count = 0
+        self._interval = interval
+        self._restored: dict[int, RestoredJoinRecords] = {}
+
+    def open_part(self, number: int, store: Any) -> TablePartition:
+        part = super().open_part(number, store)
+        if self.unmatched_timers is not None:
+            self._restored[number] = RestoredJoinRecords(store, part.codec.name)
+        return part
+
+    def close_part(self, number: int) -> None:
+        super().close_part(number)
+        self._restored.pop(number, None)
+
+    def find_unmatched_time_ms(self, number: int, timer: str, key: bytes, set_ms: int) -> int:
+        """Return when the record whose timer was set for ``set_ms`` counts as unmatched.
+
+        The result is later than ``set_ms`` only if a deployment has since widened ``within``.
+        """
+        side_name, topic, _ = timer.split("/")
+        side = JoinSide(side_name)
+        wait_ms = max(0, self._interval.match_range_ms(side)[1]) + 1
+        if topic in self._registry_keyed_topics:
+            key = strip_schema_prefix(key)
+        at_ms = self._restored[number].find_time_ms(
+            side, encode_join_key(key), timer, set_ms - wait_ms, set_ms
+        )
+        return set_ms if at_ms is None else max(set_ms, at_ms + wait_ms)
 
     def join_records(self, event: RecordEvent, stop: int) -> tuple[int, StreamJoinResults]:
         """Match new records against the join buffer, and then buffer them for later matches.

@@ -442,3 +442,41 @@ async def test_windows_that_did_not_close_meanwhile_still_accept_records(
     log, *_ = await live(tmp_path, log, keeping, None, 2500.0, 3000.0)
     _, _, missed = await live(tmp_path, log, closing, 1500, 2501.0, 1001.0)
     assert missed == [1001]
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "within"),
+    [("left", "right", 10), ("left", "right", 5000), ("right", "left", 30)],
+)
+async def test_waiting_records_of_an_outer_join_get_a_widened_interval(
+    tmp_path, caplog, own, other, within
+):
+    def tick(at):
+        return [(own, None, at), (other, None, at)]
+
+    log, end = None, 1000 + within
+    for reach, records in (
+        (10, [(own, "paired", 1000), *[(own, "alone", 1000)] * 70]),  # more than a row holds
+        (within, tick(end - 1)),
+        (within, [(other, "paired", end), *tick(end + 1)]),
+    ):
+        app = onceflow.App("joined", topic_partitions=1)
+        left, right, out = (
+            app.topic(name, key_type=str, value_serializer="json")
+            for name in ("left", "right", "out")
+        )
+
+        @app.agent(app.join(left, right, within=(-reach, reach), how="outer", grace=0))
+        async def match(stream, out=out):
+            async for event in stream.events():
+                await out.send(value=[*filter(None, event.value), int(event.timestamp)])
+
+        driver = TopologyDriver(app, tmp_path)
+        driver._log = log = log or driver._log
+        async with driver:
+            for topic, key, at in records:
+                await driver.feed(topic, key, key=key, timestamp=at)
+            await driver.settle()
+            found = [json.loads(each.value) for each in driver.outputs("out")]
+    assert sorted(found, key=str) == [*[["alone", end]] * 70, ["paired", "paired", end]]
+    assert [each.message for each in caplog.records if each.levelname == "WARNING"] == []
