@@ -7,12 +7,13 @@ import re
 import shutil
 import subprocess
 import sys
+import tarfile
 import zipfile
 from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.kafka, pytest.mark.long, pytest.mark.usefixtures("kafka")]
+pytestmark = [pytest.mark.long]
 
 _REPOSITORY = Path(__file__).parents[2]
 
@@ -37,21 +38,23 @@ main()
 """
 
 
-@pytest.fixture
-def wheel(tmp_path):
-    build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
-    subprocess.run(build, cwd=_REPOSITORY, check=True, capture_output=True)
-    (built,) = tmp_path.glob("onceflow-*.whl")
+def build(target, source, directory):
+    command = [sys.executable, "-m", "hatchling", "build", "-t", target, "-d", str(directory)]
+    subprocess.run(command, cwd=source, check=True, capture_output=True)
+    (built,) = directory.glob("onceflow-*")
     return built
 
 
-def test_an_installed_wheel_runs_the_demo_and_a_users_program(wheel, tmp_path, monkeypatch):
-    monkeypatch.delenv("ONCEFLOW_BROKER", raising=False)
+@pytest.fixture
+def wheel(tmp_path):
+    return build("wheel", _REPOSITORY, tmp_path)
+
+
+@pytest.fixture
+def run(wheel, tmp_path):
     place = tmp_path / "site"
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(place)
-    (tmp_path / "shop.py").write_text(_PROGRAM)
-    (tmp_path / "orders.jsonl").write_text('{"c": "ann", "cents": 3}\n{"c": "ann", "cents": 4}\n')
 
     def run(*words):
         """Run a command; its processes find the wheel first as well."""
@@ -66,11 +69,38 @@ def test_an_installed_wheel_runs_the_demo_and_a_users_program(wheel, tmp_path, m
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
+    return run
+
+
+def test_an_installed_wheel_prints_the_manual(run):
+    manual = _REPOSITORY / "app/docs"
+    assert len(run("docs").splitlines()) == len([*manual.rglob("*.md")])
+    assert run("docs", "reference/kafka") == (manual / "reference/kafka.md").read_text("utf-8")
+
+
+def test_a_wheel_from_the_sdist_has_the_same_files(wheel, tmp_path):
+    with tarfile.open(build("sdist", _REPOSITORY, tmp_path / "sdist")) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+        archive.extractall(tmp_path / "source")
+    (source,) = (tmp_path / "source").iterdir()
+    rebuilt = build("wheel", source, tmp_path / "rebuilt")
+    with zipfile.ZipFile(wheel) as first, zipfile.ZipFile(rebuilt) as second:
+        assert first.namelist() == second.namelist()
+
+
+@pytest.mark.kafka
+@pytest.mark.usefixtures("kafka")
+def test_an_installed_wheel_runs_the_demo_and_a_users_program(run, tmp_path, monkeypatch):
+    monkeypatch.delenv("ONCEFLOW_BROKER", raising=False)
+    (tmp_path / "shop.py").write_text(_PROGRAM)
+    (tmp_path / "orders.jsonl").write_text('{"c": "ann", "cents": 3}\n{"c": "ann", "cents": 4}\n')
+
     assert run("try", "shop:app", "orders.jsonl", "--key", "c") == "table spent  ann  7\n"
     verdict = run("demo", "--flights", "2000", "--kills", "1").splitlines()[-1]
     assert verdict.startswith("VERIFIED lost=0 doubled=0 wrong=0 flights=2000 ")
 
 
+@pytest.mark.kafka
 @pytest.mark.timeout(900)
 def test_the_iceberg_example_needs_only_the_wheel_with_its_extra(wheel, kafka, unique, tmp_path):
     environ = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}

@@ -103,6 +103,7 @@ COMMANDS: dict[str, _CommandModuleAndHelp] = {
     "config": _CommandModuleAndHelp(
         "onceflow.cli.config", "Show the effective settings and their sources."
     ),
+    "docs": _CommandModuleAndHelp("onceflow.cli.manual", "Print a page of the manual."),
 }
 """Maps each command's name to its module and its one-line summary.
 
