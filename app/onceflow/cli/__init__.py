@@ -32,6 +32,7 @@ from onceflow.observe.redaction import redact_text
 class _CommandModuleAndHelp(NamedTuple):
     module: str
     summary: str
+    is_listed: bool = True
 
 
 COMMANDS: dict[str, _CommandModuleAndHelp] = {
@@ -88,11 +89,12 @@ COMMANDS: dict[str, _CommandModuleAndHelp] = {
         "onceflow.cli.rescale", "Increase the partition count and redistribute state."
     ),
     "upgrade": _CommandModuleAndHelp(
-        "onceflow.cli.upgrade", "Replace a running application with a new version."
+        "onceflow.cli.upgrade", "Blue/green upgrade: replace a running application."
     ),
     "succession": _CommandModuleAndHelp(
         "onceflow.cli.legacy_upgrade_commands",
-        "Blue/green upgrade: show status, cut over or roll back.",
+        "The earlier form of the upgrade command.",
+        is_listed=False,
     ),
     "replay": _CommandModuleAndHelp(
         "onceflow.cli.replay", "Re-run past input locally against the state of that time."
@@ -136,7 +138,9 @@ class _LazyCommandGroup(TyperGroup):
 
     def format_commands(self, ctx: object, formatter: Any) -> None:  # noqa: ARG002
         with formatter.section("Commands"):
-            formatter.write_dl([(name, info.summary) for name, info in COMMANDS.items()])
+            formatter.write_dl(
+                [(name, info.summary) for name, info in COMMANDS.items() if info.is_listed]
+            )
 
 
 app = typer.Typer(

@@ -49,12 +49,11 @@ def raising(error: BaseException) -> types.ModuleType:
 Run = "Callable[..., tuple[Any, str, str]]"
 
 
-def test_help_lists_every_command_and_the_exit_codes(run: Run):
+def test_help_lists_the_current_commands_and_the_exit_codes(run: Run):
     code, out, _ = run("--help")
     assert code == 0
     for name, noun in cli.COMMANDS.items():
-        assert name in out
-        assert noun.summary in out
+        assert (name in out) == (noun.summary in out) == (name != "succession")
     assert "4 fenced or data at risk" in out.replace("\n  ", " ")
 
 
