@@ -84,7 +84,7 @@ def resolve_legacy_name(module: str, name: str) -> Any:
         )
     warnings.warn(
         f"{module}.{name} is a deprecated internal name for {target}.{new_name}. "
-        "Use the public API instead. See app/docs/reference/api.md.",
+        "Use the public API instead. See 'onceflow docs reference/api'.",
         DeprecationWarning,
         stacklevel=2,
     )

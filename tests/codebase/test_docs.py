@@ -6,6 +6,7 @@ import re
 
 import onceflow
 from codebase.sources import ROOT, expect_none, production
+from onceflow.cli.manual import read_manual
 from onceflow.engine.failures.dead_letters import HEADERS
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.metric_definitions import AUDIT_CATALOGUE, CATALOGUE, MEMBER_CATALOGUE
@@ -81,7 +82,12 @@ def test_public_names_in_documents_exist():
     expect_none(f"{place}: {name}" for place, name in found if name not in onceflow.__all__)
 
 
-def test_manual_pages_that_messages_refer_to_exist():
-    found = {page for m in production() for page in re.findall(r"app/docs/[\w/-]+\.md", m.text)}
+def test_manual_pages_and_sections_that_messages_refer_to_exist():
+    found = {each for m in production() for each in re.findall(r"onceflow docs ([^'\s]+)", m.text)}
     assert found
-    expect_none(page for page in found if not (ROOT / page).exists())
+    for reference in found:
+        assert read_manual(reference)
+
+
+def test_messages_do_not_cite_paths_that_an_installed_package_lacks():
+    expect_none(path for m in production() for path in re.findall(r"app/docs/[\w/-]+", m.text))

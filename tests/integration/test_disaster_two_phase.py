@@ -84,7 +84,7 @@ class Shop(Program):
 
     def read_error(self, worker):
         assert worker.wait() == 4, worker.tail()
-        return re.search(r"Committed rows are missing.*?recovery\.md", worker.log())[0]
+        return re.search(r"Committed rows are missing.*?docs disaster-recovery", worker.log())[0]
 
 
 @pytest.fixture

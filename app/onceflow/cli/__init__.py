@@ -151,7 +151,7 @@ app = typer.Typer(
     rich_markup_mode=None,
     epilog="Exit codes: 0 success; 1 failure; 2 usage or configuration error; 3 Kafka, a sink or "
     "the coordinator is unreachable; 4 fenced or data at risk (find the cause before you restart; "
-    "see app/docs/troubleshooting.md).",
+    "see 'onceflow docs troubleshooting#exit-code-4').",
 )
 
 

@@ -29,7 +29,7 @@ def config(
     """Show the effective settings for this directory and environment. Secrets are masked.
 
     With MODULE:APP, the result includes the values from the application's
-    arguments, broker URL and Faust settings. See app/docs/settings.md.
+    arguments, broker URL and Faust settings. See 'onceflow docs settings'.
 
     Example: onceflow config --explain -o json
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 app = typer.Typer(
     help="Run and manage the coordinator cluster (Raft or Multi-Paxos). The coordinator stores a "
     "log of the transactions of two-phase-commit sinks, and a small key-value store. Its nodes "
-    "are called members. See app/docs/in-doubt.md.",
+    "are called members. See 'onceflow docs in-doubt'.",
     no_args_is_help=True,
     epilog="Exit codes: 0 success; 1 failure; 2 usage or configuration error; 3 the coordinator "
     "cluster is unreachable; 4 data at risk (find the cause before you restart).",

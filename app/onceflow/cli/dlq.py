@@ -49,7 +49,7 @@ digits.
 
 app = typer.Typer(
     help="List, inspect and replay dead-letter records.\n\nThe dead-letter queue (DLQ) holds the "
-    "records that failed permanently. See app/docs/error-handling.md.",
+    "records that failed permanently. See 'onceflow docs error-handling'.",
     no_args_is_help=True,
     epilog="Exit codes: 0 ok, 1 a dead-letter record was not found or cannot be replayed, 2 usage "
     "or configuration error, 3 Kafka is not reachable, 4 fenced by another 'dlq replay', or a "
@@ -410,7 +410,7 @@ def _report_unreplayed_dead_letters(
     if document["refused"]:
         print_message(
             f"{pluralize(document['refused'], 'dead-letter record')} cannot be replayed; the "
-            "status in the output gives the reason. See app/docs/error-handling.md."
+            "status in the output gives the reason. See 'onceflow docs error-handling'."
         )
     if missing or document["refused"]:
         raise typer.Exit(1)

@@ -21,7 +21,7 @@ def handback(app_path: AppPath) -> None:
 
     To roll back, stop all workers, run this command, change the broker URL
     back, and start the workers. Faust resumes at the committed offsets. See
-    app/docs/migrating-from-faust.md.
+    'onceflow docs migrating-from-faust'.
 
     Example: onceflow handback shop:app
     """

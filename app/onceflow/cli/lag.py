@@ -57,7 +57,7 @@ def lag(
 
     Lag is the last stable offset minus the committed offset. "pending" means
     that one of the application's transactions is still open and may commit
-    newer offsets. See app/docs/commands.md.
+    newer offsets. See 'onceflow docs commands'.
 
     Example: onceflow lag shop:app
 

@@ -88,7 +88,7 @@ def succession(
 
     --switch and --back act immediately; they have no dry run. --back exchanges
     the roles each time it is run. If the command is interrupted, check the
-    status and run it again. See app/docs/blue-green.md.
+    status and run it again. See 'onceflow docs blue-green'.
 
     Example: onceflow succession shop:app --switch
     """

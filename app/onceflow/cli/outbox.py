@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(
     help="Inspect outbox sinks, and set where their delivery resumes. See "
-    "app/docs/disaster-recovery.md.",
+    "'onceflow docs disaster-recovery'.",
     no_args_is_help=True,
     epilog="Exit codes: 0 ok, 1 failure, 2 usage or configuration error, 3 Kafka or the database "
     "is not reachable, 4 workers are running.",

@@ -58,7 +58,7 @@ def check(
     The command checks the brokers, transactions, clock skew, topics, ACLs,
     retention, disk space, the open-file limit, the HTTP port, the coordinator
     and, with --sinks, the sinks. Without an application, it runs only the
-    checks that do not need one. See app/docs/commands.md.
+    checks that do not need one. See 'onceflow docs commands'.
 
     Example: onceflow check shop:app
 

@@ -153,7 +153,7 @@ def replay(
     runs in this process, so you can use a debugger. Nothing is written to Kafka
     or to sinks, external calls are blocked, and tasks and timers do not run. Exit
     code 1 means that records failed, or that --against found differences. See
-    app/docs/replay.md.
+    'onceflow docs replay'.
 
     Example: onceflow replay shop:app --at 2026-12-22T14:02:00Z --for 5m --key ann
 

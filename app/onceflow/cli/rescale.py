@@ -134,7 +134,7 @@ def rescale(
     The command changes nothing and exits with code 4 if workers are running, if
     unread records would be separated from their state, or if a transaction is
     in doubt. If the command is interrupted, run it again. See
-    app/docs/rescaling.md.
+    'onceflow docs rescaling'.
 
     Example: onceflow rescale shop:app orders=32 --execute
     """

@@ -140,7 +140,7 @@ def reset(
 
     The command changes nothing and exits with code 4 if workers are running or
     a transaction is in doubt. If it is interrupted, run it again; workers
-    cannot start until it has finished. See app/docs/backfills.md.
+    cannot start until it has finished. See 'onceflow docs backfills'.
 
     Example: onceflow reset shop:app --to earliest --execute
     """

@@ -150,7 +150,7 @@ def simulate(
     the clock or on random numbers, and HTTP requests that are repeated without
     an idempotency key. It needs no Kafka, and the application cannot reach a
     database or a service. The exit code is 1 if there is a finding. See
-    app/docs/simulation.md.
+    'onceflow docs simulation'.
 
     Example: onceflow simulate shop:app orders.jsonl --key customer --seeds 200
     """

@@ -438,7 +438,7 @@ class ManualTxnResolution:
             raise OnceflowError(
                 f"The requested outcome, {self.wish.value}, contradicts the decision in the "
                 "coordinator's transaction log. Nothing was done. --force applies it anyway, and "
-                "records it permanently as a heuristic outcome. See app/docs/in-doubt.md."
+                "records it permanently as a heuristic outcome. See 'onceflow docs in-doubt'."
             )
         finding = {TxnOutcomeVerdict.COMMIT: register.Finding.FORCED_COMMIT}.get(
             self.wish, register.Finding.FORCED_ABORT

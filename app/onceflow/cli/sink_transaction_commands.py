@@ -22,7 +22,7 @@ from onceflow.ids import Partition
 app = typer.Typer(
     help="Inspect and resolve in-doubt transactions of two-phase-commit sinks. A transaction is in "
     "doubt if it is prepared in a sink and not yet committed or rolled back there. See "
-    "app/docs/in-doubt.md.",
+    "'onceflow docs in-doubt'.",
     no_args_is_help=True,
     epilog="Exit codes: 0 success, 1 failure or rejected request, 2 usage or configuration error, "
     "3 Kafka, a sink or the coordinator is unavailable, 4 data at risk.",
@@ -146,7 +146,7 @@ def resolve(
     The command first fences the worker that began the transaction. It then
     reads the evidence: the commit markers of all partitions in Kafka, and the
     marker rows in all sinks. It rejects an outcome that contradicts the
-    evidence. See app/docs/in-doubt.md.
+    evidence. See 'onceflow docs in-doubt'.
 
     Example: onceflow txn resolve shop:app 7@cGF5bWVudHM commit
     """
@@ -175,8 +175,8 @@ def end_forgotten(app_path: AppPath, output: OutputOption = "table") -> None:
 
     It needs the Read ACL on __transaction_state, __consumer_offsets and every
     blocked topic, the Describe ACL on the application's transactional ids, and
-    the Alter ACL on the cluster. See "Repair of hanging transactions" in
-    app/docs/reference/kafka.md.
+    the Alter ACL on the cluster. See
+    'onceflow docs reference/kafka#repair-of-hanging-transactions'.
 
     Example: onceflow txn end-forgotten shop:app
     """

@@ -67,7 +67,8 @@ def audit(
     Takes the tables as they were 10 minutes ago (or --last), reprocesses the
     input since then locally, and compares each entry that changed with the
     stored state. It needs the setting state_history. The workers
-    keep running. Exit code 1 means that entries differ. See app/docs/replay.md.
+    keep running. Exit code 1 means that entries differ.
+    See 'onceflow docs replay'.
 
     Example: onceflow audit shop:app --last 1h --metrics /var/lib/node_exporter/shop.prom
     """

@@ -322,7 +322,7 @@ def repair(
     The command is a dry run unless you pass --execute. Stop all workers first.
     It exits with code 4 if a changelog partition is left unrepaired; then run
     it on the other machines. If it is interrupted, run it again. See
-    app/docs/disaster-recovery.md.
+    'onceflow docs disaster-recovery'.
 
     Example: onceflow state repair shop:app --execute
     """

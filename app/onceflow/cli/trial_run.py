@@ -113,7 +113,7 @@ def try_out(
 
     The command writes nothing to Kafka or to sinks; it prints the rows for
     sinks instead. At the end of the input, windows close and timers fire.
-    The exit code is 1 if any record failed. See app/docs/testing.md.
+    The exit code is 1 if any record failed. See 'onceflow docs testing'.
 
     Example: onceflow try shop:app orders.jsonl --key customer
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 app = typer.Typer(
     help="Replace a running application with a new version.\n\nA blue/green upgrade carries the "
-    "state over, and switches the output at exact input offsets. See app/docs/blue-green.md.",
+    "state over, and switches the output at exact input offsets. See 'onceflow docs blue-green'.",
     no_args_is_help=True,
     rich_markup_mode=None,
     epilog="Exit codes: 0 ok, 1 a cutover timed out or was cancelled, 2 usage or configuration "
@@ -91,7 +91,7 @@ def status(
     attempt, the code of either version works. If the new version rebuilds a
     table, the command reads that table from its changelog and compares it with
     the old version's table. The command changes nothing. See
-    app/docs/blue-green.md.
+    'onceflow docs blue-green'.
 
     Example: onceflow upgrade status shop:app
     """
@@ -130,7 +130,8 @@ def cutover(
 
     If the cutover could lead to wrong results, the command changes nothing and
     exits with code 4. If the command is interrupted, run it again. It does
-    nothing if the new version is already active. See app/docs/blue-green.md.
+    nothing if the new version is already active.
+    See 'onceflow docs blue-green'.
 
     Example: onceflow upgrade cutover shop:app --execute
     """
@@ -162,7 +163,8 @@ def rollback(
 
     If the rollback could lead to wrong results, the command changes nothing and
     exits with code 4. If the command is interrupted, run it again. It does
-    nothing if the old version is already active. See app/docs/blue-green.md.
+    nothing if the old version is already active.
+    See 'onceflow docs blue-green'.
 
     Example: onceflow upgrade rollback shop:app --execute
     """

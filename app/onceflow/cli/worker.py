@@ -153,7 +153,7 @@ def worker(
 
     With more than one process, a supervisor restarts crashed workers with
     exponential backoff. If a worker exits with code 2 or 4, the supervisor
-    stops all workers. See app/docs/running.md.
+    stops all workers. See 'onceflow docs running'.
 
     Example: onceflow worker shop:app --processes 4
     """

@@ -419,7 +419,7 @@ class CoordinatorReporter:
             reason=reason,
             meaning="the coordinator's transaction log is missing this change, or holds the "
             "opposite decision, which needs manual investigation; the outcome in Kafka is "
-            "authoritative. See app/docs/in-doubt.md.",
+            "authoritative. See 'onceflow docs in-doubt'.",
         )
 
     def _on_connection_error(self, error: OnceflowError) -> None:

@@ -221,5 +221,5 @@ def build_loss_error(app_id: str, losses: Mapping[Partition, ChangelogLoss]) -> 
         "would be lost. Keep all data directories, because a state store may be the only complete "
         f"copy. Stop the workers of {app_id}, and run 'onceflow state repair MODULE:APP' for that "
         "application on their machines. To reprocess the input instead, run 'onceflow reset "
-        f"MODULE:APP --execute'. {mirrored}See app/docs/disaster-recovery.md."
+        f"MODULE:APP --execute'. {mirrored}See 'onceflow docs disaster-recovery'."
     )

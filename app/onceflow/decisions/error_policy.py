@@ -796,5 +796,5 @@ def _format_stop_message(failure: RecordFailure) -> str:
         f"{failure.agent} failed on {failure.partition.topic}[{failure.partition.number}] offset "
         f"{failure.offset}: {failure.error}. Nothing was committed for this record, and it is "
         "processed first after a restart. Fix the agent or the record, or choose another on_error. "
-        "See app/docs/error-handling.md."
+        "See 'onceflow docs error-handling'."
     )

@@ -54,7 +54,7 @@ def find_unsafe_topic_change(
                 "counted incorrectly. No records were processed. Reset the application with "
                 "'onceflow reset MODULE:APP --execute'. To keep the tables and resume at the "
                 "previous offsets in all other topics, use 'onceflow reset MODULE:APP "
-                "--keep-tables --to kept --execute'. See app/docs/troubleshooting.md."
+                "--keep-tables --to kept --execute'. See 'onceflow docs troubleshooting'."
             )
         at = rescaled.get(name)
         is_rescaled = at is not None and at.matches_topic(*now)
@@ -65,6 +65,6 @@ def find_unsafe_topic_change(
                 f"ran, and has {now.partition_count} now, so keys no longer map to the partitions "
                 "that hold their state. No records were processed. Redistribute the state with "
                 f"'onceflow rescale MODULE:APP {name}={wanted} --execute', which also works after "
-                "partitions were added. See app/docs/rescaling.md."
+                "partitions were added. See 'onceflow docs rescaling'."
             )
     return None

@@ -261,7 +261,7 @@ def check_rescale_factor(topic: str, before: int, count: int, present: int) -> N
     raise ConfigError(
         f"{topic} has {before} {noun}{added}, and {problem}. Nothing was changed. Choose "
         f"{suggestions} or another multiple. Alternatively, {REPARTITION_ADVICE}. See "
-        "app/docs/rescaling.md."
+        "'onceflow docs rescaling'."
     )
 
 

@@ -146,7 +146,7 @@ class HttpSecurity:
             "status. Nothing was started and no records were processed. Add the missing settings, "
             "or listen on 127.0.0.1. If the network already restricts access, set "
             "http_exposure=allow (ONCEFLOW_HTTP_EXPOSURE=allow, or --http-exposure allow for a "
-            "coordinator node). See app/docs/security.md."
+            "coordinator node). See 'onceflow docs security'."
         )
 
     def exposes_query_token(self, url: str) -> bool:

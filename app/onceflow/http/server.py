@@ -407,7 +407,7 @@ class HttpServer:
 
 _QUERIES_DISABLED = (
     "Interactive queries over HTTP are not enabled in this process. To enable them, set "
-    "http_state_token_file. See app/docs/queries.md."
+    "http_state_token_file. See 'onceflow docs queries'."
 )
 
 

@@ -281,7 +281,7 @@ def _find_coordinator_node_problems(document: NodeStatusDocument) -> Iterator[St
             f"{_pluralize(member.heuristic, 'heuristic outcome')} (a sink contradicts Kafka) and "
             f"{_pluralize(member.contradicted, 'reported decision')} in conflict with the "
             "coordinator's log",
-            "list them with 'onceflow txn list'; see app/docs/in-doubt.md",
+            "list them with 'onceflow txn list'; see 'onceflow docs in-doubt'",
         )
 
 

@@ -121,7 +121,8 @@ class AuthenticationState:
         if not self._is_proven and isinstance(error, _MISCONFIGURATION_ERRORS):
             raise ConfigError(
                 f"Cannot authenticate to Kafka, because {_describe_token_error(error)}. Nothing "
-                "was changed. Fix the token callback or the OIDC options. See app/docs/security.md."
+                "was changed. Fix the token callback or the OIDC options. "
+                "See 'onceflow docs security'."
             )
         if "oauth_cb" not in settings:
             for name in [name for name in settings if name.startswith((OIDC_PREFIX, "https."))]:

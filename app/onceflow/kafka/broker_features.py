@@ -125,7 +125,7 @@ NO_TOPIC_IDS = "the brokers do not report topic ids (Metadata version 10, since 
 ACCEPT_NO_TOPIC_IDS = (
     "Upgrade the brokers. Or, if nobody recreates the application's topics without running "
     "'onceflow reset', accept the risk with topic_ids=optional (ONCEFLOW_TOPIC_IDS=optional). See "
-    "app/docs/reference/kafka.md."
+    "'onceflow docs reference/kafka'."
 )
 
 

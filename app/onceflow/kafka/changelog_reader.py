@@ -292,7 +292,7 @@ class ChangelogReader:
                 f"{partition.topic}[{partition.number}] ends at offset {high}, but it was "
                 f"previously read up to offset {wanted}: the topic was deleted and recreated, or "
                 "it lost records. The state that was restored from it cannot be trusted and must "
-                "be rebuilt. See app/docs/troubleshooting.md."
+                "be rebuilt. See 'onceflow docs troubleshooting'."
             )
         if wanted < low:
             self.jumps.append(SkipToLogStart(partition, wanted, low))

@@ -573,7 +573,7 @@ def _decode_metadata(row: TopicPartition) -> str:
             f"the committed offset of {row.topic}[{row.partition}] has metadata that is not valid "
             "UTF-8, so another program commits offsets for this consumer group. Resuming could "
             "lose or duplicate records. Stop that program, then reset the group's offsets to a "
-            "position that you have verified. See app/docs/troubleshooting.md."
+            "position that you have verified. See 'onceflow docs troubleshooting'."
         ) from error
 
 

@@ -179,7 +179,7 @@ class ClientConfig:
                 raise ConfigError(
                     f"the Kafka option {name!r} is reserved, because {_DENIED[name]}. Overriding "
                     "it could break exactly-once processing, so remove it. See "
-                    "app/docs/reference/kafka.md."
+                    "'onceflow docs reference/kafka'."
                 )
         unused = next((name for name in self.options if name.startswith("ssl.")), None)
         if unused is not None and "security.protocol" not in self.options:

@@ -193,7 +193,7 @@ _MEANING: dict[type[OnceflowError], str] = {
     DataAtRisk: (
         "records between the committed offset and the oldest retained offset may be lost, and "
         "onceflow does not reset the offset silently. Check the topic's retention, then decide "
-        "where to resume (see app/docs/troubleshooting.md)"
+        "where to resume (see 'onceflow docs troubleshooting')"
     ),
     Fenced: (
         "this producer was fenced, because another producer took over its transactional id or the "
@@ -218,7 +218,7 @@ _MEANING: dict[type[OnceflowError], str] = {
 _MEANING_OF_CODE: dict[int, str] = {
     _K._UNSUPPORTED_FEATURE: (
         "the brokers lack a feature that this operation needs. 'onceflow check' lists the missing "
-        "features; see app/docs/reference/kafka.md"
+        "features; see 'onceflow docs reference/kafka'"
     ),
     _K.INCONSISTENT_GROUP_PROTOCOL: (
         "the consumer group still has an old worker, which runs Faust or uses another "
@@ -539,12 +539,12 @@ class ConnectionMonitor:
                 f"{operation}: the brokers require a client certificate that they trust "
                 f"({self.last.str()}). Nothing was committed. Set kafka.ssl.certificate.location "
                 "and kafka.ssl.key.location; onceflow cannot extract them from an SSL context. "
-                "See app/docs/security.md."
+                "See 'onceflow docs security'."
             )
         return ConfigError(
             f"{operation}: {self.last.name()}: {self.last.str()}: nothing was committed. Check "
             "sasl.mechanism and the credentials, such as sasl.username and sasl.password. See "
-            "app/docs/security.md."
+            "'onceflow docs security'."
         )
 
     def clear_auth_error(self) -> bool:

@@ -134,7 +134,8 @@ class DiagnosticReporter:
         return ConfigError(
             f"{' '.join(map(str, errors))} The application is strict, so nothing more was "
             "committed. If the code is right, pass "
-            f"ignore_diagnostics={[each.selector for each in errors]}. See app/docs/diagnostics.md."
+            f"ignore_diagnostics={[each.selector for each in errors]}. "
+            "See 'onceflow docs diagnostics'."
         )
 
     def raise_if_strict(self) -> None:
@@ -148,5 +149,5 @@ class DiagnosticReporter:
                 [nearest] = get_close_matches(name, DIAGNOSTICS, n=1, cutoff=0)
                 raise ConfigError(
                     f"ignore_diagnostics has the unknown name {name!r}. No records were processed. "
-                    f"Did you mean {nearest}? See app/docs/reference/diagnostics.md."
+                    f"Did you mean {nearest}? See 'onceflow docs reference/diagnostics'."
                 )

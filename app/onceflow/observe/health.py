@@ -93,7 +93,7 @@ _ADVICE = {
     ),
     HealthReason.FATAL: (
         "read the error in the log; after exit code 4, fix the cause before you restart (see "
-        "app/docs/troubleshooting.md)"
+        "'onceflow docs troubleshooting')"
     ),
     HealthReason.WARMING_UP: "wait; the worker joins its group within warm_up_timeout_s",
     HealthReason.NOT_ASSIGNED: (
@@ -110,7 +110,7 @@ _ADVICE = {
     HealthReason.STOPPING: "no action is needed: the worker drains, commits and exits",
     HealthReason.AUTHENTICATION_FAILING: (
         "the worker keeps retrying; if this lasts, check the credentials and the token service "
-        "(see app/docs/security.md)"
+        "(see 'onceflow docs security')"
     ),
     HealthReason.KAFKA_UNREACHABLE: (
         "check the brokers and the network; the worker resumes by itself, and no data is lost"

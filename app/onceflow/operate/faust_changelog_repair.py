@@ -71,7 +71,7 @@ async def prepare_changelogs_for_faust(app: Any) -> list[ChangelogRepairResult]:
     if obstacles := await find_standby_copy_blockers(runtime):
         raise ConfigError(
             f"{app.conf.id} cannot be handed back to Faust yet: {'; '.join(obstacles)}. Nothing "
-            "was changed. See app/docs/blue-green.md."
+            "was changed. See 'onceflow docs blue-green'."
         )
     (await survey_changelogs(app)).require_complete(app.conf.id)
     results: list[ChangelogRepairResult] = []

@@ -167,19 +167,20 @@ _ERROR_BY_STATE = {
     CommittedOffsetState.OUT_OF_LOG: (
         "The committed offset of {} is not in the log: records were deleted before they were "
         "processed, or the topic was recreated. Workers will not resume from this offset. Find "
-        "the cause, then set the offsets with 'onceflow reset'. See app/docs/troubleshooting.md."
+        "the cause, then set the offsets with 'onceflow reset'. "
+        "See 'onceflow docs troubleshooting'."
     ),
     CommittedOffsetState.NOT_OURS: (
         "Workers of this version do not accept the committed offset of {}: it was committed by "
         "another program, a newer onceflow release or an interrupted reset. 'onceflow reset' "
         "without --execute shows which. If a reset was interrupted, run it again. See "
-        "app/docs/troubleshooting.md."
+        "'onceflow docs troubleshooting'."
     ),
     CommittedOffsetState.UNKNOWN: (
         "Kafka has deleted the committed offsets of {}, and the last worker was killed while it "
         "was processing records. It had reached at least the offsets shown. Workers will not "
         "resume from there; their error message gives the command that lets them continue. See "
-        "app/docs/troubleshooting.md."
+        "'onceflow docs troubleshooting'."
     ),
 }
 

@@ -254,5 +254,5 @@ def check_outcome_matches_evidence(evidence: TxnCommitEvidence, wanted: TxnOutco
         f"The evidence says {evidence.verdict.value}, not {wanted.value}: {because}. Nothing was "
         "done. An outcome that contradicts the evidence can lose or duplicate rows. --force "
         "applies it anyway, and records it permanently as a heuristic outcome. See "
-        "app/docs/in-doubt.md."
+        "'onceflow docs in-doubt'."
     )

@@ -147,7 +147,7 @@ def _check_no_pending_on_expire(table: StoredTable, key: str) -> None:
         raise ConfigError(
             f"The entry {key!r} of {table.name} has expired, but on_expire has not been called for "
             "it yet. Nothing was changed. Run the workers until they have deleted the entry, then "
-            "repeat the command. See app/docs/state-ttl.md."
+            "repeat the command. See 'onceflow docs state-ttl'."
         )
 
 
@@ -272,7 +272,7 @@ def _check_table_not_standby_copy(app_id: str, table: str, metadata: MetadataRec
         raise ConfigError(
             f"{app_id} is not the active version, and its table {table} {verb} a copy of the table "
             f"of {role.other}. Nothing was changed. Correct the entry in the active version; the "
-            "correction is then copied too. See app/docs/blue-green.md."
+            "correction is then copied too. See 'onceflow docs blue-green'."
         )
 
 

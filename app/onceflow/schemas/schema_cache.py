@@ -308,7 +308,7 @@ class SchemaCache:
                 f"The {spec.part}s of {spec.topic} are to be written as {spec.kind}, but the "
                 f"registry has {what} for the subject {subject}. Nothing was written. Register a "
                 'matching schema, or set schema_registration="allow" to register one that is '
-                "generated from the class. See app/docs/schema-registry.md."
+                "generated from the class. See 'onceflow docs schema-registry'."
             )
         try:
             return _create_format_writer(found, spec)
@@ -329,7 +329,7 @@ def _reject_required_data_rule(
             "rules: it would write records without the encryption or validation, and would not "
             "decrypt the records that it reads. No records were processed. Convert the topic with "
             "a program that uses Confluent's serializers, or disable the rule. See "
-            "app/docs/schema-registry.md."
+            "'onceflow docs schema-registry'."
         )
 
 

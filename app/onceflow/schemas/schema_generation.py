@@ -224,7 +224,7 @@ def _unsupported_type_error(model: ModelDescription, name: str, annotation: Any)
     return ConfigError(
         f"Cannot generate a schema for {model.name}.{name}: the type {annotation!r} is not "
         "supported. Nothing was written. Register a schema manually; without schema_registration, "
-        "onceflow uses the latest registered schema. See app/docs/reference/type-mappings.md."
+        "onceflow uses the latest registered schema. See 'onceflow docs reference/type-mappings'."
     )
 
 

@@ -266,7 +266,7 @@ class SqlOutbox(OutboxSink, SqlTableSink):
             raise DataAtRisk(
                 f"The table onceflow_progress has disappeared from {self._place}, so it is unknown "
                 "which rows the database has. No more rows will be written. Restore the table, or "
-                "follow app/docs/disaster-recovery.md."
+                "follow 'onceflow docs disaster-recovery'."
             ) from error
         found: dict[tuple[str, str], dict[int, Progress]] = {}
         for scope, sink, number, topic_id, offset in rows:

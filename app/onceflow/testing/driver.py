@@ -168,7 +168,7 @@ class TopologyDriver:
             raise ConfigError(
                 f"The app {app.conf.id} was already started, and a Faust app cannot start again. "
                 "Create the app in a function, and call that function in each test. See "
-                "app/docs/testing.md."
+                "'onceflow docs testing'."
             )
         # Declarations in a module may have bound these to the event loop of the import.
         app.loop = app.topics.loop = None

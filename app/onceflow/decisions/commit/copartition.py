@@ -161,7 +161,7 @@ def check_tables_copartitioned(
             "records would be on different workers. No topics were created and no records were "
             f"processed. Give the table partitions={number} to match the topic whose records "
             "update it (and a new name, if its changelog exists), or repartition that stream with "
-            f"group_by(..., partitions={count}). See app/docs/repartitioning.md."
+            f"group_by(..., partitions={count}). See 'onceflow docs repartitioning'."
         )
 
 
@@ -188,7 +188,7 @@ def check_joins_copartitioned(
             f"The join {join} has {count} partitions, but its topics are not co-partitioned with "
             f"it ({_format_counts(counts)}), so records with the same key would be on different "
             f"workers. No topics were created and no records were processed. {remedy}. See "
-            "app/docs/joins.md."
+            "'onceflow docs joins'."
         )
 
 

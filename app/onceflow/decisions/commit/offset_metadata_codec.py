@@ -242,7 +242,7 @@ def parse_marker(metadata: str | None) -> CommitMarker | None:
             f"{metadata[:80]!r}. It was written by a newer version, or by another program that "
             "commits offsets for this consumer group, so resuming could lose or duplicate records. "
             "Run the newer version again, or stop the other program and reset the application. See "
-            "app/docs/troubleshooting.md."
+            "'onceflow docs troubleshooting'."
         )
     found = _MARKER_PATTERN.fullmatch(rest)
     if found is None:
@@ -250,7 +250,7 @@ def parse_marker(metadata: str | None) -> CommitMarker | None:
             f"the committed offset has a damaged commit marker: {metadata[:80]!r}. It is unknown "
             "which worker committed the offset, so resuming could lose or duplicate records. Find "
             "out what changed the group's offsets, then reset the application. See "
-            "app/docs/troubleshooting.md."
+            "'onceflow docs troubleshooting'."
         )
     names = found["participants"]
     number, watermark = int(found["commit_epoch"]), None
@@ -437,7 +437,7 @@ def explain_lost_offsets(committed: Mapping[Partition, CommittedOffset]) -> str 
         "MODULE:APP --execute'. Or keep the tables and resume at the last offsets in the backup, "
         "in which case up to the last minute of input before the kill takes effect twice: "
         "'onceflow reset MODULE:APP --keep-tables --to kept --execute'. See "
-        "app/docs/troubleshooting.md."
+        "'onceflow docs troubleshooting'."
     )
 
 
@@ -454,5 +454,5 @@ def offsets_expired_error(app: str, changelogs: list[str]) -> DataAtRisk:
         "No records were processed, because input would be skipped, or applied to the tables a "
         "second time. Start from scratch with empty tables: 'onceflow reset MODULE:APP --execute'. "
         "Or keep the tables and resume at the time when the last worker stopped: 'onceflow reset "
-        "MODULE:APP --keep-tables --to TIME --execute'. See app/docs/troubleshooting.md."
+        "MODULE:APP --keep-tables --to TIME --execute'. See 'onceflow docs troubleshooting'."
     )

@@ -333,7 +333,7 @@ class TransactionOutcomeEvidence:
             "group's offsets were changed while the worker was running, or Kafka lost a commit. "
             "Continuing could lose or duplicate records. Find out who changed the offsets "
             "(kafka-consumer-groups.sh), stop all workers, then reset the application. See "
-            "app/docs/troubleshooting.md."
+            "'onceflow docs troubleshooting'."
         )
 
 

@@ -389,13 +389,14 @@ def _check_offset_in_log(partition: Partition, offset: Offset, bounds: LogBounds
             f"records {offset} to {bounds.log_start_offset - 1} of {where} were deleted before "
             "they were processed (by retention or manually). Continuing would lose them silently. "
             "Restore the records, or accept the loss: stop all workers and move the group's offset "
-            "forward (kafka-consumer-groups.sh --reset-offsets). See app/docs/troubleshooting.md.",
+            "forward (kafka-consumer-groups.sh --reset-offsets). "
+            "See 'onceflow docs troubleshooting'.",
             exit_code=4,
         )
     raise _TakeoverError(
         f"offset {offset} of {where} was committed, but its log ends at {bounds.log_end_offset}: "
         "the topic was truncated or recreated. Continuing would skip or duplicate records. Find "
         "out what happened to the topic, then stop all workers and set the group's offset "
-        "(kafka-consumer-groups.sh --reset-offsets). See app/docs/troubleshooting.md.",
+        "(kafka-consumer-groups.sh --reset-offsets). See 'onceflow docs troubleshooting'.",
         exit_code=4,
     )

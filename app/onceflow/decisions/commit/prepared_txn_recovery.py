@@ -581,7 +581,7 @@ def _build_sink_behind_outcome(
         "for it, so committed rows are missing in the sink. The database was restored from a "
         "backup or failed over without its prepared transactions, or a prepared transaction was "
         "rolled back manually. Continuing would hide the loss. Stop all workers, compare the sink "
-        "with the topics, and repair it manually. See app/docs/in-doubt.md."
+        "with the topics, and repair it manually. See 'onceflow docs in-doubt'."
     )
     return SinkKafkaMismatchFound(message, participant, expected, SinkKafkaMismatchKind.BEHIND)
 
@@ -595,7 +595,7 @@ def _build_sink_ahead_outcome(
         f"writes is {last}. Kafka lost commits, or the group's offsets were rewound. Continuing "
         "would write duplicate rows. Stop all workers, find out what happened to the group's "
         "offsets, compare the sink with the topics, and repair it manually. See "
-        "app/docs/in-doubt.md."
+        "'onceflow docs in-doubt'."
     )
     return SinkKafkaMismatchFound(message, participant, sink_branch, SinkKafkaMismatchKind.AHEAD)
 

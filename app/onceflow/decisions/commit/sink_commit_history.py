@@ -189,6 +189,7 @@ def explain_sink_losses(losses: Mapping[str, SinkLoss], scope: str) -> str:
     return (
         f"{' '.join(parts)} The database was restored from a backup or failed over to a lagging "
         "replica, or a prepared transaction was rolled back manually. Continuing would hide the "
-        "loss. Stop all workers, and follow app/docs/disaster-recovery.md. If the target is new "
+        "loss. Stop all workers, and follow 'onceflow docs disaster-recovery'. "
+        "If the target is new "
         "and meant to be empty, give the sink a new name instead."
     )

@@ -150,7 +150,7 @@ def _resolve_source_table_names(pairing: UpgradeVersionPair) -> dict[str, str]:
     if repeated := sorted(source for source, count in renamed.items() if count > 1):
         raise ConfigError(
             f"renamed= gives the state of {', '.join(repeated)} to more than one table. No records "
-            "were processed. List each old name only once. See app/docs/blue-green.md."
+            "were processed. List each old name only once. See 'onceflow docs blue-green'."
         )
     return {
         name: "" if source == name and name in renamed else source
@@ -178,7 +178,7 @@ def _build_rebuild_error(
     names = {table.definition.owner or name for name, table in tables.items()}
     return ConfigError(
         f"{cause} No records were processed. To compute them from the input, start this version "
-        f"with rebuild={sorted({*newer.rebuild, *names})}. See app/docs/blue-green.md."
+        f"with rebuild={sorted({*newer.rebuild, *names})}. See 'onceflow docs blue-green'."
     )
 
 

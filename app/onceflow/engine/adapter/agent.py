@@ -140,7 +140,7 @@ def _parse_order(order: str | None) -> RecordOrder | None:
     if order not in (None, *RecordOrder):
         raise ConfigError(
             f"Unknown order={order!r}. No records were processed. Use 'time' or 'arrival'. See "
-            "app/docs/record-order.md."
+            "'onceflow docs record-order'."
         )
     return None if order is None else RecordOrder(order)
 
@@ -195,7 +195,7 @@ class Agent(faust.Agent):
             if error_policy not in policies:
                 raise ConfigError(
                     f"Unknown on_error={error_policy!r} for an agent. No records were processed. "
-                    f"Use one of {', '.join(policies)}. See app/docs/error-handling.md."
+                    f"Use one of {', '.join(policies)}. See 'onceflow docs error-handling'."
                 )
             self.policy = OnError(error_policy)
         for name, value in {

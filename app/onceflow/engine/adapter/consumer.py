@@ -52,7 +52,7 @@ _NO_SEEK = (
     "Seeking is not supported: input offsets are committed together with state and output, so "
     "moving them by hand would lose or duplicate results. Nothing was changed. To reprocess from "
     "an earlier offset, use a new application id, or stop all workers and reset the offsets with "
-    "'onceflow reset'. See app/docs/backfills.md."
+    "'onceflow reset'. See 'onceflow docs backfills'."
 )
 
 

@@ -69,7 +69,7 @@ number.
 _TOMBSTONE_ID: Final = b'"onceflow tombstone '
 """The start of the unique id under which a tombstone without an id is repartitioned."""
 
-_GUIDE: Final = "See app/docs/deduplication.md."
+_GUIDE: Final = "See 'onceflow docs deduplication'."
 
 
 class DeduplicateOptions(NamedTuple):

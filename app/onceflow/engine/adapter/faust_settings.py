@@ -288,7 +288,8 @@ def check_no_class_overrides(app: AppT) -> None:
             "own classes. No records were processed. Remove the setting; you can assign subclasses "
             "of the classes in onceflow.engine after the app is configured. If a library's App "
             "class sets it, as faust_avro does, use faust.App instead and declare topics with "
-            'value_serializer="avro". See app/docs/faust-settings.md.'
+            'value_serializer="avro". '
+            "See 'onceflow docs faust-settings'."
         )
 
 

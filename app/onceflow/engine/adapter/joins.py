@@ -386,7 +386,7 @@ def _resolve_topic(app: AppT, source: Any) -> Topic:
             f"app.join() takes topics, but got {source!r}. No records were processed. Pass "
             "app.topic(...), a topic name, or the result of another app.join(). To join a "
             "transformed stream, write it to a topic first with stream.group_by(..., topic=...) or "
-            "stream.through(...). See app/docs/joins.md."
+            "stream.through(...). See 'onceflow docs joins'."
         )
     return topic
 

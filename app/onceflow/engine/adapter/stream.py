@@ -539,7 +539,7 @@ class Stream(faust.Stream[V_co]):
             "and read the result with an agent. To join the latest values of two topics, "
             "materialize them with table.follow() and use a table-table join: "
             "orders.join(customers). To look up the latest value of a key, keep it in a Table or "
-            "GlobalTable. See app/docs/joins.md."
+            "GlobalTable. See 'onceflow docs joins'."
         )
 
     def _missing_events_error(self, operation: str) -> ConfigError:

@@ -229,5 +229,5 @@ def _key_owner_unknown_error(what: str) -> KeyOwnerUnknown:
     return KeyOwnerUnknown(
         f"app.router cannot return {what}, because it knows only the local worker. Nothing was "
         "sent or changed. Use 'await table.lookup(key)', which finds the entry on any worker, or a "
-        "GlobalTable, which is replicated to every worker. See app/docs/queries.md."
+        "GlobalTable, which is replicated to every worker. See 'onceflow docs queries'."
     )

@@ -55,7 +55,8 @@ log = EventLogger(__name__)
 
 SETTING_ADVICE: Final = (
     "Set compatibility= (ONCEFLOW_COMPATIBILITY) to the onceflow release that the application last "
-    f'ran, or to "{CURRENT_RELEASE}" if it is new or comes from Faust. See app/docs/upgrading.md.'
+    f'ran, or to "{CURRENT_RELEASE}" if it is new or comes from Faust. '
+    "See 'onceflow docs upgrading'."
 )
 
 _NEW: Final = ReleaseHistory(CURRENT_RELEASE, ReleaseSource.NEW)
@@ -292,5 +293,5 @@ class CompatibilityResolver:
                 meaning=f"{subject} onceflow {release}, but this worker has the behaviour of "
                 f"{self.release}; a program that depends on a difference gets other results",
                 action="Run all workers with the same compatibility= (ONCEFLOW_COMPATIBILITY). "
-                "See app/docs/upgrading.md.",
+                "See 'onceflow docs upgrading'.",
             )

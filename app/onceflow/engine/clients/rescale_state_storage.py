@@ -59,7 +59,7 @@ def decode_rescale_state(value: bytes) -> RescaleState:
         raise DataAtRisk(
             "A newer version of onceflow rescaled this application and recorded that in a format "
             "that this version does not support. No records were processed. Run the newer version. "
-            "See app/docs/upgrading.md."
+            "See 'onceflow docs upgrading'."
         )
     return RescaleState(
         RescaleStage(content["stage"]),

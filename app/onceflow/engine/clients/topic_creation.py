@@ -360,7 +360,7 @@ class TopicCreator:
                 "No records were processed. Create it with 'kafka-topics.sh --create --topic "
                 f"{name} --partitions 1 --config cleanup.policy=delete --config retention.ms=-1 "
                 "--config retention.bytes=-1', or use on_error='skip' or 'stop' for all agents. "
-                "See app/docs/error-handling.md."
+                "See 'onceflow docs error-handling'."
             )
 
     async def _describe_or_create(self, names: Iterable[str]) -> None:
@@ -500,7 +500,7 @@ class TopicCreator:
                 f"{wanted} are now required, so keys would map to different partitions than "
                 "before. No records were processed and nothing was changed. Configure the table, "
                 f"group_by() or sink that uses the topic with {count} partitions as before, or "
-                "give it a new name to start with an empty topic. See app/docs/rescaling.md."
+                "give it a new name to start with an empty topic. See 'onceflow docs rescaling'."
             )
         plan = self.plans.get(name)
         is_compacted = plan is not None and "compact" in plan.config.get("cleanup.policy", "")

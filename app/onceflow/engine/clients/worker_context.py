@@ -340,7 +340,7 @@ class WorkerContext:
                 f"Records of {topics} use Schema Registry schemas, but no "
                 "registry is configured. No records were processed. Set "
                 'schema_registry="http://registry:8081" on the App. See '
-                "app/docs/schema-registry.md."
+                "'onceflow docs schema-registry'."
             )
         return RegistryClient(
             settings.schema_registry, settings.schema_registry_token, settings.schema_registry_tls

@@ -11,7 +11,7 @@ A commit must wait until the transaction's last records are delivered, and sends
 consumer offsets in the meantime. The wait grows with the number of partitions that the
 transaction writes to, because librdkafka sends one request per partition. At most five
 requests are in flight to each broker, and a broker handles the requests of a connection
-one at a time. app/docs/speed.md has a formula for the number of round trips.
+one at a time. 'onceflow docs speed' has a formula for the number of round trips.
 """
 
 from __future__ import annotations

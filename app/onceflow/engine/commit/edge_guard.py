@@ -380,7 +380,7 @@ class EdgeGuard:
         advice = (
             f"Add {additions or 'an agent with uses= in place of the stream'}. The table's policy "
             "for late records then applies; to count them, reprocess the input with 'onceflow "
-            "reset'. See app/docs/topology.md."
+            "reset'. See 'onceflow docs topology'."
         )
         if additions and KeptBehavior.LATE_EDGES_ACCEPTED not in self.context.compatibility.kept:
             raise TopologyError(f"{problem} The current transaction was not committed. {advice}")

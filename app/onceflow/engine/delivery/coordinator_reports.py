@@ -79,7 +79,7 @@ class CoordinatorEpochReporter(EpochListener):
                 "transactions could not be listed while this worker is down. No records were "
                 "processed. Start the app with `onceflow worker` or `onceflow dev`, which run an "
                 "embedded coordinator, or set coordinator to the addresses of a coordinator "
-                "cluster (`onceflow meta serve`). See app/docs/concepts/two-phase-commit.md."
+                "cluster (`onceflow meta serve`). See 'onceflow docs concepts/two-phase-commit'."
             )
 
     def report_begun(self, branch: BranchId, partitions: Iterable[Partition]) -> None:

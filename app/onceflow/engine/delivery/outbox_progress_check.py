@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 log = EventLogger(__name__)
 
 RECOVERY_ADVICE: Final = (
-    "Run 'onceflow outbox status MODULE:APP', and follow app/docs/disaster-recovery.md."
+    "Run 'onceflow outbox status MODULE:APP', and follow 'onceflow docs disaster-recovery'."
 )
 
 

@@ -242,8 +242,8 @@ class SinkBaselines(EpochListener):
         return (
             f"The sink {target.name} has gone back to a time before the last blue/green cutover or "
             "reset, so it may lack rows of the former version or from before the reset. Expected "
-            f"baseline row: {target.format_row(at)}. Stop all workers, and follow 'A loss from "
-            "before a cutover or reset' in app/docs/disaster-recovery.md."
+            f"baseline row: {target.format_row(at)}. Stop all workers, and follow "
+            "'onceflow docs disaster-recovery#a-loss-from-before-a-cutover-or-reset'."
         )
 
     async def explain_losses(self) -> list[str]:

@@ -63,7 +63,7 @@ def configure_grace_period(
         raise ConfigError(
             f"Table {table.name}: grace= cannot be combined with expires=, key_index=True, set "
             "tables or global tables. No records were processed. Remove grace= or the conflicting "
-            "option. See app/docs/event-time.md."
+            "option. See 'onceflow docs event-time'."
         )
     windows, grace_ms = (
         cast("HoppingWindows", table.windows),
@@ -242,7 +242,7 @@ class GraceWindowWrapper(WindowWrapper):
             raise ConfigError(
                 f"Table {self.name}: with grace=, windows use record timestamps and cannot be "
                 "relative to anything else. No records were processed. To take the event time from "
-                "a field, use app.topic(..., time='field'). See app/docs/event-time.md."
+                "a field, use app.topic(..., time='field'). See 'onceflow docs event-time'."
             )
         return handler
 

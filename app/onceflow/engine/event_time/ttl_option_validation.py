@@ -94,5 +94,5 @@ def enable_ttl(table: StoredTable, ttl_ms: int, time_source: ExpiryTimeSource) -
 def _invalid_ttl_error(table: StoredTable, problem: str, remedy: str) -> ConfigError:
     return ConfigError(
         f"Table {table.name}: {problem}. No records were processed. {remedy}. See "
-        "app/docs/state-ttl.md."
+        "'onceflow docs state-ttl'."
     )

@@ -235,7 +235,7 @@ class TtlPartition(TablePartition, is_plain=True, is_undoable=True):
                 f"Table {self.codec.name} has a TTL in event time and cannot be written from "
                 "take() or batches(), because their records have different timestamps. The "
                 "current transaction was not committed. Iterate over the stream itself, or set "
-                "ttl_clock='wall'. See app/docs/state-ttl.md."
+                "ttl_clock='wall'. See 'onceflow docs state-ttl'."
             )
         batch = record.batch
         if batch.__class__ is not CallbackBatch and batch is not self._batch:

@@ -157,14 +157,14 @@ class ExternalCallGuard:
             return (
                 "A replay or an audit would repeat the external calls of past records, so the call "
                 "was blocked and the command stopped. Nothing was changed. If repeating the calls "
-                f"is harmless, add --with-calls. {skip} See app/docs/replay.md."
+                f"is harmless, add --with-calls. {skip} See 'onceflow docs replay'."
             )
         mode = "is a copy (--into)" if has_name_suffix() else "runs in shadow mode"
         return (
             f"{self._context.app.conf.id} {mode}, and would repeat the external calls of records "
             "that another version has processed. The call was blocked, and the record was not "
             "committed. If repeating the calls is harmless, restart the worker with --with-calls "
-            f"(the setting shadow_calls='allow'). {skip} See app/docs/blue-green.md."
+            f"(the setting shadow_calls='allow'). {skip} See 'onceflow docs blue-green'."
         )
 
 

@@ -93,7 +93,8 @@ class EventTimeExtractionSpec(NamedTuple):
             wrong = f"unknown time_unit={unit!r}; use one of {', '.join(UNITS)}"
         if wrong:
             raise ConfigError(
-                f"time={locator!r}: {wrong}. No records were processed. See app/docs/event-time.md."
+                f"time={locator!r}: {wrong}. No records were processed. "
+                "See 'onceflow docs event-time'."
             )
         return cls(locator, unit, zone)
 

@@ -246,7 +246,7 @@ def _diagnose_decode_error(channel: SubscribedTopic, value: bytes, error: Except
         return (
             "the value is not JSON and begins with a zero byte, as the Schema Registry wire format "
             f"does. Set value_serializer= on {channel} to a serializer that reads that format. See "
-            "app/docs/schema-registry.md"
+            "'onceflow docs schema-registry'"
         )
     model: Any = channel.schema.value_type
     is_model = isinstance(model, type) and issubclass(model, Record)

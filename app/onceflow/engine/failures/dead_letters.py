@@ -424,7 +424,7 @@ class DeadLetterWriter(EpochListener):
                 f"{agent or 'an agent'} failed or crashed the worker on every attempt to process "
                 f"{partition.topic}[{partition.number}] offset {offset}. The record was not "
                 "committed and will be processed first after a restart. Fix the agent or the "
-                "record, or choose another on_error. See app/docs/error-handling.md."
+                "record, or choose another on_error. See 'onceflow docs error-handling'."
             )
             self.inbox.post(ev.RecordFailed(self.sender.gate.attempt_id, 0.0, message))
             return

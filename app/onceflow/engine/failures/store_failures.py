@@ -87,7 +87,7 @@ class StoreFailureHandler:
             failing = StorageFailed(
                 f"A state store is damaged again after {len(recent)} rebuilds, so its disk is "
                 "probably failing. No data is lost. Replace the disk, then start the worker "
-                f"again. See app/docs/disaster-recovery.md. The last error was: {error}"
+                f"again. See 'onceflow docs disaster-recovery'. The last error was: {error}"
             )
             # Exit after the read has ended, so that the reader holds no lock.
             self.gate.loop.post(partial(self.context.fail, failing))

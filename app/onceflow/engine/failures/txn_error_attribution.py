@@ -256,5 +256,5 @@ class TransactionErrorHandler(EpochListener):
             return error
         return ConfigError(
             f"{error}. The WRITE ACL is missing for: {', '.join(lacking)}. Grant it to this "
-            "worker's Kafka user. See app/docs/reference/kafka.md"
+            "worker's Kafka user. See 'onceflow docs reference/kafka'"
         )

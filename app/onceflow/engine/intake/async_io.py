@@ -118,7 +118,7 @@ class AsyncCallSpec(NamedTuple):
         if wrong:
             raise ConfigError(
                 f"ahead={self.function!r}: {wrong}. No records were processed. See "
-                "app/docs/async-io.md."
+                "'onceflow docs async-io'."
             )
 
 

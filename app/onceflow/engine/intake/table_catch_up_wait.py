@@ -128,7 +128,7 @@ class TableWaitTracker:
                         f"are not co-partitioned (partition counts {here} and {there}), so a key's "
                         "entry could be on another worker. No records were processed. Repartition "
                         "the records first with group_by(..., topic=...), through a topic whose "
-                        f"partition count is {there}. See app/docs/joins.md."
+                        f"partition count is {there}. See 'onceflow docs joins'."
                     )
 
     def get_arrival_time(self) -> ArrivalTime:

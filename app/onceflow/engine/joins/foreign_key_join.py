@@ -418,7 +418,8 @@ class ForeignKeyJoin(TableJoin):
                 f"Join {self.name}: table {self.right.name} does not follow a topic. A foreign-key "
                 "join needs that topic's partitioning to locate a key. No records were processed. "
                 "Materialize the table from a topic: "
-                f'app.Table("{self.right.name}").follow(changes). See app/docs/joins.md.'
+                f'app.Table("{self.right.name}").follow(changes). '
+                "See 'onceflow docs joins'."
             )
         naming = get_component_registry(self.right.app)[TopicRegistry].schema_topics
         named = {
@@ -665,7 +666,7 @@ def join_tables(left: StoredTable, right: Any, options: JoinOptions) -> Any:
         raise ConfigError(
             f"table.join() takes a table, but got {right!r}. No records were processed. For a "
             "stream-stream join of two topics, use app.join(orders, payments, within=(0, 900)). "
-            "See app/docs/joins.md."
+            "See 'onceflow docs joins'."
         )
     name = options.name or f"{left.name}-{right.name}"
     _validate_join_tables(left, right, name)

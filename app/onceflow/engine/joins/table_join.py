@@ -129,13 +129,14 @@ def check_tables_joinable(name: str, *tables: Any) -> None:
             raise ConfigError(
                 f"Join {name}: {table.name} has ttl=, and such a table cannot be joined. No "
                 "records were processed. Look up its keys in an agent instead. See "
-                "app/docs/state-ttl.md."
+                "'onceflow docs state-ttl'."
             )
         if table.is_global or table.layout is not StoreKeyLayout.PLAIN:
             raise ConfigError(
                 f"Join {name}: {table.name} is not a plain table. Windowed, set, versioned and "
                 "global tables cannot be joined. No records were processed. Use a plain table. A "
-                "GlobalTable needs no join: look up its keys in the agent. See app/docs/joins.md."
+                "GlobalTable needs no join: look up its keys in the agent. "
+                "See 'onceflow docs joins'."
             )
 
 
@@ -146,7 +147,8 @@ def check_copartitioned(name: str, left: StoredTable, right: StoredTable) -> Non
             f"Join {name}: the tables are not co-partitioned. {left.name} has "
             f"{left.partition_count} partitions and {right.name} has {right.partition_count}, so "
             "entries with the same key are on different workers. No records were processed. Give "
-            "both the same partition count, or use a foreign-key join (by=). See app/docs/joins.md."
+            "both the same partition count, or use a foreign-key join (by=). "
+            "See 'onceflow docs joins'."
         )
 
 

@@ -38,7 +38,7 @@ def build_size_error(subject: str, key: bytes | None, excess: str) -> RecordTooL
     return RecordTooLarge(
         f"{subject} with the key {shown}{cut} is too large for Kafka (MSG_SIZE_TOO_LARGE): it has "
         f"{excess}. It was not written. Make it smaller, or raise the limit. See "
-        "app/docs/size-limits.md."
+        "'onceflow docs size-limits'."
     )
 
 

@@ -105,7 +105,7 @@ class AppIdConflictDetector:
             "changelogs. Both would lose state, so this worker is stopping. Give one of the "
             "applications a different id. If this is a new version, first stop all workers of the "
             "previous version. A killed worker stays in the group until its session times out. See "
-            "app/docs/deploying-changes.md."
+            "'onceflow docs deploying-changes'."
         )
 
     async def _find_conflicting_topics(self) -> list[str]:

@@ -109,7 +109,7 @@ async def check_repartition_names(context: WorkerContext, clients: KafkaClients)
             f"{context.app.conf.id} has the repartition topics {topics}, which "
             f"got their names when it ran {flag} after= (--after). With the current settings it "
             "would use other topics, and leave their records unread. No records were processed. "
-            f"Set the environment variable {FORM_VARIABLE}={form}. See app/docs/blue-green.md."
+            f"Set the environment variable {FORM_VARIABLE}={form}. See 'onceflow docs blue-green'."
         )
 
 

@@ -322,14 +322,14 @@ class EngineRuntime(EngineComponents):
             raise DataAtRisk(
                 f"A rescale of {self.app.conf.id} is redistributing its state. No records were "
                 "processed. Wait for 'onceflow rescale' to finish. If it was interrupted, run it "
-                "again with the same arguments. See app/docs/rescaling.md."
+                "again with the same arguments. See 'onceflow docs rescaling'."
             )
         if self.context.is_rescale_settling and self.bounded_run.is_unfinished:
             raise ConfigError(
                 f"A rescale is not finished: the new partitions of {', '.join(rescale.topics)} are "
                 "not read yet, so a bounded run would close windows without their records. No "
                 "records were processed. Run 'onceflow rescale' again with --execute to finish the "
-                "rescale first. See app/docs/rescaling.md."
+                "rescale first. See 'onceflow docs rescaling'."
             )
         self.clients.admin.counts = rescale.old_partition_counts_in_use
         if self.context.is_rescale_settling:

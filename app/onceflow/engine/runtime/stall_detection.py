@@ -259,6 +259,6 @@ class WorkerStallMonitor:
                 f"{why}. The brokers are reachable, so a restart may help, and this worker is "
                 "exiting. No data is lost. Restart the worker (a supervisor does so "
                 "automatically). If it stalls again, keep the log and report the problem. See "
-                "app/docs/troubleshooting.md."
+                "'onceflow docs troubleshooting'."
             )
         )

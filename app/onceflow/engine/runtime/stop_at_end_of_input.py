@@ -546,7 +546,7 @@ class BoundedRunDriver:
                 f"s. Waiting for: {summary}. Last error: {cause or 'none'}. The work done so far "
                 "is committed. Check that all partitions have a leader and that no other worker of "
                 "the application is running, then restart the run; it resumes where it stopped. "
-                "See app/docs/backfills.md."
+                "See 'onceflow docs backfills'."
             )
         await asyncio.sleep(POLL_S)
 

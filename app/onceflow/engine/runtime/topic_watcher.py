@@ -159,7 +159,7 @@ class TopicChangeWatcher:
             f"The topic {missing} was deleted, but {self.context.app.conf.id} reads it or stores "
             "state in it. Its records are no longer in Kafka, and this worker is stopping. Restore "
             "the topic with its records, or create it and reset the application with 'onceflow "
-            "reset MODULE:APP --execute'. See app/docs/troubleshooting.md."
+            "reset MODULE:APP --execute'. See 'onceflow docs troubleshooting'."
         )
 
     def _require_topic_ids(self, topics: Mapping[str, TopicDescription]) -> None:

@@ -536,7 +536,7 @@ async def warn_of_orphaned_records(context: WorkerContext, clients: KafkaClients
             "group_by() or join that has been removed or renamed; the remaining records are not "
             "processed",
             action="restore the previous name (for a group_by(), also the name of its agent), or "
-            "read the topic with an agent. See app/docs/deploying-changes.md",
+            "read the topic with an agent. See 'onceflow docs deploying-changes'",
         )
 
 

@@ -104,7 +104,7 @@ class SchemaRegistryFormatMarker(SchemaAwareCodec):
             'app.topic("orders", value_serializer="avro"), and its sends must be awaited. '
             "Nothing was written. It cannot be used for a table (a new schema could move a key), "
             "with send_soon() (which cannot wait for the registry), or as the serializer of a "
-            "single send. See app/docs/schema-registry.md."
+            "single send. See 'onceflow docs schema-registry'."
         )
 
     def _loads(self, s: bytes) -> Any:

@@ -89,7 +89,7 @@ class MultiPartitionKeyDetector:
             action="route all records for a key to one partition: repartition the stream with "
             "group_by() on the table's key, or use a source topic with one partition. Then give "
             "the table a new name, because the existing values are not merged. See "
-            "app/docs/repartitioning.md",
+            "'onceflow docs repartitioning'",
         )
 
 

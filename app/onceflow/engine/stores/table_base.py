@@ -232,14 +232,14 @@ class StoredTable(TableMapping[K, V]):
                 f"Table {name}: use_partitioner=True is not supported, because it writes to "
                 "partitions that another worker may own, which breaks exactly-once processing. No "
                 "records were processed. Repartition the stream with group_by() on the table's key "
-                "instead. See app/docs/repartitioning.md."
+                "instead. See 'onceflow docs repartitioning'."
             )
         if options.get("on_changelog_event") is not None:
             raise ConfigError(
                 f"Table {name}: on_changelog_event is not supported, because onceflow restores "
                 "state in bulk rather than record by record. No records were processed. Use "
                 "on_recover, or read the changelog topic with a separate application. See "
-                "app/docs/faust.md."
+                "'onceflow docs faust'."
             )
         super().__init__(app, **options)
         self.parts = {}
@@ -271,7 +271,7 @@ class StoredTable(TableMapping[K, V]):
             raise ConfigError(
                 f"Table {self.name}: ttl= applies only to plain tables, not to windowed or "
                 "versioned tables. No records were processed. Remove ttl=. Windows expire through "
-                "grace= or expires=. See app/docs/state-ttl.md."
+                "grace= or expires=. See 'onceflow docs state-ttl'."
             )
         self.kind = kind
         self.context.has_event_time |= self.follows_clock
@@ -291,7 +291,7 @@ class StoredTable(TableMapping[K, V]):
                 f"Table {self.name}: its schema= or its value class specifies a Schema Registry "
                 "serializer. Tables do not support these serializers, because a new schema must "
                 "not change the stored keys. No records were processed. Set the serializer on "
-                "topics only. See app/docs/schema-registry.md."
+                "topics only. See 'onceflow docs schema-registry'."
             )
         if self.materialized_topics and self.layout is not StoreKeyLayout.PLAIN:
             raise ConfigError(
@@ -303,7 +303,7 @@ class StoredTable(TableMapping[K, V]):
             raise ConfigError(
                 f"Table {self.name} follows {', '.join(sorted(self.materialized_topics))}, but a "
                 "table with ttl= cannot be materialized from a topic. No records were processed. "
-                "Write the table from an agent instead. See app/docs/state-ttl.md."
+                "Write the table from an agent instead. See 'onceflow docs state-ttl'."
             )
         if self.late is not None and not self.follows_clock:
             raise ConfigError(
@@ -459,7 +459,7 @@ class StoredTable(TableMapping[K, V]):
                 "workers. The current transaction was not committed. Repartition the stream with "
                 f"group_by(..., partitions={self.partition_count}), or start with an empty table "
                 f"by giving it a new name and partitions={source_count}. See "
-                "app/docs/repartitioning.md."
+                "'onceflow docs repartitioning'."
             )
         self._async_read_guard.check_write(topic)
         if topic not in context.placement_checked and record.channel.is_read:
@@ -597,7 +597,7 @@ class StoredTable(TableMapping[K, V]):
                 f"Table {self.name} has incompatible stored state, written by a different kind of "
                 "table: plain, windowed, session and versioned tables and timers are not "
                 "interchangeable. No records were processed. Give the table a new name, or deploy "
-                "the previous code again. See app/docs/deploying-changes.md."
+                "the previous code again. See 'onceflow docs deploying-changes'."
             )
         part.size_limit = self.sender.size_limits[str(self.changelog_topic_name)]
         part.oversized = None if self.materialized_topics else self.gate.oversized

@@ -62,7 +62,7 @@ class TopicIdGuard:
                 f"{pinned.cluster_id}, but the worker is connected to the cluster {cluster_id}, "
                 f"which has different topics and offsets. {notice} Fix the broker address. If "
                 "you are migrating on purpose, verify the group's offsets on the new cluster, then "
-                "start with an empty data directory. See app/docs/troubleshooting.md."
+                "start with an empty data directory. See 'onceflow docs troubleshooting'."
             )
         for name, description in sorted(topics.items()):
             seen = (description.topic_id, description.partition_count)
@@ -75,7 +75,7 @@ class TopicIdGuard:
                     f"incorrectly. {notice} Rewrite a changelog with 'onceflow state repair "
                     "MODULE:APP'. For another topic, reset the application with 'onceflow reset "
                     f"MODULE:APP --execute', then remove {self._path} on every other machine. See "
-                    "app/docs/troubleshooting.md."
+                    "'onceflow docs troubleshooting'."
                 )
             at = (rescaled or {}).get(name)
             is_rescaled = at is not None and at.matches_topic(*seen) and seen[1] % known[1] == 0
@@ -97,7 +97,7 @@ class TopicIdGuard:
             f"{notice} Redistribute the state with 'onceflow rescale MODULE:APP {name}={wanted} "
             "--execute', which also works after partitions were added. If neither state nor "
             f"ordering depends on keys, remove {self._path} instead to accept the change. See "
-            "app/docs/rescaling.md."
+            "'onceflow docs rescaling'."
         )
 
 

@@ -154,7 +154,7 @@ def build_misplaced_key_error(table: StoredTable, key: Any, number: int) -> Conf
         "partition. A foreign-key join would look there and not find the entry. The current "
         "transaction was not committed. Forward the changes to a topic of this application with an "
         "agent, then rename the table and have it follow that topic. (Producers based on "
-        "librdkafka need partitioner=murmur2_random.) See app/docs/joins.md."
+        "librdkafka need partitioner=murmur2_random.) See 'onceflow docs joins'."
     )
 
 
@@ -219,7 +219,7 @@ def make_agent_wait_for_tables(agent: Any, sources: Iterable[Any], waits: TableW
                 f"Agent {agent.name}: after= accepts only tables that follow a topic, but got "
                 f"{table!r}. A GlobalTable is not accepted either, because other workers own some "
                 "of its partitions. No records were processed. Use app.Table(...).follow(topic). "
-                "See app/docs/joins.md."
+                "See 'onceflow docs joins'."
             )
         materialized = cast("StoredTable", table).materialized_topics
         fed = materialized.intersection(connections.sends)

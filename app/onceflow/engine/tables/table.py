@@ -221,7 +221,7 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
                 raise ConfigError(
                     f"Table {self.name}: late= requires a grace period. No records were processed. "
                     "Set grace= to the time that a window stays open for out-of-order records, or "
-                    "remove late=. See app/docs/event-time.md."
+                    "remove late=. See 'onceflow docs event-time'."
                 )
             return self.using_window(window, key_index=key_index)
         self.using_window(window)
@@ -357,5 +357,5 @@ class Table(LookupMixin[K, V], StoredTable[K, V]):
             f"Table {self.name}: combine, &, left_join, inner_join and outer_join are not "
             "supported (they have no effect in Faust either). No records were processed. To join "
             "two tables, use orders.join(customers, by='customer_id', how='left'). See "
-            "app/docs/joins.md."
+            "'onceflow docs joins'."
         )

@@ -458,7 +458,7 @@ class VersionedTable(Table[K, V]):
             raise ConfigError(
                 f"Table {self.name} has history= but does not follow a topic. A versioned table "
                 "gets its versions from the records of a topic. No records were processed. Use "
-                "app.Table(..., history=...).follow(topic). See app/docs/joins.md."
+                "app.Table(..., history=...).follow(topic). See 'onceflow docs joins'."
             )
 
     def using_window(self, *_: Any, **_options: Any) -> NoReturn:

@@ -197,7 +197,7 @@ class WindowedAggregate(LookupMixin):
             raise ConfigError(
                 f"Aggregate {name}: late= and final results require a grace period. No records "
                 "were processed. Set grace= to the time that a window stays open for out-of-order "
-                "records, or remove these options. See app/docs/event-time.md."
+                "records, or remove these options. See 'onceflow docs event-time'."
             )
         self.fed_by, self.materialized_topics = None, frozenset[str]()
         self.pairs_topics = frozenset[str]()
@@ -411,7 +411,7 @@ class WindowedAggregate(LookupMixin):
         raise ConfigError(
             f"Aggregate {self.name} has incompatible stored state: {why}. No records were "
             "processed. Give the aggregate a new name, or deploy the previous code again. See "
-            "app/docs/deploying-changes.md."
+            "'onceflow docs deploying-changes'."
         )
 
     def close_part(self, number: int) -> None:

@@ -23,7 +23,7 @@ from onceflow.errors import ConfigError
 
 _ADVICE: Final = (
     "No records were processed. Pass a list of this application's tables, topics and agents, or of "
-    "the names of tables and topics. See app/docs/topology.md."
+    "the names of tables and topics. See 'onceflow docs topology'."
 )
 
 

@@ -157,7 +157,7 @@ class StandbyPlanner:
                 f"{self._app_id} would write changelog records to {', '.join(shared)}, which "
                 f"{other} also uses, and corrupt the state of both versions. No records were "
                 "processed. Give changelog_topic= another topic in the new version, or remove it; "
-                "tables are carried by their own names. See app/docs/blue-green.md."
+                "tables are carried by their own names. See 'onceflow docs blue-green'."
             )
 
     def _check_no_rebuild_after_activation(self, manifest: Manifest) -> None:
@@ -169,7 +169,7 @@ class StandbyPlanner:
             raise ConfigError(
                 f"{self._app_id} has already been active, so it cannot rebuild {', '.join(added)} "
                 "now. The active version is not affected. Restore the previous rebuild= setting, "
-                "or deploy this code with the next version number. See app/docs/blue-green.md."
+                "or deploy this code with the next version number. See 'onceflow docs blue-green'."
             )
 
     def _resolve_rebuild_setting(self) -> tuple[str, ...]:
@@ -255,7 +255,7 @@ class StandbyPlanner:
                 f"{other} runs on a release of onceflow that does not publish its table "
                 f"definitions, so {self._app_id} cannot carry its state over. No records were "
                 f"processed. First restart the workers of {other} on this release; a rolling "
-                "restart is enough. See app/docs/blue-green.md."
+                "restart is enough. See 'onceflow docs blue-green'."
             )
         return infer_manifest(other, find_known_topics(metadata))
 
@@ -331,7 +331,7 @@ class StandbyPlanner:
                 f"and computed tables, or of their input, which affects {', '.join(changed)}. "
                 "Their state would be wrong. The active version is not affected. Restore the "
                 "previous code and rebuild= setting, or run 'onceflow reset MODULE:APP --execute' "
-                "for this version and start it again. See app/docs/blue-green.md."
+                "for this version and start it again. See 'onceflow docs blue-green'."
             )
         upgrade.plan = plan
         upgrade.intermediate_topics, upgrade.private_topics = (

@@ -35,7 +35,7 @@ def check_not_retired(app_id: str, metadata: MetadataRecords) -> None:
             f"{app_id} was removed by 'onceflow upgrade finish' when {active} was the active "
             "version, and its application id cannot be used again: its state is gone, and it "
             "would repeat earlier output. No records were processed. Remove this deployment, or "
-            "give a new version a higher version= number. See app/docs/blue-green.md."
+            "give a new version a higher version= number. See 'onceflow docs blue-green'."
         )
 
 

@@ -210,7 +210,7 @@ class UpgradeRoleWatcher:
                 f"{app_id} has already run on its own, so it cannot start in shadow "
                 f"mode to replace {after}: its output would stop and later resume. No records "
                 f"were processed. Remove {setting}, or give the new version its own application "
-                "id, for example with version=2. See app/docs/blue-green.md."
+                "id, for example with version=2. See 'onceflow docs blue-green'."
             )
         if not has_predecessor:
             raise ConfigError(
@@ -218,7 +218,7 @@ class UpgradeRoleWatcher:
                 "onceflow that supports blue/green upgrades. No records were processed. Check "
                 f"that {setting} is the application id in the first log line of the old version, "
                 "or first upgrade its workers to this release of onceflow. See "
-                "app/docs/blue-green.md."
+                "'onceflow docs blue-green'."
             )
 
     def _parse_renamed_setting(self) -> dict[str, str]:
@@ -280,7 +280,7 @@ class UpgradeRoleWatcher:
                 f"A blue/green upgrade needs the topic {self.offset_backup.topic}, and this "
                 "worker is not allowed to write to it. No records were processed. Grant the "
                 "missing ACLs; 'onceflow topology --resources' lists all that are required. See "
-                "app/docs/reference/kafka.md."
+                "'onceflow docs reference/kafka'."
             )
         upgrade.is_role_verified = not has_backup
         if upgrade.role.stage is UpgradeStage.DRAINING:  # The previous owner may have left rows.
@@ -506,5 +506,5 @@ def _build_shadow_mode_error(app_id: str, role: UpgradeRole) -> ApplicationEnded
     return ApplicationEnded(
         f"{app_id} is not the active version (its role is '{role.stage}'), so its output is "
         f"discarded. Nothing was sent. Route requests to the web servers of {role.other}. See "
-        "app/docs/blue-green.md."
+        "'onceflow docs blue-green'."
     )

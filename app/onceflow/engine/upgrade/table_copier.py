@@ -550,7 +550,7 @@ class UpgradeTableCopier(EpochListener):
                 f"Set table {copy.table} of {self.context.app.conf.id} has members that were not "
                 f"copied from {copy.source.topic}. The active version is not affected. Run "
                 "'onceflow reset MODULE:APP --execute' for this version, so that it copies the "
-                "tables again. See app/docs/blue-green.md."
+                "tables again. See 'onceflow docs blue-green'."
             )
         return keys
 

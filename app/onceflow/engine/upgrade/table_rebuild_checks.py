@@ -43,14 +43,14 @@ def check_no_wall_timers(
             f"computed from the input: when {context.app.conf.id} replaces {other}, on_expire "
             "would be called for the keys of all past records. No records were processed. Carry "
             "the tables over with upgrade_from=, add new ones with a rolling restart, or use "
-            "ttl_clock='event'. See app/docs/state-ttl.md."
+            "ttl_clock='event'. See 'onceflow docs state-ttl'."
         )
     if timers := [each.name for each in by_wall]:
         raise ConfigError(
             f"Wall-clock timers ({', '.join(timers)}) cannot be computed from the input: when "
             f"{context.app.conf.id} replaces {other}, they would fire for all past records. No "
             "records were processed. Carry them over with upgrade_from=, add new ones with a "
-            "rolling restart, or use event-time timers. See app/docs/blue-green.md."
+            "rolling restart, or use event-time timers. See 'onceflow docs blue-green'."
         )
 
 
@@ -96,5 +96,5 @@ async def check_no_input_before_rescale(
             f"{', '.join(sorted(moved))}. {context.app.conf.id} would find the records of one key "
             "in two partitions, so its state would be wrong. No records were processed. Carry the "
             "tables over with upgrade_from=, or repartition the input: let the agents read "
-            "app.group_by(topic, key, name=..., partitions=...). See app/docs/rescaling.md."
+            "app.group_by(topic, key, name=..., partitions=...). See 'onceflow docs rescaling'."
         )

@@ -339,7 +339,7 @@ def build_cutover_in_progress_error(active: str) -> DataAtRisk:
     return DataAtRisk(
         f"{active} is handing over to another version, so it is not known which version would "
         "process the records. No further records were replayed. Run the command again after the "
-        "cutover. See app/docs/blue-green.md."
+        "cutover. See 'onceflow docs blue-green'."
     )
 
 

@@ -72,7 +72,7 @@ class ChangelogSurvey:
     def warning(self) -> str:
         """A warning for a command that continues although records may be lost, or ""."""
         losses = self.list_possible_losses()
-        advice = "Entries may be missing or outdated. See app/docs/disaster-recovery.md."
+        advice = "Entries may be missing or outdated. See 'onceflow docs disaster-recovery'."
         return f"{describe_losses(losses)} {advice}" if losses else ""
 
 

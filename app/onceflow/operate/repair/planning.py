@@ -223,5 +223,5 @@ def require_all_repaired(repairs: Iterable[PartitionRepair]) -> None:
             f"{describe_losses(left)} This machine has no state store that is known to be complete "
             "for these partitions, so they are not repaired. Run the command on the other "
             "machines. If none has a complete store, reprocess the input with 'onceflow reset', or "
-            "choose an incomplete copy with --accept-loss. See app/docs/disaster-recovery.md."
+            "choose an incomplete copy with --accept-loss. See 'onceflow docs disaster-recovery'."
         )

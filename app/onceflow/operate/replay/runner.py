@@ -148,7 +148,7 @@ class _ReplayTopologyDriver(TopologyDriver):
                 "of these tasks, which do not run in a replay or an audit: "
                 f"{', '.join(runtime.background.skipped)}. Nothing was changed. Move the "
                 "initialization that agents need into the agent, before its loop, or into "
-                "on_start() of a service. See app/docs/replay.md."
+                "on_start() of a service. See 'onceflow docs replay'."
             )
         )
 

@@ -49,7 +49,7 @@ from onceflow.text_sanitizing import format_timestamp
 
 _ENABLE_HISTORY_ADVICE: Final = (
     "Set state_history (for example state_history=24h) and restart the workers; the history is "
-    "recorded from then on. See app/docs/replay.md."
+    "recorded from then on. See 'onceflow docs replay'."
 )
 
 _REPEAT_MARGIN_MS: Final = 60_000
@@ -115,7 +115,7 @@ class StateHistory(NamedTuple):
             raise ConfigError(
                 f"The application's state history begins at {format_timestamp(from_s)} UTC. "
                 f"Before that, {limit.reason}. Nothing was changed. Specify a later time. See "
-                "app/docs/replay.md."
+                "'onceflow docs replay'."
             )
 
 
@@ -309,7 +309,7 @@ def _find_compacted_up_to_offsets(
                 f"{app.conf.id} has no complete state history: the records before offset {start} "
                 f"were deleted from the changelog {partition.topic}[{partition.number}]. Nothing "
                 "was changed. To use the remaining records, set verify_state_history=off. See "
-                "app/docs/replay.md."
+                "'onceflow docs replay'."
             )
 
     def scan_partition(partition: Partition) -> IntactHistoryStart:

@@ -467,7 +467,7 @@ def check_rescale_allowed(plan: RescalePlan) -> None:
         retry = " Fix this, and run the command again." if is_possible else ""
         raise DataAtRisk(
             f"{plan.app_id} cannot {wanted}: {'; '.join(plan.refusals)}. Nothing was "
-            f"changed.{retry} See app/docs/rescaling.md."
+            f"changed.{retry} See 'onceflow docs rescaling'."
         )
 
 

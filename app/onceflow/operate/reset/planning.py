@@ -359,7 +359,7 @@ def _choose_start_offset(
             raise ConfigError(
                 f"{topic}[{partition.number}] is processed in time order, so moving its offset "
                 "would skip some records and repeat others. Nothing was changed. To skip a record, "
-                "use the agent's on_error. See app/docs/record-order.md."
+                "use the agent's on_error. See 'onceflow docs record-order'."
             )
     elif topic in request.at_end or (is_internal and is_emptied and not is_kept):
         start = bounds.high
@@ -371,7 +371,7 @@ def _choose_start_offset(
                 f"The internal topic {topic} was replaced by one that has records, as on a "
                 "mirrored cluster, so it is unknown which of them the tables include. Nothing was "
                 f"changed. If all were processed, add --at-end {topic}; otherwise use --offset. "
-                "See app/docs/disaster-recovery.md."
+                "See 'onceflow docs disaster-recovery'."
             )
     elif is_emptied and topic in state.followed:
         # A materialized table is rebuilt from the whole topic, and so are its joins.
@@ -535,5 +535,5 @@ def check_reset_allowed(plan: ResetPlan) -> None:
         raise DataAtRisk(
             f"{plan.app_id} cannot be reset yet, because data could be lost or duplicated: "
             f"{'; '.join(plan.refusals)}. Nothing was changed. Fix this, and run the command "
-            "again. See app/docs/backfills.md."
+            "again. See 'onceflow docs backfills'."
         )

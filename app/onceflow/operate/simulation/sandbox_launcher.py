@@ -108,7 +108,7 @@ def build_blocked_operation_finding(operation: str, origin: OperationOrigin) -> 
     return Finding(
         FindingKind.BLOCKED,
         f"The application tried to {operation}. {why}",
-        f"{advice} Or simulate a module that replaces this code; see app/docs/simulation.md.",
+        f"{advice} Or simulate a module that replaces this code; see 'onceflow docs simulation'.",
         origin.code,
         origin.agent,
         origin.record,

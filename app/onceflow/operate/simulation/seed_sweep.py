@@ -300,7 +300,7 @@ class _SeedOutcomeCollector:
             FindingKind.BACKLOG,
             f"The results in {', '.join(names)} differ between live processing and a backlog.",
             'If they depend on the order of records, give their agents order="time". See '
-            "app/docs/record-order.md.",
+            "'onceflow docs record-order'.",
             evidence=backlog[names[0]].describe(names[0], "as a backlog", "live"),
         )
         # Some right results depend on commits. With order=, a program states what it expects.

@@ -208,7 +208,7 @@ def _select_versions_to_remove(
         raise ConfigError(
             f"No active version of {runtime.app.conf.id} was found on this Kafka cluster. Nothing "
             "was changed. Run the command with the code of the active version. See "
-            "app/docs/blue-green.md."
+            "'onceflow docs blue-green'."
         )
     known = {*family.former, *family.list_standbys(), family.get_role(active).other} - {active, ""}
     known |= {name for name in family.notes if family.get_role(name).other in known} - {active}
@@ -232,7 +232,7 @@ def _select_versions_to_remove(
         return chosen
     raise ConfigError(
         f"{_explain_nothing_to_remove(active, options, idle, standbys)} Nothing was changed. See "
-        "app/docs/blue-green.md."
+        "'onceflow docs blue-green'."
     )
 
 
@@ -417,7 +417,7 @@ def check_finish_allowed(plan: UpgradeFinishPlan) -> None:
     if plan.refusals:
         raise DataAtRisk(
             f"The upgrade cannot be finished yet: {'; '.join(plan.refusals)}. Nothing was changed. "
-            "See app/docs/blue-green.md."
+            "See 'onceflow docs blue-green'."
         )
 
 

@@ -310,7 +310,7 @@ def check_no_blockers(active: str, blockers: Iterable[str]) -> None:
     if text := "\n".join(blockers):
         raise DataAtRisk(
             f"{text}\nNothing was changed: {active} is still active. To proceed anyway, add "
-            "--accept. See app/docs/blue-green.md."
+            "--accept. See 'onceflow docs blue-green'."
         )
 
 

@@ -304,7 +304,7 @@ class VersionPairReader:
             return
         raise ConfigError(
             f"{standby.name} cannot take over from {active.name}: {cause}. Nothing was changed. "
-            f"{advice} See app/docs/blue-green.md."
+            f"{advice} See 'onceflow docs blue-green'."
         )
 
     async def _find_active_version(self, version: VersionSnapshot) -> str:
@@ -373,13 +373,13 @@ async def open_version_pair(
             f"{own} is not part of a blue/green upgrade: it does not replace another application, "
             "and there is no new version that replaces it. Nothing was changed. Start the workers "
             "of the new version with upgrade_from= or --upgrade-from ID, and run this command for "
-            "that version. See app/docs/blue-green.md."
+            "that version. See 'onceflow docs blue-green'."
         )
     if not await runtime.clients.admin.describe_topics([offset_backup_topic_name(role.other)]):
         raise ConfigError(
             f"{role.other}, the other version in the upgrade of {own}, no longer exists: its topic "
             f"{offset_backup_topic_name(role.other)} was deleted. Nothing was changed. If {own} is "
-            "the active version, run 'onceflow upgrade finish'. See app/docs/blue-green.md."
+            "the active version, run 'onceflow upgrade finish'. See 'onceflow docs blue-green'."
         )
     if role.stage in SHADOW_STAGES:
         return VersionPairReader(runtime, role.other, own)

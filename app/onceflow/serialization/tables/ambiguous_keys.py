@@ -63,7 +63,7 @@ class AmbiguousKeyWarnings:
                 **self._place,
                 key=f"{key!r:.200}",
                 meaning=meaning,
-                action=f"{action}. See app/docs/keys.md",
+                action=f"{action}. See 'onceflow docs keys'",
             )
 
 

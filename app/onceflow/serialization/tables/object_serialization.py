@@ -252,7 +252,7 @@ def _resolve_tagged_form(state: TypeTaggedValue, form: StateCodec) -> StateCodec
             f"A table entry contains an object of class {state.name.replace(':', '.')}, which this "
             "application does not define: the class was renamed or removed, or is not imported. "
             "The entry is unchanged. Import the class, or keep its old name as an alias of the new "
-            "class (Old = New). See app/docs/table-values.md."
+            "class (Old = New). See 'onceflow docs table-values'."
         )
     return found
 

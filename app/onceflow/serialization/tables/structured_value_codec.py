@@ -138,7 +138,7 @@ class TypedValueCodec:
         raise TypeError(
             f"Table {self._table}: a value of class {type(value).__qualname__} would not be read "
             f"back as it is: {cause}. Nothing was written. Store that part as plain data, or "
-            "declare its class as the type of its field. See app/docs/table-values.md."
+            "declare its class as the type of its field. See 'onceflow docs table-values'."
         ) from error
 
     def decode_value(self, row: bytes) -> Any:

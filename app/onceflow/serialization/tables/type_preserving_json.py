@@ -319,7 +319,7 @@ def _write_with_hints(value: Any, given: type[Any] | None) -> bytes:
             raise TypeError(
                 f"A value of class {type(value).__qualname__} would not be read back as it is: "
                 f"{error}. Nothing was written. Store that part as plain data, or declare its "
-                "class as the type of its field. See app/docs/table-values.md."
+                "class as the type of its field. See 'onceflow docs table-values'."
             ) from error
         return row
     return add_state_hint(row, state, BY_ROW)

@@ -188,7 +188,7 @@ def verify_sink_directory(directory: Path, location: Location, host: str) -> Sin
             f"the directory {directory} is declared local and belongs to the host {stored.host}, "
             f"but this worker runs on {host}. No records were processed or written, and the rows "
             'prepared there are safe. Run all workers on that host, or set location="shared" if '
-            "all workers mount the same directory. See app/docs/sinks-files.md."
+            "all workers mount the same directory. See 'onceflow docs sinks-files'."
         )
     return stored
 
@@ -209,7 +209,7 @@ def _probe_file_system(hidden: Path) -> None:
             raise ConfigError(
                 f"the file system of {hidden} does not rename directories atomically, which the "
                 "file sink needs for exactly-once output. Use another file system. See "
-                "app/docs/sinks-files.md."
+                "'onceflow docs sinks-files'."
             )
     finally:
         for directory in (before, after):

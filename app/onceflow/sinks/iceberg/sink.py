@@ -129,7 +129,7 @@ class Iceberg(SnapshotSink, SqlTableSink):
             raise kind(
                 f"Cannot {step} {self.where}: {failure}. No records were processed. Check the "
                 "catalog's properties and credentials, and that the table exists. See "
-                "app/docs/sinks-iceberg.md."
+                "'onceflow docs sinks-iceberg'."
             ) from None
         self._identity = str(table.metadata.table_uuid)
         return self._identity
@@ -181,7 +181,7 @@ class Iceberg(SnapshotSink, SqlTableSink):
         if self._identity and self._identity != str(table.metadata.table_uuid):
             raise DataAtRisk(
                 f"Another table has replaced {self.where}, and lacks the delivered rows. No more "
-                "rows will be written. See app/docs/disaster-recovery.md."
+                "rows will be written. See 'onceflow docs disaster-recovery'."
             )
         loaded, schema_id = (
             LoadedTable(table, self._call, self._check_snapshots),
@@ -201,7 +201,7 @@ class Iceberg(SnapshotSink, SqlTableSink):
                 table=self.label,
                 snapshots=count,
                 meaning="commits take more CPU time with every snapshot",
-                action="expire old snapshots regularly; see app/docs/sinks-iceberg.md",
+                action="expire old snapshots regularly; see 'onceflow docs sinks-iceberg'",
             )
         self._has_warned = count > SNAPSHOTS_MANY
 

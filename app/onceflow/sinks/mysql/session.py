@@ -182,7 +182,7 @@ def parse_dsn(dsn: str) -> dict[str, Any]:
         raise ConfigError(
             f"cannot parse the dsn of a MySQL sink{detail}. Use the form "
             "mysql://user:password@host:3306/database, with percent-encoded parts. Supported "
-            f"options after '?': {', '.join(_OPTIONS)}. See app/docs/sinks-mysql.md."
+            f"options after '?': {', '.join(_OPTIONS)}. See 'onceflow docs sinks-mysql'."
         )
     return {
         "host": url.hostname or "localhost",

@@ -222,7 +222,7 @@ class MySQL(Participant, SqlTableSink):
                         f"the marker row of worker instance {incarnation} in MySQL "
                         f"({self._control_session.where}) is locked by a prepared transaction, "
                         "which must be committed or rolled back first. The operation will be "
-                        "retried. See app/docs/in-doubt.md."
+                        "retried. See 'onceflow docs in-doubt'."
                     ) from error
                 raise
             # An open transaction of that incarnation holds locks, and can never be prepared.

@@ -112,7 +112,8 @@ def check_prepared_transaction_slots(session: PostgreSQLSession, scope: Scope) -
             "restart the server, and start the worker again. On managed PostgreSQL, such as Amazon "
             "RDS, set it in the parameter group or the database flags. If you cannot change it, "
             'declare the sink with delivery="outbox", which is also exactly-once and needs no '
-            "prepared transactions. No records were processed. See app/docs/sinks-postgresql.md."
+            "prepared transactions. No records were processed. "
+            "See 'onceflow docs sinks-postgresql'."
         )
     [(used, ours)] = session.execute(
         "SELECT count(*), count(*) FILTER (WHERE starts_with(gid, %s)) FROM pg_prepared_xacts",
