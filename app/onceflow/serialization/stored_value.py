@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import json
 import re
+from binascii import hexlify
 from collections.abc import Iterable
 from functools import lru_cache
 from itertools import product
@@ -29,13 +30,14 @@ from typing import Any, Final, cast
 
 import orjson
 
-_BLANKS = " \t\n\r"
+_BLANKS = b" \t\n\r"
+"""The base-4 digits in which the bytes of a hint are written."""
 _SPACE = ord(" ")
-_SPELLED = {
-    byte: "".join(_BLANKS[byte >> shift & 3] for shift in (6, 4, 2, 0)) for byte in range(128)
-}
-_READ = {blanks.encode(): byte for byte, blanks in _SPELLED.items()}
-"""Maps each group of four whitespace characters to the byte that it encodes."""
+_TO_BLANKS, _FROM_BLANKS = bytes.maketrans(b"0123", _BLANKS), bytes.maketrans(_BLANKS, b"0123")
+_SPLIT_HEX_DIGITS = bytes.maketrans(
+    b"0123456789abcdef", bytes.fromhex("00 01 02 03 10 11 12 13 20 21 22 23 30 31 32 33")
+)
+"""Maps a hexadecimal digit to the byte whose hexadecimal form is that digit in base 4."""
 
 BY_TYPE = b"\r\t"
 """A two-byte prefix that means "decode what follows with the table's declared type".
@@ -98,8 +100,14 @@ Such a row was written before the table had a TTL. The placeholder sorts before 
 
 
 def encode_hint(hint: Any) -> bytes:
-    """Encode a type hint as whitespace, so that JSON parsers ignore it."""
-    return _encode_as_whitespace(orjson.dumps(hint))
+    """Encode a type hint or a patch as whitespace, so that JSON parsers ignore it."""
+    try:
+        text = orjson.dumps(hint)
+    except TypeError:
+        text = b""
+    if not (text and text.isascii()):
+        text = json.dumps(hint, separators=(",", ":")).encode()
+    return _encode_as_whitespace(text)
 
 
 def _decode_hint(blanks: bytes) -> Any:
@@ -114,14 +122,16 @@ def _decode_hint(blanks: bytes) -> Any:
 
 
 def _encode_as_whitespace(text: bytes) -> bytes:
-    return "".join([_SPELLED[byte] for byte in text]).encode()
+    return hexlify(hexlify(text).translate(_SPLIT_HEX_DIGITS)).translate(_TO_BLANKS)
 
 
 def _decode_whitespace(blanks: bytes) -> bytes:
-    try:
-        return bytes([_READ[blanks[at : at + 4]] for at in range(0, len(blanks), 4)])
-    except KeyError:
+    """Return the ASCII text that ``blanks`` encodes, or ``b""`` if it is other whitespace."""
+    if not blanks or len(blanks) % 4:
         return b""
+    digits = blanks.translate(_FROM_BLANKS)
+    text = int(digits, 4).to_bytes(len(digits) // 4) if digits.isdigit() else b""
+    return text if text.isascii() else b""
 
 
 def split_leading_whitespace(row: bytes) -> tuple[bytes, bytes]:
@@ -182,7 +192,7 @@ def is_json_scalar(row: bytes) -> bool:
 
 def insert_state_hint(row: bytes, kind: bytes, patch: Any) -> bytes:
     """Add a state hint with the prefix ``kind`` to JSON that has at most a type hint."""
-    hint = kind + _encode_patch(patch)
+    hint = kind if patch == NO_PATCH else kind + encode_hint(patch)
     if is_json_scalar(row):
         return (
             row + (b"" if has_type_hint(row) else encode_hint(None)) + _encode_as_whitespace(hint)
@@ -226,18 +236,6 @@ def count_state_hints(row: bytes) -> int:
         start for kind in kinds for start in (b"{" + kind, b"[" + kind, _encode_as_whitespace(kind))
     )
     return sum(map(row.count, starts))
-
-
-def _encode_patch(patch: Any) -> bytes:
-    if patch == NO_PATCH:
-        return b""
-    try:
-        text = orjson.dumps(patch)
-    except TypeError:
-        text = b""
-    if not (text and text.isascii()):
-        text = json.dumps(patch, separators=(",", ":")).encode()
-    return _encode_as_whitespace(text)
 
 
 def _read_patch(blanks: bytes) -> Any:
