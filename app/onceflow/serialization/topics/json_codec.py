@@ -277,9 +277,13 @@ def _prepare_decimal(self: Any, value: Any, *, coerce: bool | None = None) -> An
 _FAUST_FIELD_SETTER: Callable[[Any, Any, Any], None] = cast("Any", fields.FieldDescriptor).__set__
 
 
+_SET_UNCHANGED = _PLAIN_FIELDS | {fields.DecimalField}
+"""The Faust field classes that convert an assigned value only if ``coerce`` is set."""
+
+
 def _set_field(self: Any, instance: Any, value: Any) -> None:
     """Set a field of a Faust record; a faster replacement for `FieldDescriptor.__set__`."""
-    if type(self) in _PLAIN_FIELDS and not (self.coerce or self.tag):
+    if type(self) in _SET_UNCHANGED and not (self.coerce or self.tag):
         instance.__dict__[self.field] = value
     else:
         _FAUST_FIELD_SETTER(self, instance, value)
