@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import enum
 from contextlib import suppress
-from datetime import datetime
+from datetime import date, datetime
 from decimal import Decimal
 from random import Random
 from typing import Optional
+from uuid import UUID
 
 import faust
 import pytest
@@ -136,6 +137,8 @@ UNUSUAL = [
     *(0.0, -0.0, 1e16, 1e-7, 5e-324, float("nan"), float("inf")),
     *("", "null", "__faust", '"__faust"', "\ud83d", "\U0001f600\u2028\x7f", Text("text")),
     *(b"bytes", (1, 2), [1], {"a": None}, Decimal("1.10"), datetime.fromisoformat("2026-01-01")),
+    *(Decimal("NaN"), Decimal("-1E+30"), date.min, UUID(int=7)),
+    *map(datetime.fromisoformat, ("2026-01-01T00:00:00.01Z", "0900-01-01T00:00-00:53:28")),
 ]
 
 
@@ -240,3 +243,8 @@ def test_a_field_is_set_as_faust_sets_it(model):
             assert outcome(set_with, type(field).__set__, field, value) == outcome(
                 set_with, json_codec._FAUST_FIELD_SETTER, field, value
             )
+
+
+@pytest.mark.parametrize("value", [each for each in UNUSUAL if isinstance(each, int)])
+def test_an_integer_is_sent_as_the_general_encoder_writes_it(value):
+    assert with_json_fast_path("json", json_codec.write_json)(value) == json_codec.write_json(value)

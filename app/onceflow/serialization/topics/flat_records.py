@@ -7,8 +7,11 @@ other record, and the caller then uses the general encoder. Both write the same 
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import date, datetime
+from decimal import Decimal
 from inspect import getattr_static
 from typing import Any, TypeAlias
+from uuid import UUID
 
 import orjson
 from faust.models import Record, fields
@@ -23,6 +26,9 @@ A record is flat if each field is a string, a number or None. The function retur
 record needs the general encoder.
 """
 
+TEXT_CLASSES: frozenset[type[Any]] = frozenset({Decimal, datetime, date, UUID})
+"""Common classes whose instances are written as JSON strings, and so lose their class."""
+
 _ENCODING_ATTRIBUTES = (
     *("to_representation", "_prepare_dict", "_blessed_key", "__getattribute__"),
     *("_BUILD_asdict", "_BUILD_asdict_field"),
@@ -30,11 +36,16 @@ _ENCODING_ATTRIBUTES = (
 """The attributes that a record class can override to change its JSON."""
 
 
-def build_flat_record_encoder(model: type[Any]) -> FlatRecordEncoder | None:
+def build_flat_record_encoder(
+    model: type[Any], text_classes: frozenset[type[Any]] = frozenset()
+) -> FlatRecordEncoder | None:
     """Return a `FlatRecordEncoder` for instances of the Faust record class ``model``.
 
     Do not use the encoder for instances of subclasses. Return None if the class cannot have
     such an encoder, for example because it customizes its JSON.
+
+    The encoder also accepts values of ``text_classes``, a subset of `TEXT_CLASSES`. Tables pass
+    none, because such values need a type hint.
     """
     if not _writes_fields_unchanged(model):
         return None
@@ -52,8 +63,9 @@ def build_flat_record_encoder(model: type[Any]) -> FlatRecordEncoder | None:
                 cls = type(value)
                 if cls is str or cls is int or cls is bool:
                     continue
-                if cls is float and value - value == 0.0:  # neither NaN nor infinite
-                    write = _write_with_floats
+                # The difference is not 0 for NaN and infinity.
+                if (cls is float and value - value == 0.0) or cls in text_classes:
+                    write = _write_with_orjson
                 elif value is not None or name not in nullable:
                     return None
             if options.include_metadata:
@@ -65,12 +77,12 @@ def build_flat_record_encoder(model: type[Any]) -> FlatRecordEncoder | None:
     return encode
 
 
-def _write_with_floats(members: dict[str, Any]) -> bytes:
-    """Encode a dict that contains floats as JSON, using orjson.
+def _write_with_orjson(members: dict[str, Any]) -> bytes:
+    """Encode a dict that contains floats or instances of `TEXT_CLASSES` as JSON.
 
-    Faust uses orjson too. Another library might format the floats differently.
+    Faust uses orjson too. Another library might format these values differently.
     """
-    return copy_bytes_to_free_spare_buffer(orjson.dumps(members))
+    return copy_bytes_to_free_spare_buffer(orjson.dumps(members, str, orjson.OPT_UTC_Z))
 
 
 def _writes_fields_unchanged(model: type[Any]) -> bool:

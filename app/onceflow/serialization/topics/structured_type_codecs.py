@@ -20,7 +20,11 @@ from onceflow.serialization.models.model_decoding import (
     is_structured_type,
     to_table_storage_form,
 )
-from onceflow.serialization.topics.flat_records import FlatRecordEncoder, build_flat_record_encoder
+from onceflow.serialization.topics.flat_records import (
+    TEXT_CLASSES,
+    FlatRecordEncoder,
+    build_flat_record_encoder,
+)
 from onceflow.serialization.topics.json_codec import (
     get_faust_model_options,
     is_json_first_codec,
@@ -142,7 +146,9 @@ def with_json_fast_path(
         cls = value.__class__
         if cls is bytes:
             return value
-        if cls is dict or cls is str or cls is int or cls is float or cls is list:
+        if cls is int:
+            return b"%d" % value
+        if cls is dict or cls is str or cls is float or cls is list:
             return write_json(value, convert)
         encode_flat = _get_flat_record_encoder(cls)
         if encode_flat is not None and (text := encode_flat(value)) is not None:
@@ -156,7 +162,7 @@ def with_json_fast_path(
 
 @lru_cache(CLASSES_CACHED_MAX)
 def _get_flat_record_encoder(cls: type[Any]) -> FlatRecordEncoder | None:
-    return build_flat_record_encoder(cls) if _is_default_json_record(cls) else None
+    return build_flat_record_encoder(cls, TEXT_CLASSES) if _is_default_json_record(cls) else None
 
 
 @cache
