@@ -132,6 +132,8 @@ class TopicValueEncoder:
         self._reader: DeclaredInputType | None = None
         self._readers_seen = -1
         self._context = get_context(app)
+        self._dropped: set[str] = set()
+        self._public_form = PlainDataConverter(dropped=self._dropped)
         self._nan_as_null = (
             KeptBehavior.NAN_AS_NULL_IN_TYPED_TOPICS
             if has_declared_type
@@ -157,13 +159,14 @@ class TopicValueEncoder:
         return encoded
 
     def _encode_public_fields(self, value: Any) -> bytes | None:
-        dropped: set[str] = set()
-        form = PlainDataConverter(dropped=dropped, kept=self._context.compatibility.kept)
-        if self._nan_as_null in form.kept and self._needs_json and not form.is_plain(value):
+        form, kept = self._public_form, self._context.compatibility.kept
+        if form.kept is not kept:
+            form = self._public_form = form._replace(kept=kept)
+        if self._nan_as_null in kept and self._needs_json and not form.is_plain(value):
             value = replace_non_finite_floats(form(value))
         encoded = self._encode_with_converter(value, form)
-        if dropped:
-            self._warn_of_omitted_fields(dropped)
+        if self._dropped:
+            self._warn_of_omitted_fields(self._dropped)
         return encoded
 
     def encode_with_round_trip_check(

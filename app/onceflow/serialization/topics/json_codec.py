@@ -125,6 +125,8 @@ def convert_unsupported_json_value(form: PlainDataConverter, value: Any) -> Any:
     The converter ``form`` is tried first. If it leaves the value unchanged, Faust's conversion is
     used.
     """
+    if value.__class__ is Decimal:
+        return str(value)
     if value is NOT_FINITE and KeptBehavior.NAN_AS_NULL_IN_ALL_VALUES in form.kept:
         return None
     found = form(value)
