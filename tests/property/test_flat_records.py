@@ -225,7 +225,7 @@ async def test_a_table_keeps_a_record_as_it_was_when_it_was_set(model, tmp_path)
 def test_ordinary_records_use_the_flat_encoder(model):
     record = model("a", 1.5)
     assert build_flat_record_encoder(model)(record) == record.dumps(serializer="json")
-    assert type_preserving_json._get_flat_record_encoder(model) is not None
+    assert type_preserving_json.get_flat_record_encoder(model) is not None
 
 
 @pytest.mark.parametrize("model", FLAT + OTHERS)

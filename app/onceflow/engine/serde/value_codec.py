@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 import orjson
 from faust import Record
 from faust.exceptions import ValueDecodeError
+from faust.serializers.registry import Registry
 from faust.types import ModelT
 
 from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.engine.clients.worker_context import get_compatibility
 from onceflow.engine.serde.topic_codecs import build_value_decoder
-from onceflow.serialization.json_parsing import read_json
+from onceflow.serialization.json_parsing import parse_strict_json, read_json
 from onceflow.serialization.models.model_decoding import ModelDataOrigin, has_fields
 from onceflow.serialization.stored_value import (
     has_type_hint,
@@ -32,10 +33,12 @@ from onceflow.serialization.tables.type_preserving_json import (
     apply_type_hint,
     decode_typed_value,
     encode_typed_value,
+    get_flat_record_encoder,
     has_hints_or_nested_models,
     write_with_type_hint,
 )
 from onceflow.serialization.tables.unknown_fields import UnknownFieldKeeper, call_with_keeper
+from onceflow.serialization.topics.flat_records import build_flat_record_decoder
 from onceflow.serialization.topics.json_codec import is_json_serializer
 from onceflow.serialization.topics.structured_type_codecs import (
     encode_table_value,
@@ -98,16 +101,54 @@ class ValueCodec:
         self._model = self.value_type if is_record else None
         self._model_names = _list_attribute_names(self._model) if is_record else frozenset[str]()
         self._ignored_by = _find_ignoring_behavior(table)
+        self._older_behaviors = frozenset({_ENTRIES_CONSTRUCTED, self._ignored_by})
+        is_untyped = self._declared is None and self.value_type is None and self._json_values
         if self._declared is not None:
             self.stable = frozenset[type[Any]]()
-            self.encode_with_copy, self.decode_value = self.encode_json, self.decode_json
-        elif self.value_type is None and self._json_values:
-            self.encode_with_copy, self.decode_value = self._encode_untyped, self._decode_untyped
+            self._encode_any, self._decode_any = self.encode_json, self.decode_json
+        elif is_untyped:
+            self._encode_any, self._decode_any = self._encode_untyped, self._decode_untyped
         else:
             self._decode = build_value_decoder(
                 registry, self.value_type, serializer, ModelDataOrigin.STORED
             )
-            self.encode_with_copy, self.decode_value = self._encode_typed, self._decode_typed
+            self._encode_any, self._decode_any = self._encode_typed, self._decode_typed
+        # These two need not know the behaviour of earlier releases.
+        self._encode_current = encode_typed_value if is_untyped else self._encode_any
+        self._decode_current = decode_typed_value if is_untyped else self._decode_any
+        has_shortcuts = self._json_values and type(registry) is Registry
+        self._has_plain_integers = has_shortcuts and int in self.stable
+        self._decode_flat = (
+            build_flat_record_decoder(self.value_type) if has_shortcuts and is_record else None
+        )
+
+    def encode_with_copy(self, value: Any) -> tuple[bytes, Any]:
+        """Return the bytes of a value, and its decoded copy if encoding has made one anyway."""
+        cls = value.__class__
+        if cls is int and self._has_plain_integers:
+            return b"%d" % value, None
+        kept = self.compatibility.kept
+        if self._unknown_fields.by_id or (kept and kept & self._older_behaviors):
+            return self._encode_any(value)
+        if cls is self._model and self._decode_flat:
+            encode_flat = get_flat_record_encoder(cls)
+            if encode_flat and (row := encode_flat(value)):
+                return row, None
+        return self._encode_current(value)
+
+    def decode_value(self, row: bytes) -> Any:
+        """Decode a stored value."""
+        if self._has_plain_integers and row.isdigit():
+            try:
+                return parse_strict_json(row)
+            except ValueError:
+                pass  # Raw bytes, such as b"007".
+        kept = self.compatibility.kept
+        if kept and kept & self._older_behaviors:
+            return self._decode_any(row)
+        if self._decode_flat and (value := self._decode_flat(row)) is not None:
+            return value
+        return self._decode_current(row)
 
     @property
     def declared(self) -> TypedValueCodec | None:

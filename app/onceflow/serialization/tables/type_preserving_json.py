@@ -185,7 +185,7 @@ def encode_typed_value(value: Any, given: type[Any] | None = None) -> tuple[byte
             return _write_with_hints(value, given), None
     if given is not None and current_keeper.get() is not None:
         return _write_with_hints(value, given), None  # It may have unknown fields.
-    encode_flat = None if cls in _BUILT_IN else _get_flat_record_encoder(cls)
+    encode_flat = None if cls in _BUILT_IN else get_flat_record_encoder(cls)
     row = None if encode_flat is None else encode_flat(value)
     if row is not None and (
         cls is given
@@ -196,7 +196,7 @@ def encode_typed_value(value: Any, given: type[Any] | None = None) -> tuple[byte
 
 
 @lru_cache(CLASSES_CACHED_MAX)
-def _get_flat_record_encoder(cls: type[Any]) -> FlatRecordEncoder | None:
+def get_flat_record_encoder(cls: type[Any]) -> FlatRecordEncoder | None:
     """Return the `FlatRecordEncoder` of a Faust record class, or None if it cannot have one.
 
     Typical reasons for None are that the class customizes its JSON, or that Faust might change

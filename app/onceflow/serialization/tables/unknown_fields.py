@@ -33,19 +33,19 @@ class UnknownFieldKeeper:
         self._table = table
         self._diagnostics = diagnostics
         self._get_record = get_record
-        self._by_id: dict[int, tuple[object, dict[str, Any]]] = {}
+        self.by_id: dict[int, tuple[object, dict[str, Any]]] = {}
         """Each object, which keeps its id in use, with the stored state of its unknown fields."""
         self._unwritten: dict[tuple[object, type], Collection[str]] = {}
         """The unknown fields that a record has read and not yet written, by record and class."""
         self._bare_classes: set[type] = set()
 
     def clear(self) -> None:
-        self._by_id.clear()
+        self.by_id.clear()
         self._unwritten.clear()
 
     def encode(self, encode: Callable[[Any], T], value: object) -> T:
         """Encode a value with the unknown fields of its objects, and report those that it lacks."""
-        if not self._by_id:
+        if not self.by_id:
             return encode(value)
         self._bare_classes.clear()
         encoded = call_with_keeper(self, encode, value)
@@ -65,13 +65,13 @@ class UnknownFieldKeeper:
         """Remember an object's ``unknown`` fields. Those in ``missing`` have got their defaults."""
         if (record := self._get_record()) is None:
             return
-        self._by_id[id(value)] = value, unknown
+        self.by_id[id(value)] = value, unknown
         self._unwritten[record, value.__class__] = unknown
         if missing and self.detects_renames:
             report_renamed_fields(self._diagnostics, self._table, unknown, missing)
 
     def get_fields_to_write(self, value: object) -> dict[str, Any]:
-        if (found := self._by_id.get(id(value))) is None:
+        if (found := self.by_id.get(id(value))) is None:
             self._bare_classes.add(value.__class__)
             return {}
         self._unwritten.pop((self._get_record(), value.__class__), None)

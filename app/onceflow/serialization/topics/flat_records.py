@@ -1,4 +1,4 @@
-"""A fast JSON encoder for flat Faust records, whose fields hold only strings, numbers and None.
+"""A fast JSON codec for flat Faust records, whose fields hold only strings, numbers and None.
 
 JSON preserves such values, so the encoder needs no type hints and no conversions. It declines every
 other record, and the caller then uses the general encoder. Both write the same bytes.
@@ -9,15 +9,24 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import date, datetime
 from decimal import Decimal
+from functools import lru_cache
 from inspect import getattr_static
 from typing import Any, TypeAlias
 from uuid import UUID
 
+import msgspec
 import orjson
 from faust.models import Record, fields
 
 from onceflow.serialization.json_parsing import copy_bytes_to_free_spare_buffer, encode_simple_json
-from onceflow.serialization.topics.json_codec import get_faust_model_options
+from onceflow.serialization.libraries.type_annotations import CLASSES_CACHED_MAX
+from onceflow.serialization.topics.json_codec import (
+    get_faust_model_options,
+    get_unconverted_field_names,
+    has_custom_decoding,
+    has_field_defaults,
+    share_evaluated_fields,
+)
 
 FlatRecordEncoder: TypeAlias = Callable[[Any], bytes | None]
 """A function that encodes a flat Faust record as JSON.
@@ -47,7 +56,7 @@ def build_flat_record_encoder(
     The encoder also accepts values of ``text_classes``, a subset of `TEXT_CLASSES`. Tables pass
     none, because such values need a type hint.
     """
-    if not _writes_fields_unchanged(model):
+    if not writes_fields_unchanged(model):
         return None
     options = get_faust_model_options(model)
     names = tuple(options.descriptors)
@@ -77,6 +86,48 @@ def build_flat_record_encoder(
     return encode
 
 
+@lru_cache(CLASSES_CACHED_MAX)
+def build_flat_record_decoder(model: type[Any]) -> Callable[[bytes], Any] | None:
+    """Return a function that decodes the output of a `FlatRecordEncoder`, and else returns None.
+
+    Return None instead of a function if Faust does more for this class than to set its fields.
+    """
+    if not writes_fields_unchanged(model) or has_custom_decoding(model):
+        return None
+    if (names := get_unconverted_field_names(model)) is None:
+        return None
+    share_evaluated_fields(model)
+    scalar = str | int | float | bool
+    # Faust reads null as the field's default.
+    kind = dict[str, scalar] if has_field_defaults(model) else dict[str, scalar | None]
+    parse, new = msgspec.json.Decoder(kind).decode, object.__new__
+    end = encode_record_end(model)
+    has_metadata, end_at = end != b"}", -len(end)
+
+    def decode(row: bytes) -> Any:
+        if row[end_at:] != end:
+            return None
+        try:
+            members = parse(row[:end_at] + b"}" if has_metadata else row)
+        except ValueError:
+            return None
+        if [*members] != names:
+            return None
+        record = new(model)
+        record.__dict__ = members
+        return record
+
+    return decode
+
+
+def encode_record_end(model: type[Any]) -> bytes:
+    """Return the JSON that follows the last field of a Faust record."""
+    options = get_faust_model_options(model)
+    if not options.include_metadata:
+        return b"}"
+    return b',"__faust":{"ns":%b}}' % encode_simple_json(options.namespace)
+
+
 def _write_with_orjson(members: dict[str, Any]) -> bytes:
     """Encode a dict that contains floats or instances of `TEXT_CLASSES` as JSON.
 
@@ -85,7 +136,7 @@ def _write_with_orjson(members: dict[str, Any]) -> bytes:
     return copy_bytes_to_free_spare_buffer(orjson.dumps(members, str, orjson.OPT_UTC_Z))
 
 
-def _writes_fields_unchanged(model: type[Any]) -> bool:
+def writes_fields_unchanged(model: type[Any]) -> bool:
     """Return whether a class is a `faust.Record` that writes its fields to JSON unchanged.
 
     Such a class neither renames nor converts any field.

@@ -439,6 +439,12 @@ def _has_field_conversions(record: type[Any]) -> bool:
     return not is_record_without_conversions(record) or any(field._to_python for field in fields)  # noqa: SLF001
 
 
+def share_evaluated_fields(record: type[Any]) -> None:
+    """Prepare a record class without conversions for instances that bypass its constructor."""
+    # No field is converted on access, so Faust never adds to the set.
+    record.__evaluated_fields__ = set()
+
+
 def build_record_factory(record: type[Any]) -> Callable[[dict[str, Any]], Any]:
     """Return a function that creates a `faust.Record` instance from a decoded JSON dict.
 
@@ -454,8 +460,7 @@ def build_record_factory(record: type[Any]) -> Callable[[dict[str, Any]], Any]:
     names, new = [*options.fields], object.__new__
     empty = dict.fromkeys(names)
     has_defaults = has_field_defaults(record)
-    # Shared by all instances: no field is converted on access, so Faust never adds to it.
-    record.__evaluated_fields__ = set()
+    share_evaluated_fields(record)
 
     def create_record(members: dict[str, Any]) -> Any:
         # The record takes ownership of the dict, including members that are not fields.
