@@ -224,6 +224,21 @@ def read_state_hint(row: bytes, kind: bytes) -> Any:
     return read(blanks)
 
 
+def split_object_hints(row: bytes) -> tuple[bytes, bytes]:
+    """Return the bytes before the first member of a stored JSON object, and those behind its end.
+
+    They hold the state hint and the type hint. The key hint and the write time are left out.
+    """
+    if row.endswith(WRITE_TIME_SUFFIX):
+        row = strip_write_time(row)
+    return row.partition(b'"')[0].lstrip(), row.rpartition(b"}")[2]
+
+
+def may_have_data_in_state_hint(row: bytes) -> bool:
+    """Return whether an object's state hint may replace a scalar of the JSON with its own."""
+    return encode_hint("=") in row
+
+
 def count_state_hints(row: bytes) -> int:
     """Return the number of state hints in the stored bytes ``row``.
 

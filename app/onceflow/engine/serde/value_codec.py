@@ -38,6 +38,7 @@ from onceflow.serialization.tables.type_preserving_json import (
     write_with_type_hint,
 )
 from onceflow.serialization.tables.unknown_fields import UnknownFieldKeeper, call_with_keeper
+from onceflow.serialization.tables.value_templates import ValueTemplates
 from onceflow.serialization.topics.flat_records import build_flat_record_decoder
 from onceflow.serialization.topics.json_codec import is_json_serializer
 from onceflow.serialization.topics.structured_type_codecs import (
@@ -71,6 +72,9 @@ def _find_ignoring_behavior(table: Table) -> KeptBehavior | None:
 
 class ValueCodec:
     """Encodes and decodes the values of a table.
+
+    Integers, flat Faust records and values that have a template (see `value_templates`) take
+    shortcuts, which give the same results as the general code.
 
     Attributes:
         annotation: the value type that the table was declared with.
@@ -116,7 +120,8 @@ class ValueCodec:
         # These two need not know the behaviour of earlier releases.
         self._encode_current = encode_typed_value if is_untyped else self._encode_any
         self._decode_current = decode_typed_value if is_untyped else self._decode_any
-        has_shortcuts = self._json_values and type(registry) is Registry
+        self._templates = ValueTemplates(self.value_type, self._decode_current)
+        has_shortcuts = self._has_shortcuts = self._json_values and type(registry) is Registry
         self._has_plain_integers = has_shortcuts and int in self.stable
         self._decode_flat = (
             build_flat_record_decoder(self.value_type) if has_shortcuts and is_record else None
@@ -134,7 +139,15 @@ class ValueCodec:
             encode_flat = get_flat_record_encoder(cls)
             if encode_flat and (row := encode_flat(value)):
                 return row, None
-        return self._encode_current(value)
+        templates = self._templates
+        if cls in templates.accessors and (row := templates.encode(value)):
+            return row, None
+        encoded = self._encode_current(value)
+        if templates.values_to_skip > 0:
+            templates.values_to_skip -= 1
+        elif self._has_shortcuts:
+            templates.add(value, encoded[0])
+        return encoded
 
     def decode_value(self, row: bytes) -> Any:
         """Decode a stored value."""
@@ -147,6 +160,8 @@ class ValueCodec:
         if kept and kept & self._older_behaviors:
             return self._decode_any(row)
         if self._decode_flat and (value := self._decode_flat(row)) is not None:
+            return value
+        if self._templates.readers and (value := self._templates.decode(row)) is not None:
             return value
         return self._decode_current(row)
 

@@ -193,6 +193,14 @@ class ModelAdapter:
         """Return an object's stored JSON. Only for a class that `writes_stored_json`."""
         raise NotImplementedError
 
+    def can_store_unchanged(self, classes: Mapping[str, type[Any]]) -> bool:
+        """Return whether fields with scalars of these ``classes`` are stored as they are.
+
+        The result is False if code of the class, or a field's value, may affect the stored JSON.
+        """
+        del classes
+        return False
+
     def get_output_aliases(self) -> dict[str, str]:
         """Map the names in `to_columns` to those in the external form."""
         return {}

@@ -60,6 +60,12 @@ class DataclassAdapter(ModelAdapter):
                 annotation = annotations.get(field.name, Any)
                 yield field.name, ClassFieldDescription(annotation, default, is_required=field.init)
 
+    def can_store_unchanged(self, classes: Mapping[str, type[Any]]) -> bool:
+        return (
+            tuple(classes) == self.field_names
+            and self.cls.__getattribute__ is object.__getattribute__
+        )
+
     def to_external(self, form: ExternalFormConverter, value: Any) -> Any:
         if form.fields is SerializedFieldSet.ALL or "__slots__" in vars(self.cls):
             return super().to_external(form, value)

@@ -12,14 +12,18 @@ from onceflow.serialization.libraries.adapter import ModelAdapter
 from onceflow.serialization.libraries.dataclass_adapter import DataclassAdapter
 from onceflow.serialization.libraries.external_form import ExternalFormConverter, OutputValueFormat
 from onceflow.serialization.libraries.instance_state import InstanceStateAccessor, StateFields
-from onceflow.serialization.libraries.pydantic_codec import PydanticWriter
+from onceflow.serialization.libraries.pydantic_codec import PydanticWriter, has_only_scalar_fields
 from onceflow.serialization.libraries.pydantic_state import (
     PydanticStateAccessor,
     get_pydantic_aliases,
     get_pydantic_default,
     iter_pydantic_fields,
 )
-from onceflow.serialization.libraries.type_annotations import CLASSES_CACHED_MAX, get_origin_class
+from onceflow.serialization.libraries.type_annotations import (
+    CLASSES_CACHED_MAX,
+    get_origin_class,
+    get_union_alternatives,
+)
 
 _PYDANTIC_MODULES: Final = ("pydantic", "annotated_types")
 
@@ -148,6 +152,18 @@ class PydanticModelAdapter(PydanticAdapter):
 
     def to_stored_json(self, value: Any) -> Any:
         return value.model_dump(mode="json", by_alias=True)
+
+    def can_store_unchanged(self, classes: Mapping[str, type[Any]]) -> bool:
+        return (
+            tuple(classes) == self.field_names
+            and not self._has_own_model_dump
+            and has_only_scalar_fields(self.cls.__pydantic_core_schema__)
+            # pydantic converts a value of another class, or warns of it.
+            and all(
+                cls in get_union_alternatives(self._field_infos[name].annotation)
+                for name, cls in classes.items()
+            )
+        )
 
     def _get_output_types(self) -> dict[str, Any]:
         if not self.cls.__pydantic_generic_metadata__["args"]:

@@ -62,6 +62,13 @@ _UNTYPED: Final = frozenset({"any", "function-plain", "function-wrap", "is-insta
 pydantic serializes such a value according to its class at runtime.
 """
 
+_SCALAR_MODEL_NODES: Final = frozenset(
+    {"model", "model-fields", "model-field", "default", "nullable"}
+    | {"str", "int", "float", "bool", "decimal", "datetime", "date", "uuid"}
+    | {"function-before", "function-after", "no-info", "with-info"}
+)
+"""The pydantic schema types of a model with scalar fields and validators."""
+
 
 def create_type_adapter(kind: Any) -> Any:
     """Return pydantic's ``TypeAdapter`` of a type.
@@ -92,6 +99,15 @@ def _walk_schema(schema: Any) -> Iterator[Schema]:
         for name, each in node.items():
             if not is_node or name not in ("default", "metadata"):
                 yield from _walk_schema(each)
+
+
+def has_only_scalar_fields(schema: Schema) -> bool:
+    """Return whether a model has only scalar fields, without serializers, aliases or exclusions."""
+    return isinstance(schema, dict) and all(
+        node["type"] in _SCALAR_MODEL_NODES
+        and not any(name.startswith("serialization") for name in node)
+        for node in _walk_schema(schema)
+    )
 
 
 class _FloatWithDigits(float):

@@ -366,6 +366,19 @@ def _has_own_from_data(record: Any) -> bool:
     return record.from_data.__func__ is not Record.from_data.__func__
 
 
+def has_custom_construction(record: type[Any]) -> bool:
+    """Return whether the constructor of a `faust.Record` validates, or runs application code."""
+    options = get_faust_model_options(record)
+    return bool(
+        options.coercions
+        or options.validation
+        or hasattr(record, "__post_init__")
+        or record.__init__ is not record._model_init  # noqa: SLF001 - the one that Faust writes
+        or record.__new__ is not object.__new__
+        or record.__setattr__ is not object.__setattr__
+    )
+
+
 def is_record_without_conversions(record: type[Any]) -> bool:
     """Return whether a `faust.Record` class keeps decoded JSON values exactly as they are.
 
@@ -374,15 +387,10 @@ def is_record_without_conversions(record: type[Any]) -> bool:
     options = record._options  # noqa: SLF001 - Faust's description of the class
     return not (
         options.coerce
-        or options.coercions
-        or options.validation
         or options.polymorphic_fields
         or options.allow_blessed_key
-        or hasattr(record, "__post_init__")
         or _has_own_from_data(record)
-        or record.__init__ is not record._model_init  # noqa: SLF001 - the one that Faust writes
-        or record.__new__ is not object.__new__
-        or record.__setattr__ is not object.__setattr__
+        or has_custom_construction(record)
         or any(
             type(field) not in _PLAIN_FIELDS
             or (options.isodates and type(field) is fields.DatetimeField)
