@@ -181,11 +181,11 @@ def test_tables_and_topics_get_the_bytes_of_the_general_encoder(model, seed):
             )
 
 
-def test_a_string_that_looks_like_metadata_does_not_replace_the_type_hint():
-    record = Anonymous("__faust", 10**30)
-    assert type_preserving_json.encode_typed_value(
-        record
-    ) == type_preserving_json._write_with_round_trip(record, None)
+@pytest.mark.parametrize("number", [1, 10**30])
+def test_a_string_that_looks_like_metadata_does_not_replace_the_type_hint(number):
+    record = Anonymous("__faust", number)
+    row, _ = type_preserving_json.encode_typed_value(record)
+    assert type_preserving_json.decode_typed_value(row) == record
 
 
 def describe(record):

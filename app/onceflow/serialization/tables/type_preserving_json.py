@@ -231,7 +231,9 @@ def _write_with_round_trip(value: Any, given: type[Any] | None) -> tuple[bytes, 
         models = row.count(_MODEL_BYTES)
         if models == 0 and not is_model:
             return row, copy
-        is_named = is_model and (cls is given or (given is None and models == 1))
+        is_named = is_model and (
+            cls is given or (given is None and models == 1 and _MODEL in plain)
+        )
         if is_named and not _is_altered_by_faust_decoding(value):
             return row, None
     return _write_with_hints(value, given), None
