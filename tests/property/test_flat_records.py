@@ -248,3 +248,8 @@ def test_a_field_is_set_as_faust_sets_it(model):
 @pytest.mark.parametrize("value", [each for each in UNUSUAL if isinstance(each, int)])
 def test_an_integer_is_sent_as_the_general_encoder_writes_it(value):
     assert with_json_fast_path("json", json_codec.write_json)(value) == json_codec.write_json(value)
+
+
+def test_a_string_is_stored_as_the_general_encoder_writes_it():
+    for text in ["".join(map(chr, range(0x180))), *(each for each in UNUSUAL if type(each) is str)]:
+        assert type_preserving_json.encode_typed_value(text)[0] == json_codec.write_table_json(text)

@@ -176,11 +176,18 @@ def encode_typed_value(value: Any, given: type[Any] | None = None) -> tuple[byte
     cls = value.__class__
     if cls is int:
         return b"%d" % value, None
-    if (cls is list and _ARE_PLAIN(map(type, value))) or (
-        cls is dict and _is_flat_json_dict(value)
+    if (
+        cls is str
+        or (cls is list and _ARE_PLAIN(map(type, value)))
+        or (
+            cls is dict
+            and _ARE_PLAIN(map(type, value.values()))
+            and _ARE_TEXT(map(type, value))
+            and _MODEL not in value
+        )
     ):
         try:
-            return encode_simple_json(value), value.copy()
+            return encode_simple_json(value), None if cls is str else value.copy()
         except ValueError:
             return _write_with_hints(value, given), None
     if given is not None and current_keeper.get() is not None:
@@ -223,7 +230,7 @@ def _write_with_round_trip(value: Any, given: type[Any] | None) -> tuple[bytes, 
         row = copy_bytes_to_free_spare_buffer(orjson.dumps(plain, None, _STRICT))
     except TypeError:
         return _write_with_hints(value, given), None
-    if cls is str or (cls is float and plain - plain == 0.0):
+    if cls is float and plain - plain == 0.0:
         return row, None
     # orjson also writes tuples, UUIDs and NaN, but they are read back as something else.
     copy = read_json(row)
@@ -237,11 +244,6 @@ def _write_with_round_trip(value: Any, given: type[Any] | None) -> tuple[bytes, 
         if is_named and not _is_altered_by_faust_decoding(value):
             return row, None
     return _write_with_hints(value, given), None
-
-
-def _is_flat_json_dict(value: dict[Any, Any]) -> bool:
-    is_plain = _ARE_PLAIN(map(type, value.values()))
-    return is_plain and _ARE_TEXT(map(type, value)) and _MODEL not in value
 
 
 def decode_typed_value(row: bytes, given: type[Any] | None = None) -> Any:
