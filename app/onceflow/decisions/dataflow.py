@@ -291,13 +291,21 @@ class Dataflow:
     @cached_property
     def awaited_tables(self) -> frozenset[str]:
         """The event-time tables and joins whose results reach another one through a topic."""
+        return frozenset(name for name, readers in self._topic_readers.items() if readers)
+
+    @cached_property
+    def _topic_readers(self) -> Mapping[str, set[str]]:
+        """Maps each event-time table to the others that its results reach through a topic."""
         feeding = {e: self.find_upstream_topics(self.get_feeds(e)) for e in self._timed_tables}
-        return frozenset(
-            name
-            for name in self._timed_tables
-            for topic in self._find_result_topics(name) | self._tables[name].pairs
-            if any(topic in topics for other, topics in feeding.items() if other != name)
-        )
+        sent = {e: self._find_result_topics(e) | self._tables[e].pairs for e in self._timed_tables}
+        return {
+            name: {e for e in feeding if e != name and feeding[e] & sent[name]} for name in sent
+        }
+
+    def find_event_time_readers(self, table: str) -> set[str]:
+        """Return the other event-time tables that get a table's results, by callback or topic."""
+        written = {*self._timed_tables}.intersection(self.downstream_tables.get(table, ()))
+        return written.union(self._topic_readers.get(table, ())) - {table}
 
     @cached_property
     def tables_using_others(self) -> frozenset[str]:

@@ -31,8 +31,10 @@ log = EventLogger(__name__)
 
 DIAGNOSTICS: Final = tuple(dropwhile(lambda each: each is not LogEvent.AGENT_REPLACED, LogEvent))
 
-NEVER_ERRORS: Final = frozenset({LogEvent.LATE_RECORDS_DROPPED, LogEvent.FIELD_REMOVED})
-"""The diagnostics that remain warnings in strict mode, as input or a rollback can cause them."""
+NEVER_ERRORS: Final = frozenset(
+    {LogEvent.LATE_RECORDS_DROPPED, LogEvent.FIELD_REMOVED, LogEvent.GRACE_SHORTENED}
+)
+"""The diagnostics that remain warnings in strict mode, as a correct program can cause them."""
 
 _SUBJECT_KEYS: Final = ("table", "topic", "agent")
 

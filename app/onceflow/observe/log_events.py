@@ -825,6 +825,14 @@ class LogEvent(StrEnum):
     Action: Restore the definition, or compute the state again: with ``rebuild=`` in a blue/green
     upgrade, or with ``onceflow reset``."""
 
+    GRACE_SHORTENED = "grace_shortened"
+    """warning: Sessions, timers or the unmatched records of an outer join were stored with a longer
+    grace period or session gap, and fire at their old times. Their results may be late for the
+    event-time tables that the message names.
+
+    Action: Until they have fired, give those tables a grace period that also covers the time that
+    was removed. If they already have one, no action is needed."""
+
     FIELD_RENAMED = "field_renamed"
     """warning: The class of a table's values has lost one field and gained another. If that is a
     rename, the new field does not get the stored value.

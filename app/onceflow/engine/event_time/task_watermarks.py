@@ -32,6 +32,7 @@ from onceflow.decisions.upgrade.cutover import WindowClosingProgress
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.event_time.late_record_warnings import LateRecordWarner
 from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS
+from onceflow.engine.event_time.shortened_grace_warning import ShortenedGraceWarner
 from onceflow.engine.event_time.window_timing_settings import get_window_timing
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
@@ -127,6 +128,7 @@ class TaskWatermarks(EpochListener):
         self._graph = graph
         self.upstream = upstream
         self._late_warner = LateRecordWarner(context, state)
+        self._grace_warner = ShortenedGraceWarner(context)
         self._is_pending = self._is_due = False
         self._held: set[TaskId] = set()
         self._has_moved = False
@@ -443,9 +445,9 @@ class TaskWatermarks(EpochListener):
                     for p, at in watermarks.inputs.items()
                 }
                 self._hold_idle_inputs_for_merges(watermarks, progress)
-                feeds = {
-                    self.feeding_topics(table, task) for table, _ in self.event_time_tables(task)
-                }
+                tables = self.event_time_tables(task)
+                self._grace_warner.check_once(task, tables, self._graph.flow)
+                feeds = {self.feeding_topics(table, task) for table, _ in tables}
                 after = watermarks
                 if self.recorded is not None:
                     times = {each: self.recorded(task.id, each) for each in feeds}

@@ -396,6 +396,18 @@ class TimerOrSessionPartition(TablePartition):
         found = self.store.scan_keys(self.codec.name, self.expiry.floor or None, ROWS_FROM)
         return next((split_timer_index_key(key)[0] for key in found), None)
 
+    def compute_wanted_ms(self, span: TimerOrSession) -> int:
+        """Return when a timer or session would be due if the current settings had created it."""
+        return self.compute_due_ms(span)
+
+    def iter_last_index_times(self) -> Iterator[tuple[int, int]]:
+        limit = ROWS_FROM
+        while (key := self.store.last_key(self.codec.name, limit)) is not None:
+            at_ms, row_key = split_timer_index_key(key)
+            if (row := self.store.get(self.codec.name, row_key)) is not None:
+                yield at_ms, self.compute_wanted_ms(unpack_timer_or_session_row(row).spans[0])
+            limit = key[: BOUNDS_BYTES - 1]
+
     def due_time_range(self, timestamp_ms: int) -> DueTimeRange | None:
         """Return the earliest and latest due time of the stored timers or sessions.
 

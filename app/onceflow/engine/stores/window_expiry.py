@@ -12,6 +12,7 @@ not step over deleted entries.
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Iterator
 from enum import Enum
 from functools import cached_property
 from itertools import islice
@@ -81,6 +82,13 @@ class ExpiringPartition:
         with a timestamp far in the future does not stretch the range. Return None if no row
         remains.
         """
+
+    def iter_last_index_times(self) -> Iterator[tuple[int, int]]:
+        """Yield each time of the stored timer index, if there is one, starting with the latest.
+
+        It is paired with the time that the current settings would give to one of its rows.
+        """
+        return iter(())
 
     def has_due_rows(self, watermark_ms: int | None) -> bool:
         """Return whether any stored entry is ready to expire or fire at a watermark."""

@@ -6,7 +6,7 @@ The windows are fixed-length windows or sessions. `columns.windowed_aggregation`
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
@@ -411,6 +411,16 @@ class SessionAggregatePartition(AggregatePartition):
         key is due at ``watermark_ms``.
         """
         return b"" if watermark_ms is None else encode_window_key_prefix(watermark_ms + 1)
+
+    def iter_last_index_times(self) -> Iterator[tuple[int, int]]:
+        limit = encode_window_key_prefix(1 << 62)
+        while (key := self.store.last_key(self.name, limit)) is not None:
+            at_ms = decode_window_start_ms(key)
+            row = self.store.get(self.name, SESSION_KEY_PREFIX + extract_key_from_timer_index(key))
+            if row is not None:
+                last_ms = min(each.last_ms for each in self._fold.rows.unpack(row)[1])
+                yield at_ms, last_ms + self._windows.close_delay_ms
+            limit = encode_window_key_prefix(at_ms - 1) + b"\xff"  # A record key may be empty.
 
     def _first_index_time_ms(self) -> int | None:
         first = self.store.first_key(self.name)

@@ -48,14 +48,17 @@ class Timer(NamedTuple, Generic[V_co]):
 class TimerPartition(TimerOrSessionPartition):
     """One partition of the table that stores per-key timers."""
 
-    __slots__ = ("on_access", "reach_ms")
+    __slots__ = ("_grace_ms", "on_access", "reach_ms")
 
     index_entry_value = b"timer"
     write_hint = "Use set() and cancel() to change timers."
 
-    def __init__(self, reach_ms: int, codec: TimerOrSessionCodec, number: int, store: Any) -> None:
+    def __init__(
+        self, grace_ms: int, ahead_ms: int, codec: TimerOrSessionCodec, number: int, store: Any
+    ) -> None:
         super().__init__(codec, number, store)
-        self.reach_ms = reach_ms
+        self._grace_ms = grace_ms
+        self.reach_ms = ahead_ms + grace_ms
         self.on_access: Callable[[Any, TableCacheEntry], None] | None = None
         """Is told of each key that is used during the epoch; see `overdue_entries`."""
 
@@ -85,6 +88,10 @@ class TimerPartition(TimerOrSessionPartition):
         del timestamp_ms
         return self.first_index_time_ms() is not None
 
+    def compute_wanted_ms(self, span: TimerOrSession) -> int:
+        """Return the timer's time plus the current grace period."""
+        return span.first_ms + self._grace_ms
+
     def _decode_value(self, span: TimerOrSession) -> Any:
         return None if span.row is None else self.codec.value_of(span.row)
 
@@ -110,11 +117,7 @@ class _UnmatchedTimerPartition(TimerPartition):
     The join accepts matches for that long, so a record must not be emitted as unmatched earlier.
     """
 
-    __slots__ = ("_grace_ms",)
-
-    def __init__(self, grace_ms: int, *arguments: Any) -> None:
-        super().__init__(*arguments)
-        self._grace_ms = grace_ms
+    __slots__ = ()
 
     def compute_due_ms(self, span: TimerOrSession) -> int:
         return max(span.last_ms, span.first_ms + self._grace_ms)
@@ -155,8 +158,8 @@ class Timers(Table[K, Timer[V]]):
                 f"Timers {self.name}: grace={grace} is negative, so timers would fire early. No "
                 "records were processed. Use 0, or the maximum delay of out-of-order records."
             )
-        kind = partial(_UnmatchedTimerPartition, self._grace_ms) if ahead_ms else TimerPartition
-        part = partial(kind, ahead_ms + self._grace_ms)
+        kind = _UnmatchedTimerPartition if ahead_ms else TimerPartition
+        part = partial(kind, self._grace_ms, ahead_ms)
         self.set_kind(timed_table_kind(part, time_source=time_source))
 
     @property
