@@ -170,6 +170,8 @@ class SubscriptionCursor:
             buffered.
         is_ordered: whether the reader finishes each record before the next, as a merge needs.
         merge: the merge in which the current or last batch takes part, if any.
+        unfinished_merges: the merges that were left while another task of the agent still had a
+            record in progress. Their readers are woken again when no record is in progress.
     """
 
     gate: RecordDeliveryGate
@@ -194,6 +196,7 @@ class SubscriptionCursor:
     is_awaited: bool = False
     is_ordered: bool = True
     merge: MergeParticipant | None = None
+    unfinished_merges: dict[MergeParticipant, None] = field(default_factory=dict[Any, None])
     decode_key: Callable[[RecordRun, int], Any] = lambda run, index: run.keys[index]
 
     def push(self, batch: InFlightBatch) -> None:
@@ -252,8 +255,16 @@ class SubscriptionCursor:
 
     def _leave_merge(self) -> None:
         merge, self.merge = self.merge, None
+        self.wake_merged_readers(merge)
+
+    def wake_merged_readers(self, merge: MergeParticipant | None) -> None:
+        """Let the readers of ``merge``, and of `unfinished_merges`, check whose turn it is."""
         if merge is not None:
             merge.on_batch_left()
+            if self.in_progress:
+                self.unfinished_merges[merge] = None
+        while self.unfinished_merges and not self.in_progress:
+            self.unfinished_merges.popitem()[0].on_batch_left()
 
     def _skip_if_excluded(self, batch: InFlightBatch) -> bool:
         """Return True if the batch must not be delivered to this subscription's agent.
@@ -797,8 +808,7 @@ class RecordDeliveryGate:
         if limit is not None and batch.run.offsets[cursor.index] < limit:
             return True
         self.signal_progress()
-        if cursor.merge is not None:
-            cursor.merge.on_batch_left()
+        cursor.wake_merged_readers(cursor.merge)
         await self.opened.wait()
         return False
 
