@@ -116,8 +116,8 @@ long: long-programs $(DEVELOPING) ## run the long tests; results are appended to
 # The local Kafka needs Maven once, and a Java, which comes with what tests need.
 LOCAL_KAFKA := $(if $(ONCEFLOW_BROKER),,$(if $(KAFKA_HOME),,maven) \
 	$(if $(JAVA_HOME)$(shell command -v java || true),,$(DEVELOPING)))
-run: $(LOCAL_KAFKA) $(INSTALLED) ## run the demo: process real data on Kafka, kill workers, verify every result
-	$(BIN)/onceflow demo $(ARGS)
+run: $(LOCAL_KAFKA) $(INSTALLED) ## run the quick demo: process real data on Kafka, kill workers, verify every result
+	$(BIN)/onceflow demo $(or $(ARGS),--quick)
 
 faults: long-programs $(DEVELOPING) ## run RUNS=n repeatable fault-injection tests from SEED=s; MATRIX=all for double failures
 	$(BIN)/python -m pytest -q -m faults tests/faults --fault-runs=$(RUNS) --fault-seed=$(SEED) \

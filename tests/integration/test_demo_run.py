@@ -25,6 +25,16 @@ def _own_kafka(monkeypatch):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(1_800)
+@pytest.mark.usefixtures("_own_kafka")
+def test_the_full_year_is_verified_across_the_upgrade_and_the_rescale():
+    outcome = run_demo(DemoRunOptions())
+    assert outcome.findings.examples == []
+    assert outcome.verified
+    assert outcome.survived == 4
+
+
+@pytest.mark.long
 @pytest.mark.usefixtures("_own_kafka")
 def test_flights_are_verified_although_workers_are_killed():
     outcome = run_demo(DemoRunOptions(flights=12_000, kills=2))

@@ -93,6 +93,11 @@ def demo(
         print_message(f"onceflow: {error}")
         print_text("FAILED the demo did not finish")
         raise typer.Exit(error.exit_code) from error
+    if quick:
+        print_message(
+            "For the full year, with the upgrade and the rescale, run 'onceflow demo' "
+            "(in a clone: .venv/bin/onceflow demo)."
+        )
     print_text(outcome.format_verdict())
     raise typer.Exit(0 if outcome.verified else 1)
 
