@@ -8,7 +8,6 @@ explains how the new keys are written and read.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from copy import copy
 from decimal import Decimal
 from functools import cached_property, reduce
@@ -259,45 +258,10 @@ class Repartitioner:
         Raises:
             Exception: The key function failed after it had sent a record or written to a table.
         """
-        run, stop = batch.run, min(start + _RECORDS_PER_TURN, stop)
-        keys = self._read_key_fields(run.values[start:stop]) or self._call_key_function(
-            batch, start, stop
-        )
-        stop = start + len(keys)
-        values, times_ms = run.values[start:stop], run.event_times[start:stop]
-        writer, name = self.target.sender.sort_keys, self.target.get_topic_name()
-        headers = writer.build_headers(name, run, start, stop) if name in writer.topics else None
-        if _SKIPPED not in keys:
-            return RekeyedRecords(stop, keys, values, times_ms, headers)
-        is_forwarded = [key is not _SKIPPED for key in keys]
-        return RekeyedRecords(
-            stop,
-            [*compress(keys, is_forwarded)],
-            [*compress(values, is_forwarded)],
-            [*compress(times_ms, is_forwarded)],
-            headers and [*compress(headers, is_forwarded)],
-        )
-
-    def _read_key_fields(self, values: list[bytes | None]) -> list[bytes | None] | None:
-        """Return the encoded keys if all are string fields, which need no current event."""
-        if not _is_stock_field(self._declared_key):
-            return None
-        decode = cast("Topic", self._stream.channel).read_only_decoder
-        known = self._create_key_encoders()[1]
-        with suppress(Exception):  # `_call_key_function` finds the record that fails.
-            fields = [*map(self._key, map(decode, values))]
-            if {*map(type, fields)} == {str}:
-                keys = [*map(known.__getitem__, fields)]
-                if {*map(type, keys)} == {bytes}:
-                    return keys
-        return None
-
-    def _call_key_function(self, batch: InFlightBatch, start: int, stop: int) -> list[bytes | None]:
-        """Return the encoded keys, up to the first record that cannot be forwarded in bulk."""
         stream, make_key, run = self._stream, self._key, batch.run
         source = cast("Topic", stream.channel)
         decode, (encode, known) = source.read_only_decoder, self._create_key_encoders()
-        gate = source.cursor.gate
+        gate, stop = source.cursor.gate, min(start + _RECORDS_PER_TURN, stop)
         keys: list[bytes | None] = []
         for index in range(start, stop):
             # The key function may read the current event.
@@ -323,7 +287,20 @@ class Repartitioner:
             if gate.oversized:
                 gate.check_oversized()
             keys.append(key)
-        return keys
+        stop = start + len(keys)
+        values, times_ms = run.values[start:stop], run.event_times[start:stop]
+        writer, name = self.target.sender.sort_keys, self.target.get_topic_name()
+        headers = writer.build_headers(name, run, start, stop) if name in writer.topics else None
+        if _SKIPPED not in keys:
+            return RekeyedRecords(stop, keys, values, times_ms, headers)
+        is_forwarded = [key is not _SKIPPED for key in keys]
+        return RekeyedRecords(
+            stop,
+            [*compress(keys, is_forwarded)],
+            [*compress(values, is_forwarded)],
+            [*compress(times_ms, is_forwarded)],
+            headers and [*compress(headers, is_forwarded)],
+        )
 
     def _create_key_encoders(self) -> tuple[Callable[[Any], Any], _EncodedKeyCache]:
         """Return a function that encodes a record's new key, and an empty cache for string keys.
