@@ -434,10 +434,28 @@ class TimerOrSessionPartition(TablePartition):
 
     # -- end of the epoch --
 
+    def changed_rows(self) -> PartitionRowChanges:
+        """Return the changed rows, except those that the transaction both created and deleted.
+
+        Other tables keep such tombstones, because applications may read their changelogs.
+        """
+        keys = {ROWS_FROM + key[BOUNDS_BYTES:] for key in self._transient_index_keys}
+        if not keys:
+            return super().changed_rows()
+        unstored = self._find_unstored_keys(
+            [e.store_key for e in self.dirty if e.value is ABSENT and e.store_key in keys]
+        )
+        return self._encode_cells([e for e in self.dirty if e.store_key not in unstored])
+
+    def _find_unstored_keys(self, store_keys: list[bytes]) -> set[bytes]:
+        """Return those of the keys that the committed state lacks."""
+        found = self.store.get_many(self.codec.name, store_keys) if store_keys else []
+        return {key for key, row in zip(store_keys, found, strict=True) if row is None}
+
     def seal(self) -> PartitionRowChanges:
         """Return the rows and timer index entries that the current transaction changed."""
         rows = super().seal()
-        for key in self.find_unstored_keys(self._transient_index_keys):
+        for key in self._find_unstored_keys(self._transient_index_keys):
             if self.index_changes.get(key, b"") is None:
                 del self.index_changes[key]
         rows.store_keys += self.index_changes

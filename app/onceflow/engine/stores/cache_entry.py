@@ -30,7 +30,6 @@ class TableCacheEntry:
             Later reads decode a new object from ``row``.
         fresh: whether a read may return ``value`` without decoding ``row``.
         dirty: whether the current transaction changed the entry.
-        is_new: whether the key seems to be missing from the committed state. It is only a hint.
         mark: a hint about the key's Python type, usually empty. It is stored in front of the
             encoded value.
         owner: the class of the key that created the entry, or a tuple of classes for a
@@ -38,7 +37,7 @@ class TableCacheEntry:
             It is lost on eviction, so only warnings may depend on it.
     """
 
-    __slots__ = ("dirty", "fresh", "is_new", "mark", "owner", "row", "store_key", "value")
+    __slots__ = ("dirty", "fresh", "mark", "owner", "row", "store_key", "value")
 
     def __init__(self, store_key: bytes, row: bytes | None, mark: bytes = b"") -> None:
         self.store_key = store_key
@@ -46,5 +45,5 @@ class TableCacheEntry:
         self.owner: Any = None
         self.row = row
         self.value: Any = ABSENT if row is None else None
-        self.fresh = self.is_new = row is None
+        self.fresh = row is None
         self.dirty = False

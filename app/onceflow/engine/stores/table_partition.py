@@ -654,24 +654,16 @@ class TablePartition(ExpiringPartition):
         return rows
 
     def changed_rows(self) -> PartitionRowChanges:
-        """Return the encoded entries that the current transaction wrote or deleted.
+        """Return the encoded entries that the current transaction wrote or deleted."""
+        return self._encode_cells(self.dirty)
 
-        An entry that it both created and deleted needs no tombstone, and is left out.
-        """
-        rows, dirty = PartitionRowChanges(), self.dirty
-        transient = [cell.store_key for cell in dirty if cell.is_new and cell.value is ABSENT]
-        if unstored := self.find_unstored_keys(transient):
-            dirty = [cell for cell in dirty if cell.store_key not in unstored]
+    def _encode_cells(self, dirty: list[TableCacheEntry]) -> PartitionRowChanges:
+        rows = PartitionRowChanges()
         rows.store_keys = [cell.store_key for cell in dirty]
         rows.changelog_keys = self.codec.changelog_keys(rows.store_keys)
         rows.values = [cell.row or self._encode_cache_entry(cell) for cell in dirty]
         self.row_bytes += sum(map(len, filter(None, rows.values)))
         return rows
-
-    def find_unstored_keys(self, store_keys: list[bytes]) -> set[bytes]:
-        """Return those of the keys that the committed state lacks."""
-        found = self.store.get_many(self.codec.name, store_keys) if store_keys else []
-        return {key for key, row in zip(store_keys, found, strict=True) if row is None}
 
     def read_changes(self, store_keys: list[bytes]) -> list[TableValueChange]:
         """Return the last committed and the current encoded value of each key."""
@@ -715,7 +707,7 @@ class TablePartition(ExpiringPartition):
     def on_commit(self) -> None:
         """Mark the pending changes as committed. The entries stay cached, up to a limit."""
         for cell in self.dirty:
-            cell.dirty, cell.is_new = False, cell.value is ABSENT
+            cell.dirty = False
             if not cell.fresh:
                 cell.value = None
         self.dirty.clear()

@@ -114,7 +114,7 @@ async def test_many_writes_of_a_key_are_one_changelog_record(app, tmp_path):
         table["gone"] = 1
         del table["gone"]
     produced = await driver.commit()
-    assert produced[("t", 0)] == [(b'"k"', b"100")]
+    assert produced[("t", 0)] == [(b'"k"', b"100"), (b'"gone"', None)]
 
 
 def test_writing_outside_of_a_record_is_rejected_with_advice(app, tmp_path):

@@ -1,4 +1,4 @@
-"""An entry that one epoch creates and deletes is not written. Any other deletion is."""
+"""A timer or session that one epoch creates and deletes is not written. Any other deletion is."""
 
 import operator
 import random
@@ -48,7 +48,7 @@ def read_changelog(driver):
     return [each for each in records if each.key != to_changelog_key(GRACE_KEY)]
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["session", "timer"])
 async def test_an_entry_that_lives_within_one_epoch_is_not_written(tmp_path, kind):
     async with TopologyDriver(declare(kind), tmp_path) as driver:
         await commit(driver, [("a", 2), ("a", 1), ("a", 0)])
@@ -56,13 +56,11 @@ async def test_an_entry_that_lives_within_one_epoch_is_not_written(tmp_path, kin
 
 
 @pytest.mark.parametrize("kind", KINDS)
-async def test_the_changelog_has_exactly_the_live_entries_whatever_the_cache_hints(tmp_path, kind):
+async def test_the_changelog_has_exactly_the_live_entries(tmp_path, kind):
     app, draw, model = declare(kind), random.Random(1), {}
     rows_per_key = 2 if kind in ("session", "timer") else 1  # with the index entry
     async with TopologyDriver(app, tmp_path) as driver:
         for _ in range(20):
-            for cell in app.tables["state"].parts[0].by_store_key.values():
-                cell.is_new = draw.random() < 0.5
             steps = [(draw.choice("abcd"), draw.choice([0, 0, 1, 2])) for _ in range(12)]
             model.update(steps)
             await commit(driver, steps)
