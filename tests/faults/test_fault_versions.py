@@ -44,8 +44,11 @@ def test_rolling_upgrade_and_rollback_cause_no_loss_or_duplicates(run_app, forme
     chance = random.Random(f"versions {static}")
     with run_app(static=static) as run:
         run.feed()
-        for name in NAMES:
-            run.worker(name, **(former if name in "ab" else {}))
+        for name in NAMES[:2]:
+            run.worker(name, **former)
+        work_together(run)  # Otherwise the new workers find a new application, not an upgrade.
+        for name in NAMES[2:]:
+            run.worker(name)
         run.until(lambda: run.is_settled)
         for version in ({}, former):
             for name in NAMES:
