@@ -50,7 +50,7 @@ def demo(
         bool,
         typer.Option(
             "--quick",
-            help="Run a shorter demo of about 30 seconds: January's flights only, two kills and "
+            help="Run a shorter demo of about a minute: January's flights only, two kills and "
             "no rescaling.",
         ),
     ] = False,
