@@ -10,6 +10,8 @@ from corpus.results import Log, Row
 WALL_CLOCK = "wall clock"
 INTERNAL_KEY = re.compile(rb"^\[null,|,\[1e\+300,1e\+300\]\]$")
 """The changelog keys of a table's event time, and of the packed timers or sessions of a key."""
+TIMER_KEY = re.compile(rb"^(?!\[null,).*,\[1e\+300,1e\+300\]\]$")
+"""The changelog key of the packed timers or sessions of a key."""
 DUE_MARKERS = (b"session", b"timer")
 """The values of the changelog records that index sessions and timers by their due time."""
 STRING_OR_WHITESPACE = re.compile(rb'("(?:[^"\\]|\\.)*"|\s+)')
@@ -37,10 +39,11 @@ def _output_after(result, earlier):
         if name.endswith(BOOKKEEPING):
             continue
         ends = Counter(partition for *_, partition, _ in earlier.records.get(name, ()))
+        redundant = _redundant_timer_tombstones(records) if name.endswith("-changelog") else ()
         found[name] = [
             Row(partition, key, value, _timestamp(result, timestamp_s), _stable(headers))
             for key, value, timestamp_s, headers, partition, offset in records
-            if offset >= ends[partition]
+            if offset >= ends[partition] and (partition, offset) not in redundant
         ]
         if name.endswith("-changelog"):  # only the order within one key has a meaning
             rows = sorted(map(_split_notes, found[name]), key=lambda row: (row.partition, row.key))
@@ -52,6 +55,17 @@ def _output_after(result, earlier):
             found[name] = [row for row in rows if row.key not in internal]
             found[f"{name}-internal"] = [row for row in rows if row.key in internal]
     return found
+
+
+def _redundant_timer_tombstones(records):
+    """Return the positions of tombstones that delete nothing in a timer or session changelog."""
+    redundant, values = set(), {}
+    if any(TIMER_KEY.search(key) for key, *_ in records):
+        for key, value, *_, partition, offset in records:
+            if value is None and values.get((partition, key)) is None:
+                redundant.add((partition, offset))
+            values[partition, key] = value
+    return redundant
 
 
 def _timestamp(result, timestamp_s):

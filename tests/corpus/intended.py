@@ -232,12 +232,6 @@ INTENDED = [
         (DOWNGRADE,),
     ),
     Difference(
-        "A record could cancel a timer that was due before it, because the watermark was still at "
-        "the previous record. A timer for the past is indexed at the watermark.",
-        ("0.1.3", "0.2.0"),
-        {"callback_asks_own_agent": "shop-timers-changelog:key"},
-    ),
-    Difference(
         "deduplicate() dropped a record that was far older than another with its id, because it "
         "stored only one time for each id.",
         ("0.2.0",),
