@@ -90,4 +90,5 @@ def test_manual_pages_and_sections_that_messages_refer_to_exist():
 
 
 def test_messages_do_not_cite_paths_that_an_installed_package_lacks():
-    expect_none(path for m in production() for path in re.findall(r"app/docs/[\w/-]+", m.text))
+    cited = re.compile(r"(?<![`/\w])(?:consensus/)?docs/[\w/-]+\.md|app/docs/[\w/-]+")
+    expect_none(path for m in production() for path in cited.findall(m.text))

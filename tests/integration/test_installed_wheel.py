@@ -74,7 +74,9 @@ def run(wheel, tmp_path):
 
 def test_an_installed_wheel_prints_the_manual(run):
     manual = _REPOSITORY / "app/docs"
-    assert len(run("docs").splitlines()) == len([*manual.rglob("*.md")])
+    pages = [*manual.rglob("*.md"), *(_REPOSITORY / "consensus/docs").rglob("*.md")]
+    assert len(run("docs").splitlines()) == len(pages)
+    assert run("docs", "consensus/operating#a-damaged-log").startswith("## A damaged log\n")
     assert run("docs", "reference/kafka") == (manual / "reference/kafka.md").read_text("utf-8")
 
 

@@ -45,6 +45,7 @@ def read_manual(reference: str) -> str:
     """Return the text of ``PAGE`` or ``PAGE#SECTION``, or raise `ConfigError` if it is unknown."""
     path, _, anchor = reference.partition("#")
     name = path.removeprefix("app/docs/").removeprefix("../").removesuffix(".md")
+    name = name.replace("consensus/docs/", "consensus/")
     # The name is looked up and never joined to a path, so it cannot lead out of the manual.
     pages = _find_pages()
     if name not in pages:
@@ -78,9 +79,15 @@ def split_sections(text: str) -> dict[str, str]:
 
 def _find_pages() -> dict[str, Path]:
     package = Path(__file__).parents[1]
-    # A wheel has the manual inside the package, and a checkout has it next to the package.
-    root = package / "docs" if (package / "docs").is_dir() else package.with_name("docs")
-    return {path.relative_to(root).with_suffix("").as_posix(): path for path in root.rglob("*.md")}
+    # A wheel has all pages inside the package. A checkout has them next to each of its packages.
+    roots = {"": package / "docs"}
+    if not roots[""].is_dir():
+        roots = {"": package.with_name("docs"), "consensus/": package.parents[1] / "consensus/docs"}
+    return {
+        prefix + path.relative_to(root).with_suffix("").as_posix(): path
+        for prefix, root in roots.items()
+        for path in root.rglob("*.md")
+    }
 
 
 def _format_page_list() -> str:

@@ -45,7 +45,7 @@ REJOIN_ADVICE = (
     "Do not delete or truncate the files to make the node start: it would lose votes and entries "
     "that it has acknowledged. Remove this node from the cluster, give it an empty directory and "
     "a new id, and add it as a learner; it then receives a snapshot. See "
-    "consensus/docs/operating.md."
+    "'onceflow docs consensus/operating#a-damaged-log'."
 )
 """Instructions for the operator of a corrupt replica."""
 

@@ -28,13 +28,20 @@ def test_docs_lists_every_page_with_its_title(docs):
     code, out, _ = docs()
     titles = dict(line.split(maxsplit=1) for line in out.splitlines())
     assert code == 0
-    assert {DOCS / f"{name}.md" for name in titles} == set(DOCS.rglob("*.md"))
+    own = {DOCS / f"{name}.md" for name in titles if not name.startswith("consensus/")}
+    assert own == set(DOCS.rglob("*.md"))
+    assert "consensus/operating" in titles
     assert titles["reference/cli"] == "Command line"
 
 
 @pytest.mark.parametrize("name", ["keys", "keys.md", "../keys.md", "app/docs/keys.md"])
 def test_docs_prints_a_page_by_name_link_or_path(docs, name):
     assert docs(name) == (0, (DOCS / "keys.md").read_text("utf-8"), "")
+
+
+@pytest.mark.parametrize("name", ["consensus/operating", "consensus/docs/operating.md"])
+def test_docs_prints_a_page_of_the_coordinator(docs, name):
+    assert docs(name) == (0, (DOCS.parents[1] / "consensus/docs/operating.md").read_text(), "")
 
 
 def test_docs_prints_the_runbook_of_an_alert(docs):
