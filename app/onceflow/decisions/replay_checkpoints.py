@@ -13,7 +13,7 @@ checkpoint.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -325,6 +325,36 @@ def find_checkpoint_gap_range(
             if has_jumped and before.at_ms < until_ms and from_ms <= checkpoint.at_ms:
                 gaps.append((before.at_ms, checkpoint.at_ms))
     return (min(gaps)[0], max(end_ms for _, end_ms in gaps)) if gaps else None
+
+
+def match_recorded_watermarks(
+    feeds: Collection[frozenset[str]],
+    recorded: Mapping[frozenset[str], int],
+    ever_recorded: Collection[frozenset[str]],
+) -> dict[frozenset[str], int]:
+    """Return the watermark of each table of a task at one step of a replay, if it had one.
+
+    Checkpoints identify a table by its input topics. Those may have been others at the time:
+    the code has changed, an edge was not yet observed, or an earlier release inferred them
+    differently. Such a table gets the watermark of the most similar topics.
+
+    Args:
+        feeds: The input topics that each table has now.
+        recorded: The task's watermarks at this step, by input topics.
+        ever_recorded: The input topics that have a watermark anywhere in the history.
+    """
+    found: dict[frozenset[str], int] = {}
+    for topics in feeds:
+        related = [each for each in recorded if each & topics]
+        if topics in ever_recorded:
+            # Its watermark may still have been unknown, so it must not take another table's.
+            candidates = [each for each in related if each == topics or each not in feeds]
+        else:
+            candidates = related or [*recorded]
+        if candidates:
+            ranked = ((len(each ^ topics) if related else 0, recorded[each]) for each in candidates)
+            _, found[topics] = min(ranked)
+    return found
 
 
 def oldest_checkpointed_offsets(checkpoints: Iterable[ReplayCheckpoint]) -> dict[Partition, int]:

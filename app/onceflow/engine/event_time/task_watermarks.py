@@ -53,6 +53,8 @@ if TYPE_CHECKING:
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
     from onceflow.ids import Offset
 
+_TableWatermarks = Mapping[FeedingTopics, int]
+
 _IDLE_COMMIT_INTERVAL_MS = 60_000
 """How often the watermarks of idle partitions are committed while windows are open.
 
@@ -102,8 +104,8 @@ class TaskWatermarks(EpochListener):
         wall_ms: A function that returns the wall-clock time.
         age_ms: A function that returns how far an event time is in the past.
         propagation_interval_ms: How often a watermark is committed if internal topics depend on it.
-        recorded: A function that returns the historical watermark for a task and a table's input
-            topics. It is set only during a point-in-time replay.
+        recorded: A function that returns the historical watermarks of a task's tables, by their
+            input topics. It is set only during a point-in-time replay.
     """
 
     def __init__(
@@ -122,7 +124,7 @@ class TaskWatermarks(EpochListener):
         self.wall_ms: Callable[[], int] = wall_ms
         self.age_ms: Callable[[int], int] = self._event_time_age_ms
         self.propagation_interval_ms = _PROPAGATION_INTERVAL_MS
-        self.recorded: Callable[[TaskId, FeedingTopics], int | None] | None = None
+        self.recorded: Callable[[TaskId, set[FeedingTopics]], _TableWatermarks] | None = None
         self._context = context
         self._state = state
         self._graph = graph
@@ -450,9 +452,7 @@ class TaskWatermarks(EpochListener):
                 feeds = {self.feeding_topics(table, task) for table, _ in tables}
                 after = watermarks
                 if self.recorded is not None:
-                    times = {each: self.recorded(task.id, each) for each in feeds}
-                    reached = {each: at_ms for each, at_ms in times.items() if at_ms is not None}
-                    after = replace(watermarks, table_watermarks=reached)
+                    after = replace(watermarks, table_watermarks=self.recorded(task.id, feeds))
                     self._replayed_ms |= {
                         p: max(at.latest_ms, self._replayed_ms.get(p, at.latest_ms))
                         for p, at in progress.items()

@@ -16,7 +16,7 @@ Records that were originally dead-lettered are skipped.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass
 from itertools import chain
@@ -29,6 +29,7 @@ from onceflow.decisions.replay_checkpoints import (
     ReplayStep,
     find_checkpoint_gap_range,
     find_replay_start,
+    match_recorded_watermarks,
     plan_replay_steps,
 )
 from onceflow.engine.execution.batch_slicing import slice_record_run
@@ -272,7 +273,7 @@ class ReplayRunner:
             self._driver.abort_replay_with_error,
         )
         runtime.context.upgrade.left_out = await asyncio.to_thread(self._find_dead_lettered_records)
-        runtime.tasks.watermarks.recorded = self._get_recorded_watermark_ms
+        runtime.tasks.watermarks.recorded = self._find_recorded_watermarks
         self.log.ahead_ms = self._request.from_ms
         recorded = {
             p: at for p, at in self.start.offsets.items() if p.topic not in recomputed_topics
@@ -371,19 +372,11 @@ class ReplayRunner:
             firsts = await admin.offsets_for_times(times_ms)
         return {partition: first for partition, first in firsts.items() if first is not None}
 
-    def _get_recorded_watermark_ms(self, task: TaskId, feeds: frozenset[str]) -> int | None:
-        """Return the watermark that a table had at this point of the original run.
-
-        The replay uses this recorded watermark in place of a newly computed one. Return None
-        if no watermark was recorded.
-
-        Args:
-            task: The task that holds the table's partition.
-            feeds: The table's input topics.
-        """
-        known = self._watermarks.get(task, {})
-        # If the table originally had other input topics, use the task's lowest watermark.
-        return known.get(feeds) if feeds in self._feeds else min(known.values(), default=None)
+    def _find_recorded_watermarks(
+        self, task: TaskId, feeds: Collection[frozenset[str]]
+    ) -> dict[frozenset[str], int]:
+        """Return the watermarks that a task's tables had at this point of the original run."""
+        return match_recorded_watermarks(feeds, self._watermarks.get(task, {}), self._feeds)
 
     def find_compacted_inputs(self) -> set[str]:
         """Return the input topics from which compaction may have removed records."""

@@ -16,6 +16,7 @@ from onceflow.decisions.replay_checkpoints import (
     find_checkpoint_gap_range,
     find_replay_start,
     latest_compatible_checkpoints,
+    match_recorded_watermarks,
     plan_replay_steps,
 )
 from onceflow.errors import DataAtRisk
@@ -134,3 +135,24 @@ def test_a_replay_cannot_cross_a_reset_that_skips_records():
     notes = [note(100, {0: 5}), decode_checkpoint(encode_reset_checkpoint(120)), note(130, {0: 80})]
     assert [each.at_ms for each in latest_compatible_checkpoints(notes)] == [130]
     assert latest_compatible_checkpoints(notes[:2]) == []
+
+
+@pytest.mark.parametrize(
+    ("recorded", "later", "expected"),
+    [
+        pytest.param({"a": 3, "b": 2, "cd": 1}, "", 2, id="unchanged"),
+        pytest.param({"a": 3, "ab": 2, "cd": 1}, "", 2, id="other topics then"),
+        pytest.param({"a": 3, "ab": 2, "cd": 1}, "b", 2, id="history spans the change"),
+        pytest.param({"a": 3, "ab": 2, "abcd": 1}, "", 2, id="most similar topics"),
+        pytest.param({"a": 3, "bcd": 2, "cd": 1}, "b", None, id="still unknown"),
+        pytest.param({"a": 3, "cd": 1}, "", 1, id="new table"),
+        pytest.param({}, "", None, id="no watermarks"),
+    ],
+)
+def test_a_table_gets_the_watermark_that_it_had(recorded, later, expected):
+    """Each letter is a topic. The table in question reads ``b``."""
+    feeds = {*map(frozenset, ("a", "b", "cd", "bcd"))}
+    recorded = {frozenset(topics): at_ms for topics, at_ms in recorded.items()}
+    found = match_recorded_watermarks(feeds, recorded, {*recorded, frozenset(later)})
+    assert found.get(frozenset("b")) == expected
+    assert all(found[each] == recorded[each] for each in feeds & recorded.keys())

@@ -145,7 +145,7 @@ async def test_a_replay_keeps_the_stream_time_of_a_partition_across_commits(tmp_
     app = onceflow.App("shop", topic_partitions=1)
     declare_carts(app)
     # A slower input held the table's watermark back in the original run.
-    get_runtime(app).tasks.watermarks.recorded = lambda *_: NOW_S * 1000
+    get_runtime(app).tasks.watermarks.recorded = lambda _, feeds: dict.fromkeys(feeds, NOW_S * 1000)
     async with TopologyDriver(app, tmp_path) as driver:
         for key, seconds in (("ann", 0), ("bob", 70), ("ann", 30)):
             await driver.feed("orders", 1, key=key, timestamp=NOW_S + seconds)
