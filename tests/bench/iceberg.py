@@ -1,6 +1,6 @@
 """The Iceberg sink: its throughput next to a plain loop, and the pauses that its commits cause.
 
-The section "Iceberg sink" of app/docs/speed.md describes the method.
+The section "Iceberg" of tests/bench/README.md describes the method.
 """
 
 from __future__ import annotations
