@@ -130,7 +130,9 @@ def shared_backlog(rng: Random, plan: Plan) -> Plan:
     if rng.random() < 0.5:
         agents = _agent(Step.DEADLINE), _agent(Step.SEND, name="g1", style=Style.TAKE, list_size=5)
     else:
-        agents = _agent(Step.TUMBLING, Step.TIMER), _agent(Step.TUMBLING, name="g1")
+        # Two sequential agents would be merged, and neither could get ahead of the other.
+        unmerged = _agent(Step.TUMBLING, name="g1", concurrency=rng.choice((1, 2, 2)))
+        agents = _agent(Step.TUMBLING, Step.TIMER), unmerged
     first, second, third, *rest = (replace(each, at_s=0) for each in plan.records)
     # The third record is out of order before any window exists that would make an agent wait.
     early_ms = second.time_ms - 25_000
