@@ -26,8 +26,8 @@ MUTATIONS = (
         "deduplicate() forgets an id after within=, so a duplicate that lags behind passes.",
         Edit(
             "engine.tables.deduplication_table",
-            "at_ms + interval.within_ms + interval.grace_ms",
-            "at_ms + interval.within_ms",
+            "at_ms, at_ms + sum(interval)",
+            "at_ms, at_ms + interval.within_ms",
         ),
     ),
 )
