@@ -61,7 +61,7 @@ class OperationMeter:
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter(store_reads=0, store_writes=0)
-        self._profile = cProfile.Profile(builtins=False)
+        self._profile = cProfile.Profile()
         self._is_on = False
         self._count_keys(StoreReader, "get", "store_reads", lambda _: 1)
         self._count_keys(StoreReader, "get_many", "store_reads", len)
@@ -76,7 +76,7 @@ class OperationMeter:
 
     def start(self) -> None:
         self._is_on = True
-        self._profile.enable()
+        self._profile.enable(builtins=False)  # Python 3.14 ignores it in the constructor.
 
     def stop(self) -> None:
         self._profile.disable()
