@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import subprocess
 import time
-from contextlib import ExitStack
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -79,16 +79,22 @@ def run(place, names, kills=()):
 
     Several queries read copies of the topic of bids, named after them.
     """
-    with ExitStack() as stack:
-        told = {"NEXMARK_QUERIES": ",".join(names)}
-        if any(QUERIES[name].form is Form.FILES for name in names):
-            group = run_embedded_coordinator(
-                build_coordinator_directory_args(place.directory / "coordinator")
-            )
-            told["ONCEFLOW_COORDINATOR"] = stack.enter_context(group)
+    with _coordinator(place, names) as coordinator:
+        told = {"NEXMARK_QUERIES": ",".join(names), **coordinator}
         if len(names) == 1:
             return _run(place, place.bids, f"nexmark.{names[0]}", kills, told)
         return _run(place, f"{place.bids}-{names[0]}", "nexmark_check.every", kills, told)
+
+
+@contextmanager
+def _coordinator(place, names):
+    """Run a coordinator if a query has a two-phase sink, and yield the variables that name it."""
+    if all(QUERIES[name].form is not Form.FILES for name in names):
+        yield {}
+        return
+    arguments = build_coordinator_directory_args(place.directory / "coordinator")
+    with run_embedded_coordinator(arguments) as addresses:
+        yield {"ONCEFLOW_COORDINATOR": addresses}
 
 
 def topics_of(place):
@@ -160,14 +166,20 @@ def _command(place, name, *words):
 
 def paused(place, name, pause_s=PAUSE_S):
     """Let a worker read all that there is, and wait for more. No topic gets more partitions."""
-    program, environ = f"nexmark.{name}", environ_of(place)
-    worker = Worker("one", place.directory, environ, program=program, place=place.directory)
-    try:
-        until(lambda: _command(place, name, "lag")[1].get("lag") == 0, worker.tail)
-        time.sleep(pause_s)
-        worker.stop()
-    finally:
-        worker.kill()
+
+    def has_caught_up():
+        assert worker.running, "the worker has exited"
+        return _command(place, name, "lag")[1].get("lag") == 0
+
+    with _coordinator(place, [name]) as coordinator:
+        program, environ = f"nexmark.{name}", environ_of(place) | coordinator
+        worker = Worker("one", place.directory, environ, program=program, place=place.directory)
+        try:
+            until(has_caught_up, worker.tail)
+            time.sleep(pause_s)
+            worker.stop()
+        finally:
+            worker.kill()
     return dict.fromkeys(topics_of(place), PARTITIONS)
 
 
