@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from pathlib import Path
 
 import pytest
@@ -42,7 +43,9 @@ class Shop(AppWithWorkers):
     """The application, as commands see it and as workers run it."""
 
     def __init__(self, folder, kafka, app_id):
-        super().__init__(folder, kafka, app_id, TOTALS, 1)
+        # An agent's default name includes its module, which these commands import under an alias.
+        program = TOTALS.replace("@app.agent(source)", '@app.agent(source, name="add")')
+        super().__init__(folder, kafka, app_id, program, 1)
         self.source = self.topic(f"{app_id}-in")
 
     def committed(self):
@@ -315,6 +318,7 @@ def test_an_agent_is_paused_and_resumed(shop):
     shop.program.send(shop.source, ROWS)
     worker = shop.program.start("w")
     worker.wait_log('"task_running"')
+    time.sleep(3)  # An agent that was not paused would commit in a tenth of a second.
     assert len(shop.outputs(3)) == 3
     assert shop.run("agent", "resume", "APP", "add")[0] == 0
     assert len(shop.outputs(6)) == 6
