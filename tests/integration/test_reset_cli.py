@@ -309,7 +309,11 @@ def test_an_entry_is_set_or_deleted_manually_while_no_worker_runs(shop, monkeypa
     assert [total for _, total, *_ in shop.work("w", 8)[5:]] == [301, 2, 304]
 
 
-def test_an_agent_is_paused_and_resumed(shop):
+@pytest.mark.parametrize("set_up", ["pass", "import asyncio; await asyncio.sleep(2.5)"])
+def test_an_agent_is_paused_and_resumed(shop, set_up):
+    path, head = shop.program.directory / "program.py", "async def add(stream):"
+    assert head in path.read_text()
+    path.write_text(path.read_text().replace(head, f"{head}\n    {set_up}"))
     shop.program.send(shop.source, ROWS)
     shop.work("w", 3)
     code, _, err = shop.run("agent", "pause", "APP", "nobody")
@@ -318,7 +322,7 @@ def test_an_agent_is_paused_and_resumed(shop):
     shop.program.send(shop.source, ROWS)
     worker = shop.program.start("w")
     worker.wait_log('"task_running"')
-    time.sleep(3)  # An agent that was not paused would commit in a tenth of a second.
+    time.sleep(5)  # An agent that was not paused would commit right after its set-up.
     assert len(shop.outputs(3)) == 3
     assert shop.run("agent", "resume", "APP", "add")[0] == 0
     assert len(shop.outputs(6)) == 6

@@ -19,6 +19,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.decisions.error_policy import FailurePolicy
 from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.execution import reader_lockstep
@@ -300,6 +301,9 @@ class RecordIntake(EpochListener):
         if not self.paused:
             return set()
         readers = {cursor.owner for cursor in self.get_cursors(at.partition)}
+        # A cursor has no owner while its agent awaits something before its loop.
+        declared = self._graph.flow.get_processors(Access.READS, at.partition.topic)
+        readers |= {agent for agent in self.paused if AGENT + agent in declared}
         return {_encode_pause_token(agent) for agent in self.paused & readers}
 
     def set_paused_agents(self, agents: frozenset[str]) -> None:
