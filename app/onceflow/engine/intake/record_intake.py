@@ -300,11 +300,20 @@ class RecordIntake(EpochListener):
         """
         if not self.paused:
             return set()
-        readers = {cursor.owner for cursor in self.get_cursors(at.partition)}
-        # A cursor has no owner while its agent awaits something before its loop.
-        declared = self._graph.flow.get_processors(Access.READS, at.partition.topic)
-        readers |= {agent for agent in self.paused if AGENT + agent in declared}
+        readers = self._find_reading_agents(at.partition)
         return {_encode_pause_token(agent) for agent in self.paused & readers}
+
+    def _find_reading_agents(self, partition: Partition) -> frozenset[str]:
+        """Return the agents that read a partition, including those that have yet to start.
+
+        A cursor has no owner while its agent awaits something before its loop.
+        """
+        cursors = self.get_cursors(partition)
+        owners = frozenset([each.owner for each in cursors])
+        if all(each.owner or each.readers for each in cursors):
+            return owners
+        declared = self._graph.flow.get_processors(Access.READS, partition.topic)
+        return owners.union(each.removeprefix(AGENT) for each in declared if each.startswith(AGENT))
 
     def set_paused_agents(self, agents: frozenset[str]) -> None:
         """Pause delivery to these agents, and resume it for all others."""
@@ -551,11 +560,11 @@ class RecordIntake(EpochListener):
                 )
                 run, rest = split_record_run(rest, most)
                 if run.headers is not None:
-                    subscribers = [each.owner for each in readers]
+                    subscribers = self._find_reading_agents(run.partition)
                     only = resolve_recipients(run, 0, subscribers, self.context.upgrade.lineage)
                     pop_readers_header(run)
             if excluded := self._get_excluded_agents(run):
-                owners = only or frozenset([each.owner for each in readers])
+                owners = only or self._find_reading_agents(run.partition)
                 only = owners - excluded or NOBODY
             exhausted_by = policy.get_exhausted_records(run.partition).get(
                 Offset(run.offsets[0]), ()
