@@ -6,7 +6,7 @@ import asyncio
 import socket
 import ssl
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import certifi
@@ -76,11 +76,12 @@ def server(greet, files):
                 connection, _ = listening.accept()
             except OSError:
                 return  # the test is over
-            with connection, suppress(OSError):
+            # The client returns when the connection closes, so `told` must be complete by then.
+            with connection, suppress(OSError), ExitStack() as tls:
                 said = greet(connection, files is not None)
                 if files is not None and not said:
-                    with context.wrap_socket(connection, server_side=True) as secured:
-                        said = secured.recv(BYTES)
+                    secured = tls.enter_context(context.wrap_socket(connection, server_side=True))
+                    said = secured.recv(BYTES)
                 if said:
                     told.append(said)
 
