@@ -94,6 +94,7 @@ REQUIRED = (
     "point.ttl_index_rebuilt",
     "point.ttl_started",
     "program.agent_pause",
+    "program.awaited_set_up",
     "program.bounded_run",
     "program.due_windows_left",
     "program.failure.hang",

@@ -95,6 +95,7 @@ def planned_features(plan: Plan) -> set[str]:
         "agent_pause": plan.pause,
         f"restart.{plan.restart}": plan.restart,
         "isolated_partitions": any(agent.has_isolated_partitions for agent in plan.agents),
+        "awaited_set_up": any(agent.set_up_s for agent in plan.agents),
         "external_sends": plan.external_sends_s,
         "rejected_outbox_rows": plan.rejects_outbox_rows,
         "state_history": "keep_past" in plan.settings,

@@ -270,6 +270,8 @@ class Agent:
     has_isolated_partitions: bool = False
     sinks: tuple[Sink, ...] = ()
     failures: tuple[Failure, ...] = ()
+    set_up_s: float = 0.0
+    """How long each instance awaits something before it touches its stream."""
 
     @property
     def key_field(self) -> str:

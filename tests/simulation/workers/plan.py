@@ -101,8 +101,18 @@ def draw_plan(seed: int) -> Plan:
         plan = with_upgrades(rng, with_ttl_features(rng, next(filter(is_small, plans))))
         plan = with_ttls(rng, plan)
     else:
-        plan = with_sink_loss(rng, _draw_extended_plan(rng, seed))
+        plan = _with_set_up(with_sink_loss(rng, _draw_extended_plan(rng, seed)))
     return _with_lake(rng, _with_standby_replicas(rng, with_small_capacities(rng, plan)))
+
+
+def _with_set_up(plan: Plan) -> Plan:
+    """Return a plan in which an agent may still await something when its first records arrive."""
+    rng = Random(f"set-up {plan.seed}")
+    is_named = plan.pause or any(each.reader for each in plan.records)
+    if rng.random() > (0.6 if is_named else 0.15):
+        return plan
+    agents = [replace(each, set_up_s=rng.choice((0, 0.2, 1, 1))) for each in plan.agents]
+    return replace(plan, agents=tuple(agents))
 
 
 def _with_lake(rng: Random, plan: Plan) -> Plan:

@@ -257,11 +257,12 @@ def _agent(plan: Plan, version: Version, agent: Agent) -> str:
         size=agent.list_size,
         decode=decode,
     )
+    set_up = f"await asyncio.sleep({agent.set_up_s})\n" if agent.set_up_s else ""
     return (
         AHEAD_CODE.get(agent.style, "").format(name=agent.name, key_field=agent.key_field)
         + f"\n@app.agent({_channel(agent)}, {_options(agent)})\n"
         + f"async def {agent.name}(stream):\n"
-        + indent(_stream_operation(plan, agent) + loop, " " * 4)
+        + indent(set_up + _stream_operation(plan, agent) + loop, " " * 4)
         + "\n"
     )
 

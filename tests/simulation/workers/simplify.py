@@ -114,6 +114,7 @@ def _simpler_agents(agent: Agent) -> Iterator[Agent]:
     yield replace(agent, concurrency=1)
     yield replace(agent, list_size=min(agent.list_size, 2))
     yield replace(agent, has_isolated_partitions=False)
+    yield replace(agent, set_up_s=0.0)
     if agent.source is not Source.JOIN_AT_ONCE and set(agent.steps).isdisjoint(AGGREGATES):
         yield replace(agent, style=Style.PLAIN)
     if agent.source not in (Source.B, *JOIN_SOURCES):

@@ -363,6 +363,8 @@ class Agent(faust.Agent):
             "Stream", super().stream(channel, active_partitions=active_partitions, **options)
         )
         stream.reader.agent = self.name
+        if isinstance(stream.channel, Topic):
+            stream.channel.set_owner(self.name)
         stream.reader.is_restarted = True
         stream.subscriptions = self._subscriptions
         if self.ahead is not None:

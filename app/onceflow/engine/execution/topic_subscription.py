@@ -12,10 +12,11 @@ from reprlib import repr as shown
 from typing import Any, Generic, cast
 
 from faust import Topic as FaustTopic
+from faust.agents import current_agent
 from faust.exceptions import ValueDecodeError
 from faust.models import Record
 from faust.serializers.schemas import Schema
-from faust.types import TP, AppT, HeadersArg, Message
+from faust.types import TP, AppT, ChannelT, HeadersArg, Message
 from faust.types.tuples import ConsumerMessage
 
 from onceflow.engine.api_types import K, V
@@ -96,6 +97,7 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
     """
 
     _cursor: SubscriptionCursor | None = None
+    _owner = ""
 
     def __init__(self, app: AppT, **options: Any) -> None:
         super().__init__(app, **options)
@@ -170,9 +172,23 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
         """The read position of this subscription, shared by the actors that iterate it."""
         if self._cursor is None:
             gate = get_delivery_gate(self.app)
-            self._cursor = SubscriptionCursor(gate, gate.on_batch_finished, decode_key=self.key_of)
+            self._cursor = SubscriptionCursor(
+                gate, gate.on_batch_finished, owner=self._owner, decode_key=self.key_of
+            )
             gate.add(self._cursor)
         return self._cursor
+
+    def set_owner(self, agent: str) -> None:
+        """Name the agent that reads this subscription. Records may arrive before it starts to."""
+        self._owner = agent
+        if self._cursor is not None:
+            self._cursor.owner = agent
+
+    def __aiter__(self) -> ChannelT:
+        channel = cast("SubscribedTopic", super().__aiter__())
+        if channel is not self and (agent := current_agent()) is not None:
+            channel.set_owner(agent.name)
+        return channel
 
     @property
     def is_read(self) -> bool:

@@ -120,16 +120,13 @@ class MergedInputs:
         self, partition: Partition, members: frozenset[AgentInput]
     ) -> list[SubscriptionCursor]:
         idle, agents = self._context.upgrade_policy.idle_agents, [*self._context.app.agents]
-        cursors = self._intake.get_cursors(partition)
         found = [
             each
-            for each in cursors
+            for each in self._intake.get_cursors(partition)
             if each.is_ordered and (partition.topic, each.owner) in members
             if each.owner not in idle
         ]
-        # A subscription gets its owner when that agent starts to read.
-        unstarted = [each for each in cursors if not (each.owner or each.readers)]
-        return unstarted + sorted(found, key=lambda each: agents.index(each.owner))
+        return sorted(found, key=lambda each: agents.index(each.owner))
 
     # -- heads --
 

@@ -19,7 +19,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from onceflow.decisions.commit import state_machine_events as ev
-from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.decisions.error_policy import FailurePolicy
 from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.execution import reader_lockstep
@@ -300,20 +299,8 @@ class RecordIntake(EpochListener):
         """
         if not self.paused:
             return set()
-        readers = self._find_reading_agents(at.partition)
+        readers = {cursor.owner for cursor in self.get_cursors(at.partition)}
         return {_encode_pause_token(agent) for agent in self.paused & readers}
-
-    def _find_reading_agents(self, partition: Partition) -> frozenset[str]:
-        """Return the agents that read a partition, including those that have yet to start.
-
-        A cursor has no owner while its agent awaits something before its loop.
-        """
-        cursors = self.get_cursors(partition)
-        owners = frozenset([each.owner for each in cursors])
-        if all(each.owner or each.readers for each in cursors):
-            return owners
-        declared = self._graph.flow.get_processors(Access.READS, partition.topic)
-        return owners.union(each.removeprefix(AGENT) for each in declared if each.startswith(AGENT))
 
     def set_paused_agents(self, agents: frozenset[str]) -> None:
         """Pause delivery to these agents, and resume it for all others."""
@@ -560,11 +547,11 @@ class RecordIntake(EpochListener):
                 )
                 run, rest = split_record_run(rest, most)
                 if run.headers is not None:
-                    subscribers = self._find_reading_agents(run.partition)
+                    subscribers = [each.owner for each in readers]
                     only = resolve_recipients(run, 0, subscribers, self.context.upgrade.lineage)
                     pop_readers_header(run)
             if excluded := self._get_excluded_agents(run):
-                owners = only or self._find_reading_agents(run.partition)
+                owners = only or frozenset([each.owner for each in readers])
                 only = owners - excluded or NOBODY
             exhausted_by = policy.get_exhausted_records(run.partition).get(
                 Offset(run.offsets[0]), ()

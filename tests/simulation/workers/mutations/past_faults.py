@@ -128,6 +128,12 @@ _EVENT_TIME = (
         Edit(PUNCTUATION, "(has_timers_or_ttl(table) or not has_shared)", "True"),
     ),
     Mutation(
+        "nameless-until-it-reads",
+        "An agent that awaits before its loop misses a pause, or its replayed dead letter.",
+        Edit("engine.adapter.agent", "stream.channel.set_owner(self.name)", "pass"),
+        scenario="replay_during_set_up",
+    ),
+    Mutation(
         "callback-failure-is-fatal",
         "A callback that fails between two records is not retried, and the worker exits.",
         Edit(

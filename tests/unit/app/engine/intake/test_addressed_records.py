@@ -10,12 +10,17 @@ from onceflow.testing import TopologyDriver
 
 
 @pytest.mark.parametrize("recipient", ["charge", "ship"])
-async def test_an_agent_that_awaits_before_its_loop_keeps_its_name(tmp_path, recipient):
+@pytest.mark.parametrize("subscription", ["input", "through", "in the body"])
+async def test_an_agent_that_awaits_before_its_loop_keeps_its_name(
+    tmp_path, subscription, recipient
+):
     app = onceflow.App("shop", broker="onceflow://127.0.0.1:1", topic_partitions=1)
     orders, seen = app.topic("orders", value_type=int), Counter()
 
-    @app.agent(orders, name="charge")
+    @app.agent(orders if subscription == "input" else app.topic("carts"), name="charge")
     async def charge(stream):
+        if subscription != "input":
+            stream = stream.through(orders) if subscription == "through" else orders.stream()
         await asyncio.sleep(1)
         async for _ in stream:
             seen["charge"] += 1
