@@ -32,16 +32,21 @@ from onceflow.errors import TopologyError
 from onceflow.ids import Partition, TaskId
 
 
-def find_fully_assigned_tasks(
+def group_by_task(
     assignment: AbstractSet[Partition], partition_counts: Mapping[str, int]
 ) -> dict[TaskId, set[Partition]]:
-    """Map each task to its partitions, omitting tasks not fully assigned to this worker.
-
-    A task consists of the partitions with the same number in co-partitioned topics.
-    """
-    found = _group_by_task(assignment, partition_counts)
-    absent = find_missing_partitions(assignment, partition_counts)
-    return {task: partitions for task, partitions in sorted(found.items()) if task not in absent}
+    """Map each task to those of its partitions that are in ``assignment``."""
+    found: dict[TaskId, set[Partition]] = defaultdict(set)
+    for partition in assignment:
+        count = partition_counts.get(partition.topic)
+        if count is None:
+            raise TopologyError(
+                f"{partition.topic}[{partition.number}] was assigned to this worker, which does "
+                f"not read {partition.topic}. All workers of a consumer group must run the same "
+                "application. Give each application its own id."
+            )
+        found[TaskId(count, partition.number)].add(partition)
+    return dict(sorted(found.items()))
 
 
 def find_missing_partitions(
@@ -55,7 +60,7 @@ def find_missing_partitions(
     missing for a while. With the classic protocol, no partition may be missing.
     """
     absent: dict[TaskId, set[Partition]] = {}
-    for task, here in _group_by_task(assignment, partition_counts).items():
+    for task, here in group_by_task(assignment, partition_counts).items():
         wanted = {
             Partition(topic, task.number)
             for topic, count in partition_counts.items()
@@ -190,22 +195,6 @@ def check_joins_copartitioned(
             f"workers. No topics were created and no records were processed. {remedy}. See "
             "'onceflow docs joins'."
         )
-
-
-def _group_by_task(
-    assignment: AbstractSet[Partition], partition_counts: Mapping[str, int]
-) -> dict[TaskId, set[Partition]]:
-    found: dict[TaskId, set[Partition]] = defaultdict(set)
-    for partition in assignment:
-        count = partition_counts.get(partition.topic)
-        if count is None:
-            raise TopologyError(
-                f"{partition.topic}[{partition.number}] was assigned to this worker, which does "
-                f"not read {partition.topic}. All workers of a consumer group must run the same "
-                "application. Give each application its own id."
-            )
-        found[TaskId(count, partition.number)].add(partition)
-    return found
 
 
 def _format_counts(partition_counts: Mapping[str, int]) -> str:

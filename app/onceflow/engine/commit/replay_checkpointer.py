@@ -22,6 +22,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from onceflow.decisions.commit.copartition import group_by_task
 from onceflow.decisions.order.sort_state import SortState
 from onceflow.decisions.replay_checkpoints import (
     ReplayCheckpoint,
@@ -345,9 +346,9 @@ class ReplayCheckpointer(EpochListener):
         topics = {
             n: (at.topic_id, at.partition_count) for n, at in self._offset_backup.topics.items()
         }
-        offsets = {
-            partition: committed[partition] for task in tasks for partition in task.partitions
-        }
+        # A task's `partitions` lack those of a topic that was subscribed to after it had opened.
+        grouped = group_by_task(committed.keys(), self._context.partition_counts)
+        offsets = {each: committed[each] for task in tasks for each in sorted(grouped[task.id])}
         reached = {task.id: task.checkpointed for task in tasks}
         return encode_checkpoint(
             ReplayCheckpoint(

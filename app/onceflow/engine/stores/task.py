@@ -21,7 +21,7 @@ class Task:
 
     Fields:
         id: the task's partition number and partition count.
-        partitions: the task's input partitions.
+        partitions: the input partitions with which the task was opened.
         store: the task's state store; None if no table has this partition count.
         is_running: whether the task processes records. False until its state is restored
             and its previous owner is fenced.

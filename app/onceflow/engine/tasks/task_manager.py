@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.changelog_loss import RecordFingerprint
-from onceflow.decisions.commit.copartition import find_fully_assigned_tasks as tasks_of
+from onceflow.decisions.commit.copartition import group_by_task
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.event_time.task_watermarks import TaskWatermarks
 from onceflow.engine.event_time.upstream_watermarks import UpstreamWatermarks
@@ -138,7 +138,7 @@ class TaskManager:
     def _group_partitions_by_task(
         self, partitions: Iterable[Partition]
     ) -> dict[TaskId, frozenset[Partition]]:
-        found = tasks_of(frozenset(partitions), self._context.partition_counts)
+        found = group_by_task(frozenset(partitions), self._context.partition_counts)
         return {task: frozenset(inputs) for task, inputs in found.items()}
 
     def report_takeover_started(self, partitions: Iterable[Partition]) -> None:
@@ -245,10 +245,14 @@ class TaskManager:
     async def restore(self, partitions: Iterable[Partition]) -> frozenset[Partition]:
         """Open the tasks of these input partitions and restore their stores.
 
-        If some should be deferred, restore nothing, and return their partitions.
+        The partitions of a topic that was subscribed to later join their task, if it is open. A
+        task opens without them as long as they are not assigned.
+
+        If some tasks should be deferred, restore nothing, and return their partitions.
         """
         identity = await self._store_manager.fetch_cluster_and_topic_ids()
-        opened = self._group_partitions_by_task(partitions)
+        grouped = self._group_partitions_by_task(partitions)
+        opened = {task: inputs for task, inputs in grouped.items() if task not in self.open}
         self._context.report_state(WorkerState.RESTORING)
         for task, inputs in opened.items():
             self.open[task] = Task(task, inputs, applied_s=env.monotonic())

@@ -5,8 +5,8 @@ import pytest
 from onceflow.decisions.commit.copartition import (
     check_tables_copartitioned,
     check_tasks_not_split,
-    find_fully_assigned_tasks,
     find_missing_partitions,
+    group_by_task,
     infer_table_partitions,
     infer_topic_partitions,
 )
@@ -22,7 +22,7 @@ def some(*pairs: tuple[str, int]) -> set[Partition]:
 
 def test_topics_with_equal_partition_counts_give_one_task_per_partition_number():
     here = some(("orders", 1), ("clicks", 1), ("orders", 3), ("clicks", 3), ("rates", 0))
-    assert find_fully_assigned_tasks(here, COUNTS) == {
+    assert group_by_task(here, COUNTS) == {
         TaskId(1, 0): some(("rates", 0)),
         TaskId(4, 1): some(("orders", 1), ("clicks", 1)),
         TaskId(4, 3): some(("orders", 3), ("clicks", 3)),
@@ -30,11 +30,9 @@ def test_topics_with_equal_partition_counts_give_one_task_per_partition_number()
     check_tasks_not_split(here, COUNTS)
 
 
-def test_a_task_opens_only_when_all_its_partitions_are_assigned():
+def test_a_partly_assigned_task_is_reported_with_its_missing_partitions():
     here = some(("orders", 1), ("orders", 2), ("clicks", 2))
-    assert find_fully_assigned_tasks(here, COUNTS) == {
-        TaskId(4, 2): some(("orders", 2), ("clicks", 2))
-    }
+    assert group_by_task(here, COUNTS).keys() == {TaskId(4, 1), TaskId(4, 2)}
     assert find_missing_partitions(here, COUNTS) == {TaskId(4, 1): some(("clicks", 1))}
 
 
@@ -48,11 +46,11 @@ def test_an_assignment_that_splits_copartitioned_topics_is_rejected_with_advice(
 
 def test_a_topic_that_this_worker_does_not_read_is_rejected():
     with pytest.raises(TopologyError, match="does not read other"):
-        find_fully_assigned_tasks(some(("other", 0)), COUNTS)
+        group_by_task(some(("other", 0)), COUNTS)
 
 
 def test_an_empty_assignment_creates_no_task():
-    assert find_fully_assigned_tasks(set(), COUNTS) == {}
+    assert group_by_task(set(), COUNTS) == {}
     check_tasks_not_split(set(), COUNTS)
 
 
