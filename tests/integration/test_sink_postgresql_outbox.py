@@ -6,6 +6,7 @@ import pyarrow as pa
 import pytest
 
 from harness.databases.wide_rows import ROW, WIDE
+from onceflow.decisions.outbox_progress import Progress
 from onceflow.errors import ConfigError, ParticipantUnavailable, RowsRefused, SerializationError
 from onceflow.sinks import Delete, OutboxSink, Participant, PostgreSQL
 from onceflow.sinks.outbox import OnRefused, OutboxRun
@@ -85,6 +86,13 @@ def test_rejected_rows_are_named_and_deferred_constraints_are_found_before_the_c
         sink.encode({"id": "\ud800"})
     apply(sink, {"id": 1})
     assert postgres_place.sql("SELECT id FROM t") == [(1,)]
+
+
+def test_missing_progress_rows_are_created_in_one_transaction(sink_of, postgres_place):
+    sink = sink_of(create_table={"id": "int"})
+    assert sink.replace_many_progress({n: (None, Progress("topic", 0)) for n in range(3)})
+    query = "SELECT count(*), count(DISTINCT xmin::text) FROM onceflow_progress"
+    assert postgres_place.sql(query) == [(3, 1)]
 
 
 def test_a_write_blocked_by_a_lock_is_retried_later(sink_of, postgres_place, monkeypatch):

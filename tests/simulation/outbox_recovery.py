@@ -27,6 +27,7 @@ class MinimalSink(SimulatedOutboxSink):
     """A custom sink without the optional methods."""
 
     replace_progress = OutboxSink.replace_progress
+    replace_many_progress = OutboxSink.replace_many_progress
     is_target_empty = OutboxSink.is_target_empty
 
 
@@ -167,6 +168,16 @@ def a_database_that_loses_every_commit_is_refilled(shop):
     shop.pay(4)
     shop.database.lose_last_commits(1000)
     shop.expect_rows()
+
+
+@scenario
+def a_failover_keeps_all_first_progress_rows_or_none(shop):
+    shop.start()
+    [tables] = shop.database._tables.values()
+    assert tables.progress.keys() == {0, 1}
+    shop.database.lose_last_commits(1)
+    assert not tables.progress
+    shop.pay(4)
 
 
 @scenario

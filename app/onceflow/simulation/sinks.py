@@ -30,7 +30,14 @@ from onceflow.ids import BranchId, CommitEpoch, Incarnation
 from onceflow.limits import OUTBOX_UNTOLD_MAX, PREPARE_S_MAX
 from onceflow.serialization.models.plain_data_conversion import json_default
 from onceflow.sinks.gid import Scope
-from onceflow.sinks.outbox import OnRefused, OutboxRun, OutboxSink, ProgressMoved, RefusedMessage
+from onceflow.sinks.outbox import (
+    OnRefused,
+    OutboxRun,
+    OutboxSink,
+    ProgressChanges,
+    ProgressMoved,
+    RefusedMessage,
+)
 from onceflow.sinks.participant import EncodedRows, FinishOutcome, MarkerRow, Participant, Standing
 from onceflow.sinks.row_conversion import (
     Delete,
@@ -437,9 +444,13 @@ class SimulatedOutboxSink(OutboxSink):
         return self._database.call(_DatabaseRequest(lambda: dict(self._tables.progress)))
 
     def replace_progress(self, number: int, expected: Progress | None, new: Progress) -> bool:
+        return self.replace_many_progress({number: (expected, new)})
+
+    def replace_many_progress(self, changes: ProgressChanges) -> bool:
         def compare_and_set() -> None:
-            if self._tables.progress.get(number) == expected:
-                self._tables.progress[number] = new
+            for number, (expected, new) in changes.items():
+                if self._tables.progress.get(number) == expected:
+                    self._tables.progress[number] = new
 
         self._database.call(_DatabaseRequest(compare_and_set))
         return True

@@ -354,7 +354,10 @@ class OutboxSink(ABC):
         return False
 
     def replace_many_progress(self, changes: ProgressChanges) -> bool:
-        """Call `replace_progress` for several rows. Override it if commits are expensive.
+        """Call `replace_progress` for several rows.
+
+        Override it to create missing rows in one transaction. If a failover keeps only some of
+        them, workers cannot tell whether rows would be duplicated, and exit.
 
         Args:
             changes: Maps partition numbers to the expected and the new value. If any expected

@@ -33,6 +33,7 @@ from onceflow.sinks.gid import derive_sink_name, validate_sink_name
 from onceflow.sinks.outbox import (
     OutboxRun,
     OutboxSink,
+    ProgressChanges,
     ProgressMoved,
     RefusedMessage,
     parse_on_error_policy,
@@ -277,16 +278,28 @@ class SqlOutbox(OutboxSink, SqlTableSink):
         self._execute_in_own_transaction(*self._build_progress_update(number, expected, new))
         return True
 
+    def replace_many_progress(self, changes: ProgressChanges) -> bool:
+        """Create the missing rows in one transaction, so that a failover keeps all or none."""
+        if missing := {n: new for n, (expected, new) in changes.items() if expected is None}:
+            self._execute_in_own_transaction(*self._build_progress_insert(missing))
+        return super().replace_many_progress({n: changes[n] for n in changes if n not in missing})
+
+    def _build_progress_insert(self, rows: Mapping[int, Progress]) -> tuple[str, list[object]]:
+        """Return the statement and the values that create those of these rows that are missing."""
+        # In partition order, so that two workers cannot deadlock.
+        values = [each for n in sorted(rows) for each in (*rows[n], self._scope, self.name, n)]
+        return (
+            f"INSERT INTO {self._progress_table} (topic_id, next_offset, scope, sink, number)"
+            f" VALUES {', '.join(['(?, ?, ?, ?, ?)'] * len(rows))} ON CONFLICT DO NOTHING"
+        ), [*values]
+
     def _build_progress_update(
         self, number: int, expected: Progress | None, new: Progress
     ) -> tuple[str, list[object]]:
         """Return the statement and the values for a compare-and-set of a progress row."""
-        values: list[object] = [*new, self._scope, self.name, number, *(expected or ())]
         if expected is None:
-            return (
-                f"INSERT INTO {self._progress_table} (topic_id, next_offset, scope, sink, number)"
-                " VALUES (?, ?, ?, ?, ?) ON CONFLICT DO NOTHING"
-            ), values
+            return self._build_progress_insert({number: new})
+        values: list[object] = [*new, self._scope, self.name, number, *expected]
         return (
             f"UPDATE {self._progress_table} SET topic_id = ?, next_offset = ? WHERE scope = ?"
             " AND sink = ? AND number = ? AND topic_id = ? AND next_offset = ?"

@@ -11,9 +11,11 @@ from uuid import UUID
 import pyarrow as pa
 import pytest
 
+from onceflow.decisions.outbox_progress import Progress
 from onceflow.errors import (
     ConfigError,
     DataAtRisk,
+    OnceflowError,
     ParticipantUnavailable,
     RowsRefused,
     SerializationError,
@@ -275,6 +277,22 @@ def test_a_locked_file_is_retried(keyed, monkeypatch):
     other.execute("ROLLBACK")
     keyed.apply({"k": "x"})
     other.close()
+
+
+def test_missing_progress_rows_are_created_together_or_not_at_all(keyed):
+    changes = {number: (None, Progress("topic", 0)) for number in range(3)}
+    other = sqlite3.connect(keyed.path, isolation_level=None)
+    other.execute(
+        "CREATE TRIGGER last BEFORE INSERT ON onceflow_progress WHEN NEW.number = 2"
+        " BEGIN SELECT RAISE(ABORT, 'failed'); END"
+    )
+    with pytest.raises(OnceflowError, match="failed"):
+        keyed.sink.replace_many_progress(changes)
+    assert keyed.sink.progress() == {}
+    other.execute("DROP TRIGGER last")
+    other.close()
+    assert keyed.sink.replace_many_progress(changes)
+    assert keyed.sink.progress() == dict.fromkeys(changes, Progress("topic", 0))
 
 
 def test_a_dropped_progress_table_is_not_taken_for_a_first_start(keyed):
