@@ -38,7 +38,7 @@ LEVELS_KEPT = {
         value_changes_in_transit
         private_fields_omitted broker_feature_missing authentication_failed token_refresh_failed
         rows_in_clear changelog_config table_wait_over table_keys_changed table_begins_late
-        edge_observed_late repartition_topic_shared
+        edge_observed_late subscribed_late repartition_topic_shared
         global_table_conflict late_after_silence positions_recalled positions_not_kept
         compatibility_assumed compatibility_differs
         past_not_kept state_memory_low timestamp_near_retention timestamp_replaced

@@ -705,6 +705,14 @@ class LogEvent(StrEnum):
     Action: Add the ``uses=`` that the message names.
     """
 
+    SUBSCRIBED_LATE = "subscribed_late"
+    """warning: A stream over ``topic`` was opened while other agents or streams were already
+    reading that topic, as in ``@app.task``, or in an agent after an ``await``. It misses the
+    records that they have received in the meantime.
+
+    Action: Declare an agent on the topic, or call ``topic.stream()`` before the first ``await``.
+    """
+
     REPARTITION_TOPIC_SHARED = "repartition_topic_shared"
     """warning: The application ``other`` has committed offsets on a repartition ``topic`` of this
     application. If both run, each also processes the records of the other.

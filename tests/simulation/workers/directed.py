@@ -529,37 +529,6 @@ def abort_under_backpressure(simulation: Simulation) -> None:
         simulation.report_problem(*problem)
 
 
-def replay_during_set_up(simulation: Simulation) -> None:
-    """A replayed dead letter arrives while its agent still awaits something before its loop."""
-    kafka = simulation.kafka
-
-    def make_app() -> Any:
-        app = onceflow.App(APP_ID, topic_partitions=1)
-        source, out = app.topic("a"), app.topic("out")
-
-        @app.agent(source, name="charge")
-        async def charge(stream):
-            await asyncio.sleep(5)
-            async for _ in stream:
-                await out.send(value="charged")
-
-        @app.agent(source, name="ship")
-        async def ship(stream):
-            async for _ in stream:
-                await out.send(value="shipped")
-
-        return app
-
-    for topic in ("a", "out"):
-        kafka.create_topic(topic, 1)
-    kafka.append("a", None, b"1", headers=[("onceflow-readers", b'["a", "charge"]')])
-    simulation.add_worker(make_app).start()
-    simulation.wait_until(lambda: not kafka.lag(APP_ID, ["a"]), PATIENCE_S)
-    sent = [json.loads(each.value) for each in kafka.records("out")]
-    for problem in compare("send", sent, ["charged"]):
-        simulation.report_problem(*problem)
-
-
 def _history_app(begin_s: int) -> Any:
     app = onceflow.App(APP_ID, topic_partitions=1, session_timeout_ms=SESSION_S * 1000)
     checked, out, results = (app.topic(name) for name in ("checked", "out", "results"))
@@ -622,7 +591,7 @@ SCENARIOS = {
         *(outage_at_each_step, stop_during_outage, new_topic_during_outage),
         *(rollback_after_tombstones_expired, worker_learns_of_cutover_late),
         *(cutover_while_copy_is_held_back, outer_join_renamed_and_rebuilt),
-        *(rebuild_past_a_failed_call, abort_under_backpressure, replay_during_set_up),
+        *(rebuild_past_a_failed_call, abort_under_backpressure),
         takeover_cancelled_while_reading_the_role,
     )
 }

@@ -4,5 +4,12 @@ from simulation.workers import directed
 from simulation.workers.directed_batches import BATCH_SCENARIOS
 from simulation.workers.directed_sink_loss import SINK_LOSS_SCENARIOS
 from simulation.workers.directed_standbys import STANDBY_SCENARIOS
+from simulation.workers.directed_subscriptions import SUBSCRIPTION_SCENARIOS
 
-SCENARIOS = directed.SCENARIOS | SINK_LOSS_SCENARIOS | STANDBY_SCENARIOS | BATCH_SCENARIOS
+SCENARIOS = {
+    **directed.SCENARIOS,
+    **SINK_LOSS_SCENARIOS,
+    **STANDBY_SCENARIOS,
+    **BATCH_SCENARIOS,
+    **SUBSCRIPTION_SCENARIOS,
+}

@@ -94,6 +94,7 @@ class Ledger:
         outputs: per kind the records of the topic "out", in commit order.
         skipped: the errors with which each agent has logged that it skips a record.
         edits: per table and key what ``state set`` has added to the value.
+        last_readers: per topic the version that has last advanced a committed offset.
         stream_times_ms: the largest event time below each committed offset, or the time just
             before the next record.
     """
@@ -118,6 +119,7 @@ class Ledger:
         self.skipped: defaultdict[tuple[str, Position], list[str]] = defaultdict(list)
         self.edits: dict[tuple[str, str], int] = {}
         self.offsets: dict[Partition, int] = {}
+        self.last_readers: dict[str, Version] = {}
         self.stream_times_ms: dict[Partition, int] = {}
         self._sorts: dict[Partition, SortState | None] = {}
         self._topics: defaultdict[str, list[StoredRecord]] = defaultdict(list)
@@ -211,6 +213,8 @@ class Ledger:
                 )
                 continue
             has_advanced, self.offsets[partition] = has_advanced or end > start, end
+            if end > start:
+                self.last_readers[partition.topic] = self.active
             if end > start or partition.topic in DIRECT_SOURCES:
                 self._consume_range(partition, range(start, end), _get_sort_state(committed))
         return has_advanced

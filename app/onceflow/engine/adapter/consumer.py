@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
+from faust.agents import current_agent
 from faust.agents.models import ReqRepResponse
 from faust.tables.manager import TableManager as FaustTableManager
 from faust.transport.conductor import Conductor as FaustConductor
@@ -42,6 +43,7 @@ from onceflow.limits import OUTAGE_AT_STOP_S, STOP_IN_OUTAGE_S
 from onceflow.observe.health import HeartbeatSource
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
+from onceflow.observe.source_lines import find_calling_line
 
 if TYPE_CHECKING:
     from onceflow.engine.adapter.topic import Topic
@@ -446,6 +448,10 @@ class Conductor(FaustConductor):
     # Every change of the subscription is a rebalance, so changes within this time are combined.
     _resubscribe_sleep_lock_seconds = 0.5
 
+    def __post_init__(self) -> None:
+        self._deliveries_at_end: dict[tuple[str, str], int] = {}
+        """Per agent and topic, the topic's count of deliveries when the agent last unsubscribed."""
+
     @Service.task
     async def _subscriber(self) -> None:
         """Subscribe to the topics once the agents have started, and whenever the topics change.
@@ -496,7 +502,8 @@ class Conductor(FaustConductor):
 
         Where the subscription starts depends on the partition:
 
-        - If the partition has other subscriptions, the new one misses the earlier records.
+        - If the partition has other subscriptions, the new one misses the earlier records, and a
+          diagnostic is reported.
         - Otherwise the records that arrived without a subscriber are fetched again.
 
         Commits do not wait for the new subscription until it has received a record.
@@ -504,14 +511,35 @@ class Conductor(FaustConductor):
         unread: set[Partition] = set()
         for tp in cast("Any", self.app)._assignment or ():  # noqa: SLF001 - Faust's record of it
             if tp.topic in topic.topics:
-                if not self.get_cursors(tp):
+                if self.get_cursors(tp):
+                    self._report_late_reader(tp.topic)
+                else:
                     unread.add(Partition(tp.topic, tp.partition))
                 self._tp_index[tp].add(topic)
         if unread:
             get_runtime(self.app).epochs.refetch_unread_records(unread)
 
+    def _report_late_reader(self, topic: str) -> None:
+        """Warn of a subscription that can miss records, unless it seamlessly replaces one."""
+        runtime, reader = get_runtime(self.app), current_agent()
+        agent = "" if reader is None else reader.name
+        deliveries = runtime.intake.progress.deliveries[topic]
+        if self._deliveries_at_end.get((agent, topic)) != deliveries:
+            runtime.context.diagnostics.report(
+                LogEvent.SUBSCRIBED_LATE,
+                topic=topic,
+                agent=agent,
+                code=find_calling_line(),
+                meaning="this stream was opened while the topic was already being read, so it "
+                "misses the records that the other readers have received in the meantime",
+                action="declare an agent on the topic, or call topic.stream() before the agent's "
+                "first await",
+            )
+
     def remove_subscription(self, topic: Topic) -> None:
         """Remove a subscription that has no readers, so that commits do not wait for it."""
+        deliveries, agent = get_runtime(self.app).intake.progress.deliveries, topic.cursor.owner
+        self._deliveries_at_end |= {(agent, name): deliveries[name] for name in topic.topics}
         self._topics.discard(topic)
         for channels in self._tp_index.values():
             channels.discard(topic)

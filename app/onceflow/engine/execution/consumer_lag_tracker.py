@@ -7,6 +7,7 @@ worker has polled but not finished.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -30,6 +31,7 @@ class ReadProgress:
 
     Fields:
         inputs: the input partitions of this worker.
+        deliveries: how often records of each topic have been delivered to its subscriptions.
         is_at_end: a function that returns whether the Kafka client has fetched a partition to its
             end.
         has_ended_since: a function that returns whether the client has reached a partition's end
@@ -45,6 +47,7 @@ class ReadProgress:
     ) -> None:
         """Create the tracker. ``poll_thread`` returns the current poll thread, or None."""
         self.inputs = inputs
+        self.deliveries = Counter[str]()
         self.is_at_end: Callable[[Partition], bool] = self._was_recently_at_end
         self.has_ended_since: Callable[[Partition, float], bool] = self._was_at_end_since
         self._context = context
@@ -53,6 +56,7 @@ class ReadProgress:
 
     def on_records_delivered(self, at: InputPartition, run: RecordRun) -> None:
         """Update a partition's latest timestamp and event time when agents receive records."""
+        self.deliveries[at.partition.topic] += 1
         if self._context.has_event_time:
             at.event_times.add_run(run)
         at.timestamp_ms = run.kafka_timestamps[-1]

@@ -120,13 +120,16 @@ class MergedInputs:
         self, partition: Partition, members: frozenset[AgentInput]
     ) -> list[SubscriptionCursor]:
         idle, agents = self._context.upgrade_policy.idle_agents, [*self._context.app.agents]
+        cursors = self._intake.get_cursors(partition)
         found = [
             each
-            for each in self._intake.get_cursors(partition)
+            for each in cursors
             if each.is_ordered and (partition.topic, each.owner) in members
             if each.owner not in idle
         ]
-        return sorted(found, key=lambda each: agents.index(each.owner))
+        # A stream that is created outside of any agent gets its owner at the first read.
+        unstarted = [each for each in cursors if not (each.owner or each.readers)]
+        return unstarted + sorted(found, key=lambda each: agents.index(each.owner))
 
     # -- heads --
 

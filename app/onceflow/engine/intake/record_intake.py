@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -547,7 +547,7 @@ class RecordIntake(EpochListener):
                 )
                 run, rest = split_record_run(rest, most)
                 if run.headers is not None:
-                    subscribers = [each.owner for each in readers]
+                    subscribers = self._find_possible_readers(run.partition)
                     only = resolve_recipients(run, 0, subscribers, self.context.upgrade.lineage)
                     pop_readers_header(run)
             if excluded := self._get_excluded_agents(run):
@@ -568,6 +568,13 @@ class RecordIntake(EpochListener):
             self._began_s[id(run)] = env.monotonic()
             if not batch.readers_left:
                 self.on_records_finished(run)
+
+    def _find_possible_readers(self, partition: Partition) -> Collection[str]:
+        """Return the agents that read a partition, or may be about to."""
+        cursors = self.get_cursors(partition)
+        if any(not (each.owner or each.readers) for each in cursors):
+            return self.context.app.agents.keys()  # The stream was created outside of any agent.
+        return self._graph.find_possible_readers(partition.topic).union(e.owner for e in cursors)
 
     def _get_excluded_agents(self, run: RecordRun) -> frozenset[str]:
         """Return the names of the agents that must skip the first record of ``run``.

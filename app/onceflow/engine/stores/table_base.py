@@ -110,14 +110,14 @@ def resolve_late_topic(app: AppT, late: Any, table: str) -> str:
 
 
 def check_topic_subscribed_at_start(context: WorkerContext, name: str, topic: str) -> None:
-    """Raise `ConfigError` if the worker subscribed to ``topic`` only after processing began.
+    """Stop with a `ConfigError` if the worker subscribed to ``topic`` only after processing began.
 
     Records of ``topic`` update the table ``name``, which has a grace period. By the time of a
     delayed subscription, other topics may have advanced the table's watermark. The older
     records of ``topic`` would then be treated as late.
     """
     if topic in context.joined_topics:
-        raise ConfigError(
+        error = ConfigError(
             f"{name} has a grace period and is written for records of {topic}, but the worker "
             "subscribed to that topic after it had started reading others. This happens with a "
             "stream in @app.task, or with a group_by() in an agent that loads data first. After "
@@ -125,6 +125,8 @@ def check_topic_subscribed_at_start(context: WorkerContext, name: str, topic: st
             "transaction was not committed. Read the topic with an agent that loads its data "
             "before the worker starts or on its first record, or use expires= instead of grace=."
         )
+        context.fail(error)  # The agent may catch the error, but its record is not to blame.
+        raise error
 
 
 _KEYS_FROM = {StoreKeyLayout.PLAIN: 0, StoreKeyLayout.WINDOWED: BOUNDS_BYTES}

@@ -96,6 +96,7 @@ class DataflowGraph:
         self._sizes = (0, 0)
         self._kept: object = None
         self._repartitions: dict[str, bool] = {}
+        self._openers: frozenset[str] | None = None
 
     @property
     def _agents(self) -> Mapping[str, Any]:
@@ -189,6 +190,14 @@ class DataflowGraph:
             if topics and not any(map(self._may_repartition, agents)):
                 found[name] = topics
         return found
+
+    def find_possible_readers(self, topic: str) -> frozenset[str]:
+        """Return the agents that are known to read a topic, or whose code may open a stream."""
+        if self._openers is None:
+            agents = self._agents.items()
+            self._openers = frozenset(n for n, each in agents if may_call(each.fun, "stream"))
+        known = self.flow.get_processors(Access.READS, topic)
+        return self._openers.union(e.removeprefix(AGENT) for e in known if e.startswith(AGENT))
 
     def _may_repartition(self, agent: str) -> bool:
         if agent not in self._repartitions:

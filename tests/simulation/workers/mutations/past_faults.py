@@ -129,9 +129,19 @@ _EVENT_TIME = (
     ),
     Mutation(
         "nameless-until-it-reads",
-        "An agent that awaits before its loop misses a pause, or its replayed dead letter.",
+        "An agent that awaits before its loop misses a pause.",
         Edit("engine.adapter.agent", "stream.channel.set_owner(self.name)", "pass"),
-        scenario="replay_during_set_up",
+        scenario="pause_during_set_up",
+    ),
+    Mutation(
+        "only-complete-tasks-open",
+        "A takeover opens no store while a topic that was subscribed to late is not yet assigned.",
+        Edit(
+            "engine.tasks.task_manager",
+            "if task not in self.open}",
+            "if len(inputs) == [*self._context.partition_counts.values()].count(task[0])}",
+        ),
+        scenario="takeover_during_late_subscription",
     ),
     Mutation(
         "callback-failure-is-fatal",
