@@ -256,6 +256,12 @@ JOIN_CHECK_AFTER_S = 5.0
 JOIN_CHECK_TIMEOUT_S = 2.0
 """Timeout for checking that a broker is reachable. That normally takes milliseconds."""
 
+SET_UP_S_MAX = 15.0
+"""How long a worker waits for its agents to open their further topics before it joins the group.
+
+The wait must end, because such an agent may itself wait for something that needs partitions.
+"""
+
 START_S_MAX = 90.0
 """Timeout of each request at startup. It lets a worker survive brokers that stall for a minute."""
 

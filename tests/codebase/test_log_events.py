@@ -28,7 +28,7 @@ LEVELS_KEPT = {
         epoch_aborted outcome_unknown replies_interrupted prepare_failed fenced
         outbox_redelivering outbox_abandoned iceberg_snapshots_many
         sensor_failed table_read_ahead tls_not_used
-        local_time_guessed
+        local_time_guessed agent_starts_late
         kafka_unreachable producer_spent incarnation_replaced table_key_split table_key_elsewhere
         table_rows_elsewhere record_key_elsewhere record_skipped record_passed_on
         data_file_damaged ambiguous_key implausible_window_time

@@ -235,8 +235,8 @@ class PollThread:
         on_overdue: Receives the released partitions if ``on_revoked`` or ``on_lost`` times out.
             The callback that timed out may never have started. ``on_overdue`` is called before
             the next ``on_assigned``.
-        is_outdated: Receives the first assignment, on the poll thread. It returns whether the
-            assignment is left over from this static member's previous process.
+        is_outdated: Receives the next assignment, on the poll thread. It returns whether the
+            assignment is left over from this static member's previous subscription.
         assignment: The current assignment. It is None before the first assignment and during a
             rebalance.
         flight: Counts the records that are delivered but not yet processed, for metrics.

@@ -332,6 +332,12 @@ class LogEvent(StrEnum):
     network. If the line has ``positions``, agents did not finish their records in time: find out
     what delays them, or raise ``record_timeout_s``."""
 
+    AGENT_STARTS_LATE = "agent_starts_late"
+    """warning: The code of ``agents`` may open further topics, as with ``group_by()``, but they
+    have not started to read within 15 s. The worker joins the group without those topics.
+
+    Action: Load data before the worker starts, or at the agent's first record."""
+
     NOTHING_SUBSCRIBED = "nothing_subscribed"
     """info: No agent of the application consumes a topic."""
 
@@ -707,7 +713,7 @@ class LogEvent(StrEnum):
 
     SUBSCRIBED_LATE = "subscribed_late"
     """warning: A stream over ``topic`` was opened while other agents or streams were already
-    reading that topic, as in ``@app.task``, or in an agent after an ``await``. It misses the
+    reading that topic, as in ``@app.task``, or in an agent after a long ``await``. It misses the
     records that they have received in the meantime.
 
     Action: Declare an agent on the topic, or call ``topic.stream()`` before the first ``await``.

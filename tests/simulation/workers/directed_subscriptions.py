@@ -11,14 +11,17 @@ from typing import Any
 import onceflow
 from onceflow.decisions.replay_checkpoints import decode_checkpoint
 from onceflow.engine.clients.worker_context import replay_checkpoint_topic
+from onceflow.limits import SET_UP_S_MAX
 from onceflow.operate.agent_pause import PauseAction, pause_or_resume_agent
+from onceflow.simulation.faults import Fault, FaultKind, inject_faults
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.store_damage import StoreDamage
 from simulation.workers.directed import PATIENCE_S
 from simulation.workers.model import APP_ID
 from simulation.workers.oracle import compare
 
-SET_UP_S = 5
+SET_UP_S = SET_UP_S_MAX + 5
+"""A set-up for which the worker does not wait."""
 REPLAYED = [("onceflow-readers", b'["a", "charge"]')]
 
 
@@ -33,7 +36,7 @@ def _expect(simulation: Simulation, sent: list[Any], warnings: int = 0) -> None:
         simulation.report_problem("subscribed_late", f"{found} warnings instead of {warnings}")
 
 
-def _make_shop(opening: str) -> Any:
+def _make_shop(opening: str, set_up_s: float = SET_UP_S) -> Any:
     """Return an application with two readers of topic a. One opens it as ``opening`` says."""
     app = onceflow.App(APP_ID, topic_partitions=1, retry_backoff_ms=10)
     source, out = app.topic("a"), app.topic("out")
@@ -43,7 +46,7 @@ def _make_shop(opening: str) -> Any:
     async def charge(stream):
         if opening == "first":
             stream = source.stream()
-        await asyncio.sleep(SET_UP_S)
+        await asyncio.sleep(set_up_s)
         async for _ in source.stream() if opening == "late" else outside or stream:
             await out.send(value="charged")
 
@@ -84,6 +87,48 @@ def replay_before_a_late_subscription(simulation: Simulation) -> None:
     """The agent has no subscription yet. No other agent gets the record, and the worker warns."""
     _start(simulation, partial(_make_shop, "late"), REPLAYED)
     _expect(simulation, [], warnings=1)
+
+
+def stream_opened_after_a_short_set_up(simulation: Simulation) -> None:
+    """The worker waits for the stream, which therefore misses no record of the backlog."""
+    _start(simulation, partial(_make_shop, "late", 5))
+    _expect(simulation, ["charged", "shipped"])
+
+
+def windows_wait_for_a_late_repartition(simulation: Simulation) -> None:
+    """After a restart, the input's watermark is ahead of records that wait in a repartition."""
+    kafka, begin_ms, is_stuck = simulation.kafka, int(simulation.scheduler.wall_s - 9000) * 1000, []
+
+    def make_app(set_up_s: float) -> Any:
+        app = onceflow.App(APP_ID, topic_partitions=1, on_error="wait", idle_after_ms=3_600_000)
+        out = app.topic("out")
+
+        async def report(_, count):
+            await out.send(value=count)
+
+        table = app.Table("seconds", default=int, on_window_close=report).tumbling(1, grace=0)
+
+        @app.agent(app.topic("c"), name="count")
+        async def count(stream):
+            await asyncio.sleep(set_up_s)
+            async for _ in stream.group_by(str, name="all"):
+                if is_stuck:
+                    raise OSError("unavailable")
+                table["0"] += 1
+
+        return app
+
+    kafka.create_topic("c", 1)
+    worker = _start(simulation, lambda: make_app(SET_UP_S if worker.exits else 0))
+    for at_ms in (0, 1, 5000):
+        kafka.append("c", None, b"0", timestamp_ms=begin_ms + at_ms)
+        simulation.sleep(5)
+        is_stuck.append(True)
+    worker.kill()
+    is_stuck.clear()
+    worker.start()
+    simulation.sleep(SET_UP_S)
+    _expect(simulation, [2])
 
 
 def reopened_stream_is_not_late(simulation: Simulation) -> None:
@@ -129,9 +174,9 @@ def pause_during_set_up(simulation: Simulation) -> None:
     _expect(simulation, ["charged", "shipped"])
 
 
-def _make_late_grouping(set_up_s: float) -> Any:
+def _make_late_grouping(set_up_s: float, protocol: str) -> Any:
     """Return an application whose second topic joins the task of a table after an await."""
-    settings = {"group_protocol": "consumer", "keep_past": "1h", "retries_max": 1}
+    settings = {"group_protocol": protocol, "keep_past": "1h", "retries_max": 1}
     app = onceflow.App(APP_ID, topic_partitions=2, **settings)
     source, out, counts = app.topic("a"), app.topic("out"), app.Table("counts", default=int)
 
@@ -150,10 +195,12 @@ def _make_late_grouping(set_up_s: float) -> Any:
     return app
 
 
-def _start_late_grouping(simulation: Simulation, *set_ups_s: float) -> Any:
+def _start_late_grouping(
+    simulation: Simulation, *set_ups_s: float, protocol: str = "consumer"
+) -> Any:
     """Start workers, and return the last when it has begun to subscribe to the second topic."""
     for set_up_s in set_ups_s:
-        worker = simulation.add_worker(partial(_make_late_grouping, set_up_s))
+        worker = simulation.add_worker(partial(_make_late_grouping, set_up_s, protocol))
         worker.start()
 
     def is_subscribing() -> bool:
@@ -173,6 +220,15 @@ def takeover_during_late_subscription(simulation: Simulation) -> None:
     _expect(simulation, [1] * 4)
     if not simulation.scheduler.paths["log.store_damaged"]:
         simulation.report_problem("scenario", "no store was damaged")
+
+
+def outage_during_late_subscription(simulation: Simulation) -> None:
+    """A static member reconnects while it subscribes, and is offered its previous assignment."""
+    _start_late_grouping(simulation, SET_UP_S, protocol="classic")
+    inject_faults(simulation, [Fault(FaultKind.BROKER_OUTAGE, 0, duration_s=12)])
+    simulation.sleep(30)
+    simulation.kafka.append("a", None, b"1")
+    _expect(simulation, [1])
 
 
 def checkpoint_after_late_subscription(simulation: Simulation) -> None:
@@ -218,6 +274,7 @@ SUBSCRIPTION_SCENARIOS = {
         *(replay_during_set_up, replay_to_a_further_topic, replay_to_an_outside_stream),
         *(replay_before_a_late_subscription, reopened_stream_is_not_late, pause_during_set_up),
         *(takeover_during_late_subscription, checkpoint_after_late_subscription),
-        late_topic_is_no_failure_of_a_record,
+        *(late_topic_is_no_failure_of_a_record, stream_opened_after_a_short_set_up),
+        *(windows_wait_for_a_late_repartition, outage_during_late_subscription),
     )
 }

@@ -208,10 +208,6 @@ MODELLED_STEPS = (
     *(Step.GRACE_READS, Step.SESSION_READS, Step.SLIDING_READS),
 )
 PLAIN_TABLES = (Step.COUNT, Step.GLOBAL, Step.BALANCE, Step.LIST, Step.NESTED, Step.MODEL)
-TIMELESS_STEPS = frozenset(
-    (*PLAIN_TABLES, Step.SET, Step.SEND, Step.SEND_HEADERS, Step.TASK, Step.ROW, Step.SLEEP)
-)
-"""Steps that need no watermark."""
 SHARED_TABLES = (
     *(Step.COUNT, Step.LIST, Step.NESTED, Step.MODEL, Step.SET, Step.GLOBAL),
     *(Step.TUMBLING, Step.HOPPING, Step.EXPIRING),

@@ -24,7 +24,6 @@ from simulation.workers.model import (
     HOP_S,
     JOIN_SOURCES,
     SESSION_GAP_S,
-    TIMELESS_STEPS,
     TTL_CALLBACK_STEPS,
     WALL_TTL_STEPS,
     WINDOW_S,
@@ -258,11 +257,12 @@ def _agent(plan: Plan, version: Version, agent: Agent) -> str:
         size=agent.list_size,
         decode=decode,
     )
+    set_up = f"await asyncio.sleep({agent.set_up_s})\n" if agent.set_up_s else ""
     return (
         AHEAD_CODE.get(agent.style, "").format(name=agent.name, key_field=agent.key_field)
         + f"\n@app.agent({_channel(agent)}, {_options(agent)})\n"
         + f"async def {agent.name}(stream):\n"
-        + indent(_preamble(plan, agent) + loop, " " * 4)
+        + indent(set_up + _stream_operation(plan, agent) + loop, " " * 4)
         + "\n"
     )
 
@@ -281,16 +281,6 @@ def _with_handler(plan: Plan, code: str) -> str:
     if not handler or all(each.kind is not FaultKind.DAMAGED_STORE for each in plan.all_faults):
         return code
     return f"try:\n{indent(code, ' ' * 4)}\nexcept Exception as error:\n    {handler}"
-
-
-def _preamble(plan: Plan, agent: Agent) -> str:
-    """Return the code before an agent's loop."""
-    set_up = f"await asyncio.sleep({agent.set_up_s})\n" if agent.set_up_s else ""
-    # Workers reject a topic that feeds an event-time table and joins a task that keeps running.
-    is_incremental = plan.settings.get("group_protocol") == "consumer"
-    if is_incremental and not set(agent.steps) <= TIMELESS_STEPS:
-        return _stream_operation(plan, agent) + set_up
-    return set_up + _stream_operation(plan, agent)
 
 
 def _stream_operation(plan: Plan, agent: Agent) -> str:

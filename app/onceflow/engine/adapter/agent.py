@@ -433,7 +433,7 @@ class Agent(faust.Agent):
             await self._report_failure(aref, error, aborts)
         else:
             # Perhaps it never read, because it is switched off: then it repartitions nothing.
-            runtime.context.pending_repartitions.discard(self.name)
+            runtime.context.on_agent_started(self.name)
             if type(current_event_ref.get(None)) is not AgentContextMarker and not self.should_stop:
                 self.add_future(self._replace_ended_actors([aref]))
 

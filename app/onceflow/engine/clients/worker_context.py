@@ -183,6 +183,8 @@ class WorkerContext:
             application id. None until that has been looked up.
         pending_repartitions: The agents that have not started yet and may repartition
             records. Until they start, it is unknown which topics they feed.
+        starting_agents: The agents that have not started to read yet, and whose code may still
+            subscribe to further topics.
         joined_topics: The topics that were added to a task while the task was already
             running. The name has nothing to do with stream joins.
         placement_checked: The topics for which the worker has checked that records are
@@ -240,6 +242,7 @@ class WorkerContext:
         self.other_names: dict[str, str] = {}
         self.has_shared_topic_names: bool | None = None
         self.pending_repartitions: set[str] = set()
+        self.starting_agents: set[str] = set()
         self.joined_topics: set[str] = set()
         self.placement_checked: set[str] = set()
         self.described: dict[str, TopicT] = {}
@@ -400,6 +403,11 @@ class WorkerContext:
         self.health.worker(state)
         for each in WorkerState:
             self.metrics.update(metric_definitions.WORKER_STATE, each is state, each)
+
+    def on_agent_started(self, name: str) -> None:
+        """Record that an agent has started to read, or has ended, so that its topics are known."""
+        self.pending_repartitions.discard(name)
+        self.starting_agents.discard(name)
 
     def fail(self, error: BaseException | None) -> None:
         """Log a fatal error, and stop the worker with the error's exit code.

@@ -134,6 +134,7 @@ class GroupMembership:
         self.is_member = False
         self._has_lost_session = False
         self._rejections = 0
+        self._subscribed: set[str] = set()
         self._connected: PollThread | None = None
         """The poll thread that `connect` started in advance for the first subscription."""
         self.group_metadata: dict[int, object] = {}
@@ -177,6 +178,13 @@ class GroupMembership:
                 is_changed
                 or bool(find_missing_partitions(_filter_by_topics(assigned, common), common))
             )
+        elif added := {*topics} - self._subscribed:
+            # A static member that reconnects during this change gets its previous assignment.
+            earlier = intake.poll.is_outdated
+            intake.poll.is_outdated = lambda assigned: (
+                not _filter_by_topics(assigned, added) or bool(earlier and earlier(assigned))
+            )
+        self._subscribed = {*topics}
         await intake.poll.subscribe(topics)
 
     def _start_polling(self, statistics_ms: int) -> PollThread:

@@ -191,9 +191,12 @@ class TaskWatermarks(EpochListener):
     def feeding_topics(self, table: StateSource, task: Task) -> FeedingTopics:
         """Return the topics that update ``table``, among the input topics of ``task``.
 
-        If no such topic is known, return all input topics of the task.
+        If no such topic is known, return all input topics of the task. If a repartition topic has
+        yet to join the task, return none, so that the table has no watermark until then.
         """
         topics = frozenset([partition.topic for partition in task.watermarks.inputs])
+        if self._graph.awaits_repartition(table, topics):
+            return frozenset()
         return self._graph.get_topics_that_update_table(table) & topics or topics
 
     def pending_watermark_ms(self, table: StateSource, number: int) -> int | None:

@@ -281,6 +281,8 @@ class EngineRuntime(EngineComponents):
             )
             if self.context.has_event_time and _may_repartition(agent):
                 self.context.pending_repartitions.add(name)
+            if self.graph.may_subscribe_later(name):
+                self.context.starting_agents.add(name)
             if agent.after:
                 make_agent_wait_for_tables(
                     agent, self.state_registry.list_state_sources(), self.intake.waits

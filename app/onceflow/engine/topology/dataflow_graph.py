@@ -8,6 +8,7 @@ ones that occur at run time, and shares them with the other workers.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from faust.types import AppT
@@ -96,7 +97,6 @@ class DataflowGraph:
         self._sizes = (0, 0)
         self._kept: object = None
         self._repartitions: dict[str, bool] = {}
-        self._openers: frozenset[str] | None = None
 
     @property
     def _agents(self) -> Mapping[str, Any]:
@@ -193,11 +193,31 @@ class DataflowGraph:
 
     def find_possible_readers(self, topic: str) -> frozenset[str]:
         """Return the agents that are known to read a topic, or whose code may open a stream."""
-        if self._openers is None:
-            agents = self._agents.items()
-            self._openers = frozenset(n for n, each in agents if may_call(each.fun, "stream"))
         known = self.flow.get_processors(Access.READS, topic)
         return self._openers.union(e.removeprefix(AGENT) for e in known if e.startswith(AGENT))
+
+    @cached_property
+    def _openers(self) -> frozenset[str]:
+        return frozenset(n for n, each in self._agents.items() if may_call(each.fun, "stream"))
+
+    def may_subscribe_later(self, name: str) -> bool:
+        """Return whether an agent that starts with the worker may open further topics."""
+        agent = self._agents[name]
+        if agent.isolated_partitions or not get_topic_names(agent.channel):
+            return False
+        return name in self._openers or self._may_repartition(AGENT + name)
+
+    def awaits_repartition(self, table: TableDeclaration, topics: frozenset[str]) -> bool:
+        """Return whether a task with these input topics may still lack one that feeds a table."""
+        feeds, context = self.get_topics_that_update_table(table), self._context
+        counts, count = context.partition_counts, table.partition_count
+        if any(counts.get(each, count) == count for each in (feeds - topics) & self.origins.keys()):
+            return True
+        return any(
+            self._may_repartition(AGENT + name)
+            and self.flow.get_inputs(AGENT + name) & self.flow.find_upstream_topics(feeds)
+            for name in context.starting_agents
+        )
 
     def _may_repartition(self, agent: str) -> bool:
         if agent not in self._repartitions:

@@ -134,6 +134,28 @@ _EVENT_TIME = (
         scenario="pause_during_set_up",
     ),
     Mutation(
+        "joins-before-set-up",
+        "A stream that an agent opens after an await misses the records of a backlog.",
+        Edit("engine.adapter.consumer", "await self._wait_for_further_topics()", "pass"),
+        scenario="stream_opened_after_a_short_set_up",
+    ),
+    Mutation(
+        "watermark-without-repartition",
+        "Windows close by the input's watermark until the repartition topic has joined the task.",
+        Edit(
+            "engine.event_time.task_watermarks",
+            "self._graph.awaits_repartition(table, topics)",
+            "False",
+        ),
+        scenario="windows_wait_for_a_late_repartition",
+    ),
+    Mutation(
+        "old-assignment-for-new-topic",
+        "A static member accepts an assignment that lacks the topic that it has just added.",
+        Edit("engine.commit.group_membership", "not _filter_by_topics(assigned, added)", "False"),
+        scenario="outage_during_late_subscription",
+    ),
+    Mutation(
         "only-complete-tasks-open",
         "A takeover opens no store while a topic that was subscribed to late is not yet assigned.",
         Edit(
