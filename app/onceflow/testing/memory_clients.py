@@ -643,6 +643,8 @@ class MemoryConsumer:
         self.flight = InFlightRecordTracker(
             settings.in_flight_records, int(settings.in_flight_bytes)
         )
+        self.is_outdated: object = None
+        """Unused, because there is no consumer group whose assignment could be outdated."""
         self._run_records_max = settings.run_records
         self._log = log
         self._intake = intake
