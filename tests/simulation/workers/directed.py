@@ -529,6 +529,42 @@ def abort_under_backpressure(simulation: Simulation) -> None:
         simulation.report_problem(*problem)
 
 
+def _make_app_with_unequal_readers() -> Any:
+    app = onceflow.App(APP_ID, topic_partitions=1, record_bound_s=2, retries_max=1000)
+    source, out = app.topic("a"), app.topic("out")
+
+    @app.agent(app.topic("b"), on_error="retry")
+    async def fail(stream):
+        async for _ in stream:
+            await out.send(value=1)
+            raise OSError("unavailable")
+
+    @app.agent(source)
+    async def fast(stream):
+        async for _ in stream:
+            await out.send(value=2)
+
+    @app.agent(source)
+    async def slow(stream):
+        async for _ in stream:
+            await asyncio.sleep(0.2)
+
+    return app
+
+
+def slow_reader_next_to_a_failing_record(simulation: Simulation) -> None:
+    """A slow agent shares a backlog with a fast one while another topic's record is retried."""
+    kafka = simulation.kafka
+    for topic in ("a", "b"):
+        kafka.create_topic(topic, 1)
+    kafka.append("b", None, b"1")
+    for _ in range(40):
+        kafka.append("a", None, b"1")
+    simulation.add_worker(_make_app_with_unequal_readers).start()
+    if not simulation.wait_until(lambda: not kafka.lag(APP_ID, ["a"]), PATIENCE_S):
+        simulation.report_problem("stalled", f"{kafka.lag(APP_ID, ['a'])} records wait")
+
+
 def _history_app(begin_s: int) -> Any:
     app = onceflow.App(APP_ID, topic_partitions=1, session_timeout_ms=SESSION_S * 1000)
     checked, out, results = (app.topic(name) for name in ("checked", "out", "results"))
@@ -592,6 +628,6 @@ SCENARIOS = {
         *(rollback_after_tombstones_expired, worker_learns_of_cutover_late),
         *(cutover_while_copy_is_held_back, outer_join_renamed_and_rebuilt),
         *(rebuild_past_a_failed_call, abort_under_backpressure),
-        takeover_cancelled_while_reading_the_role,
+        *(takeover_cancelled_while_reading_the_role, slow_reader_next_to_a_failing_record),
     )
 }

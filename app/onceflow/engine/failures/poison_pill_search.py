@@ -156,6 +156,14 @@ class PoisonPillIsolator:
         """
         return self.plan is not None or bool(self.policy.partitions_with_failing_records)
 
+    def is_searching(self, partition: Partition) -> bool:
+        """Return whether the search, and not the lockstep, limits a partition's deliveries."""
+        match self.plan:
+            case ProcessRecordsInOwnEpoch(isolated, _) if isolated == partition:
+                return True
+            case _:
+                return partition in self.policy.partitions_with_failing_records
+
     def is_isolating_one_record(self, partition: Partition) -> bool:
         """Return whether the current epoch processes nothing but one record of ``partition``."""
         match self.plan:

@@ -441,7 +441,7 @@ class RecordIntake(EpochListener):
                 if self.merged.find_input(at.partition) is None:
                     reader_lockstep.make_readers_wait_for_priority(at.partition, readers)
                 if not (
-                    self.isolation.is_needed
+                    self.isolation.is_searching(at.partition)
                     or self.misrouted.find_target_partition(run) is not None
                 ):
                     reader_lockstep.start_lockstep_slice(at, run)
@@ -493,7 +493,7 @@ class RecordIntake(EpochListener):
         delivered only when every agent has finished the previous one. Until then, the result is 0.
         """
         run, is_alone = at.queue[0].run, len(self.get_cursors(at.partition)) <= 1
-        if self.isolation.is_needed or (is_alone and at.piece is None):
+        if self.isolation.is_searching(at.partition) or (is_alone and at.piece is None):
             return len(run)
         if self.misrouted.find_target_partition(run) is not None:
             return 1  # no agent reads it

@@ -156,6 +156,16 @@ _EVENT_TIME = (
         scenario="outage_during_late_subscription",
     ),
     Mutation(
+        "no-lockstep-while-a-record-fails",
+        "While any record is retried, a fast agent gets so far ahead that every commit times out.",
+        Edit(
+            "engine.failures.poison_pill_search",
+            "return partition in self.policy.partitions_with_failing_records",
+            "return self.is_needed",
+        ),
+        scenario="slow_reader_next_to_a_failing_record",
+    ),
+    Mutation(
         "only-complete-tasks-open",
         "A takeover opens no store while a topic that was subscribed to late is not yet assigned.",
         Edit(
