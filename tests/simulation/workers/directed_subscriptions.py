@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import Callable
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import onceflow
@@ -131,7 +132,7 @@ def windows_wait_for_a_late_repartition(simulation: Simulation) -> None:
     _expect(simulation, [2])
 
 
-def reopened_stream_is_not_late(simulation: Simulation) -> None:
+def reopened_stream_is_not_late(simulation: Simulation, read: Any = lambda stream: stream) -> None:
     """An agent that is restarted after a failure opens its stream again, and misses nothing."""
     failures = [ValueError("once")]
 
@@ -141,7 +142,7 @@ def reopened_stream_is_not_late(simulation: Simulation) -> None:
 
         @app.agent(app.topic("b"))
         async def charge(_):
-            async for _ in source.stream():
+            async for _ in read(source.stream()):
                 await out.send(value="charged")
                 if failures:
                     raise failures.pop()
@@ -155,6 +156,41 @@ def reopened_stream_is_not_late(simulation: Simulation) -> None:
 
     _start(simulation, make_app)
     _expect(simulation, ["charged", "shipped"])
+
+
+def overlapping_stream_is_not_late(simulation: Simulation) -> None:
+    """The same with a generator around the stream, which closes it only after the restart."""
+    reopened_stream_is_not_late(simulation, lambda stream: stream.items())
+
+
+def similar_names_are_no_subscriptions(simulation: Simulation) -> None:
+    """An agent that waits for a task is not waited for, and gets no replay of another topic."""
+
+    def make_app() -> Any:
+        app = onceflow.App(APP_ID, topic_partitions=1)
+        out, ready, totals = app.topic("out"), asyncio.Event(), SimpleNamespace()
+
+        @app.task
+        async def load():
+            ready.set()
+
+        @app.agent(app.topic("b"), name="charge")
+        async def moved(stream):
+            await ready.wait()
+            async for _ in stream:
+                totals.throughput = totals.streamed = 1
+
+        @app.agent(app.topic("a"), name="successor")
+        async def successor(stream):
+            async for _ in stream:
+                await out.send(value="charged")
+
+        return app
+
+    _start(simulation, make_app, REPLAYED)
+    _expect(simulation, ["charged"])
+    if simulation.scheduler.paths["log.agent_starts_late"]:
+        simulation.report_problem("start delayed", "no agent opens a further topic")
 
 
 def pause_during_set_up(simulation: Simulation) -> None:
@@ -276,5 +312,6 @@ SUBSCRIPTION_SCENARIOS = {
         *(takeover_during_late_subscription, checkpoint_after_late_subscription),
         *(late_topic_is_no_failure_of_a_record, stream_opened_after_a_short_set_up),
         *(windows_wait_for_a_late_repartition, outage_during_late_subscription),
+        *(overlapping_stream_is_not_late, similar_names_are_no_subscriptions),
     )
 }

@@ -112,6 +112,9 @@ def _with_set_up(plan: Plan) -> Plan:
     if rng.random() > (0.6 if is_named else 0.15):
         return plan
     agents = [replace(each, set_up_s=rng.choice((0, 0.2, 1, 1))) for each in plan.agents]
+    if call := plan.deduplication:
+        agent = replace(call.agent, set_up_s=rng.choice((0, 1)))
+        plan = replace(plan, deduplication=replace(call, agent=agent))
     return replace(plan, agents=tuple(agents))
 
 

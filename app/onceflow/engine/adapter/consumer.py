@@ -534,20 +534,22 @@ class Conductor(FaustConductor):
         unread: set[Partition] = set()
         for tp in cast("Any", self.app)._assignment or ():  # noqa: SLF001 - Faust's record of it
             if tp.topic in topic.topics:
-                if self.get_cursors(tp):
-                    self._report_late_reader(tp.topic)
+                if cursors := self.get_cursors(tp):
+                    self._report_late_reader(tp.topic, cursors)
                 else:
                     unread.add(Partition(tp.topic, tp.partition))
                 self._tp_index[tp].add(topic)
         if unread:
             get_runtime(self.app).epochs.refetch_unread_records(unread)
 
-    def _report_late_reader(self, topic: str) -> None:
+    def _report_late_reader(self, topic: str, others: Iterable[SubscriptionCursor]) -> None:
         """Warn of a subscription that can miss records, unless it seamlessly replaces one."""
         runtime, reader = get_runtime(self.app), current_agent()
         agent = "" if reader is None else reader.name
         deliveries = runtime.intake.progress.deliveries[topic]
-        if self._deliveries_at_end.get((agent, topic)) != deliveries:
+        # An abandoned stream is often closed only after its successor has been opened.
+        is_overlapping = any(each.owner == agent for each in others)
+        if not is_overlapping and self._deliveries_at_end.get((agent, topic)) != deliveries:
             runtime.context.diagnostics.report(
                 LogEvent.SUBSCRIBED_LATE,
                 topic=topic,

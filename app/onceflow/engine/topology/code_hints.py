@@ -78,9 +78,14 @@ def find_reachable_objects(function: Any, known: Iterable[Any]) -> list[Any]:
 
 def may_call(function: Any, *prefixes: str) -> bool:
     """Return whether a function, or code that it names, has a name with one of these prefixes."""
+    return any(name.startswith(prefixes) for name in find_names(function))
+
+
+def find_names(function: Any) -> frozenset[str]:
+    """Return the global and attribute names in a function, and in the code that it names."""
     search = _Search(function, ())
     search.run()
-    return any(name.startswith(prefixes) for name in search.names)
+    return frozenset(search.names)
 
 
 def _find_spec(module: str) -> ModuleSpec | None:

@@ -8,8 +8,7 @@ ones that occur at run time, and shares them with the other workers.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from functools import cached_property
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from faust.types import AppT
 
@@ -37,7 +36,7 @@ from onceflow.engine.topology.agent_inspection import (
     find_callback_topics,
     get_topic_names,
 )
-from onceflow.engine.topology.code_hints import may_call
+from onceflow.engine.topology.code_hints import find_names
 from onceflow.engine.topology.expected_edges import ExpectedEdges, is_onceflow_function
 from onceflow.engine.topology.table_declaration import AggregateDeclaration, TableDeclaration
 from onceflow.errors import ConfigError
@@ -45,6 +44,8 @@ from onceflow.ids import LEADER_SUFFIX
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
+
+_REPARTITION_CALLS: Final = frozenset({"group_by", "through", "deduplicate"})
 
 
 class TableAndAggregateProvider(Protocol):
@@ -96,7 +97,7 @@ class DataflowGraph:
         self._flow: Dataflow | None = None
         self._sizes = (0, 0)
         self._kept: object = None
-        self._repartitions: dict[str, bool] = {}
+        self._names: dict[str, frozenset[str]] = {}
 
     @property
     def _agents(self) -> Mapping[str, Any]:
@@ -191,21 +192,23 @@ class DataflowGraph:
                 found[name] = topics
         return found
 
-    def find_possible_readers(self, topic: str) -> frozenset[str]:
-        """Return the agents that are known to read a topic, or whose code may open a stream."""
+    def find_possible_readers(self, topic: str) -> set[str]:
+        """Return the agents that are known to read a topic, or that may be about to open it."""
         known = self.flow.get_processors(Access.READS, topic)
-        return self._openers.union(e.removeprefix(AGENT) for e in known if e.startswith(AGENT))
-
-    @cached_property
-    def _openers(self) -> frozenset[str]:
-        return frozenset(n for n, each in self._agents.items() if may_call(each.fun, "stream"))
+        names = (each.removeprefix(AGENT) for each in known if each.startswith(AGENT))
+        return self._context.starting_agents.union(names)
 
     def may_subscribe_later(self, name: str) -> bool:
         """Return whether an agent that starts with the worker may open further topics."""
         agent = self._agents[name]
         if agent.isolated_partitions or not get_topic_names(agent.channel):
             return False
-        return name in self._openers or self._may_repartition(AGENT + name)
+        return bool(self._find_names(name) & {"stream", *_REPARTITION_CALLS})
+
+    def _find_names(self, agent: str) -> frozenset[str]:
+        if agent not in self._names:
+            self._names[agent] = find_names(self._agents[agent].fun)
+        return self._names[agent]
 
     def awaits_repartition(self, table: TableDeclaration, topics: frozenset[str]) -> bool:
         """Return whether a task with these input topics may still lack one that feeds a table."""
@@ -214,16 +217,14 @@ class DataflowGraph:
         if any(counts.get(each, count) == count for each in (feeds - topics) & self.origins.keys()):
             return True
         return any(
-            self._may_repartition(AGENT + name)
+            self._find_names(name) & _REPARTITION_CALLS
             and self.flow.get_inputs(AGENT + name) & self.flow.find_upstream_topics(feeds)
             for name in context.starting_agents
         )
 
     def _may_repartition(self, agent: str) -> bool:
-        if agent not in self._repartitions:
-            function = self._agents[agent.removeprefix(AGENT)].fun
-            self._repartitions[agent] = may_call(function, "group_by", "through")
-        return self._repartitions[agent]
+        names = self._find_names(agent.removeprefix(AGENT))
+        return any(each.startswith(("group_by", "through")) for each in names)
 
     # -- edges --
 
