@@ -283,11 +283,13 @@ class LookupConnection(StreamCallbacks):
     def _are_headers_valid_for_fast_path(self, headers: bytes) -> bool:
         """Return whether a request with these headers can be served without aiohttp.
 
-        This includes the authorization check.
+        This includes the authorization check. Headers that are incomplete, or that are followed by
+        more data, are left to aiohttp.
         """
-        *lines, behind, rest = headers.split(b"\r\n")
+        block, blank_line, rest = headers.partition(b"\r\n\r\n")
+        lines = block.split(b"\r\n")
         found = [_HEADER.fullmatch(line) for line in lines]
-        if behind or rest or None in found:
+        if not blank_line or rest or None in found:
             return False
         values = {each[1].lower(): each[2] for each in found if each is not None}
         return (

@@ -8,6 +8,7 @@ import random
 import socket
 import threading
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
 import pytest
 
@@ -284,6 +285,20 @@ async def test_a_response_is_sent_before_its_connection_is_handed_over():
     asked[0].respond({"value": 1})
     assert reader.seen == [b"HTTP/1.1 200 OK", "closed"]
     connection.connection_lost(None)
+
+
+async def test_a_request_that_is_cut_at_any_byte_goes_to_the_web_server():
+    whole = request("/state/spent/ann")
+    for start in [whole[:size] for size in range(1, len(whole))]:
+        asked, web_server = [], Mock()
+        service = FastLookupConnectionManager(
+            asyncio.get_running_loop(), asked.append, None, lambda _: True, web_server
+        )
+        connection = LookupConnection(service)
+        connection.connection_made(Mock())
+        connection.data_received(start)
+        web_server.return_value.data_received.assert_called_once_with(start)
+        assert asked == []
 
 
 ODD_LINES = """
