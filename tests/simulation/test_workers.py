@@ -1,5 +1,6 @@
 """A short sweep of the worker simulation, and the tools around it. `make sim` runs a long one."""
 
+import math
 from itertools import count, islice
 from pathlib import Path
 
@@ -108,7 +109,7 @@ def test_a_failure_shrinks_to_a_small_plan_that_still_fails():
     failure = mutations.search("filter-before-take").failure
     shrinker = Shrinker(failure)
     original = shrinker.plan
-    shrinker.run(**engine)
+    shrinker.run(timeout_s=math.inf, **engine)
     plan = shrinker.plan
     assert (len(plan.agents), plan.workers, plan.faults) == (1, 1, ())
     assert len(plan.records) <= 4 < len(original.records)
