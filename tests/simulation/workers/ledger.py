@@ -95,6 +95,7 @@ class Ledger:
         skipped: the errors with which each agent has logged that it skips a record.
         edits: per table and key what ``state set`` has added to the value.
         last_readers: per topic the version that has last advanced a committed offset.
+        offsets_without_ttl: the offsets that a version without a TTL has last committed.
         stream_times_ms: the largest event time below each committed offset, or the time just
             before the next record.
     """
@@ -120,6 +121,7 @@ class Ledger:
         self.edits: dict[tuple[str, str], int] = {}
         self.offsets: dict[Partition, int] = {}
         self.last_readers: dict[str, Version] = {}
+        self.offsets_without_ttl: dict[Partition, int] = {}
         self.stream_times_ms: dict[Partition, int] = {}
         self._sorts: dict[Partition, SortState | None] = {}
         self._topics: defaultdict[str, list[StoredRecord]] = defaultdict(list)
@@ -180,11 +182,17 @@ class Ledger:
         found = map(delivery_of, self.topic(name))
         return [each for each in found if SENTINEL not in each.id]
 
-    def stream_time_before_ms(self, record_id: str) -> int:
-        """Return the largest event time that precedes a consumed input record in its partition."""
+    def stream_time_before_ms(
+        self, record_id: str, first_offsets: dict[Partition, int] | None = None
+    ) -> int:
+        """Return the largest event time that precedes a consumed input record in its partition.
+
+        Records below ``first_offsets`` do not count.
+        """
         consumed = self.consumed[self.records[record_id].topic]
         own = next(each.position for each in consumed if each.id == record_id)
-        earlier = [e.time_ms for e in consumed if e.position[:2] == own[:2] and e.position < own]
+        first = (*own[:2], (first_offsets or {}).get(Partition(*own[:2]), 0))
+        earlier = [each.time_ms for each in consumed if first <= each.position < own]
         return max(earlier, default=0)
 
     def repartition_topics(self) -> list[str]:
@@ -215,6 +223,8 @@ class Ledger:
             has_advanced, self.offsets[partition] = has_advanced or end > start, end
             if end > start:
                 self.last_readers[partition.topic] = self.active
+            if end > start and self.active.ttl_s is None:
+                self.offsets_without_ttl[partition] = end
             if end > start or partition.topic in DIRECT_SOURCES:
                 self._consume_range(partition, range(start, end), _get_sort_state(committed))
         return has_advanced

@@ -220,8 +220,14 @@ class _TableModel:
         if agent.source in JOIN_SOURCES or not agent.is_ordered:
             return Bounds(own.min_ms, inf)
         stream_ms = max(own.max_ms, self._ledger.stream_time_before_ms(delivery.id))
-        # The watermark of a repartition topic trails that of its source by an unknown time.
-        min_ms = stream_ms if agent.source in DIRECT_SOURCES else own.min_ms
+        if agent.source not in DIRECT_SOURCES:
+            min_ms = own.min_ms  # The watermark trails that of the source by an unknown time.
+        elif self._ledger.plan.restart is Restart.ADD_TTL:
+            # The earlier version may not have used event time, and then kept no timestamps.
+            first_offsets = self._ledger.offsets_without_ttl
+            min_ms = max(own.min_ms, self._ledger.stream_time_before_ms(delivery.id, first_offsets))
+        else:
+            min_ms = stream_ms
         return Bounds(min_ms, inf if self._ledger.plan.idle_after_s else stream_ms)
 
     def _get_clock_ms(
