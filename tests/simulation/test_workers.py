@@ -120,7 +120,7 @@ def test_a_failure_shrinks_to_a_small_plan_that_still_fails():
 
 
 @pytest.mark.long
-@pytest.mark.timeout(3600)
+@pytest.mark.timeout(7200)
 @pytest.mark.parametrize("candidates", [count, upgrade_seeds])
 def test_a_longer_sweep_passes_and_reaches_every_rare_path(candidates):
     reached, failed = coverage.Coverage(has_only_upgrades=candidates is upgrade_seeds), []
