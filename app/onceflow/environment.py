@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import fcntl
+import multiprocessing.util
 import os
 import secrets
 import signal
@@ -151,6 +152,11 @@ class Environment:
         """
         del name
         return default
+
+    def at_exit(self, function: Callable[[], object]) -> None:
+        """Call a function when this process exits normally, but not in its forked children."""
+        # Unlike `atexit`, this also works in the processes that `multiprocessing` forks.
+        multiprocessing.util.Finalize(None, function, exitpriority=0)
 
     def exit(self, code: int) -> NoReturn:
         """End the process immediately, without running any cleanup code."""

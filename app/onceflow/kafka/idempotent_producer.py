@@ -8,8 +8,10 @@ crashes after a send but before its progress is saved, the record is sent again.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import NamedTuple, cast
 
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
@@ -21,7 +23,10 @@ from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig, build_producer_config
 from onceflow.kafka.errors import ProducerFull, classify_error, translate_kafka_errors
 from onceflow.kafka.records import Headers
-from onceflow.observe.logs import with_current_log_keys
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger, with_current_log_keys
+
+log = EventLogger(__name__)
 
 
 class DeliveryReport(NamedTuple):
@@ -83,6 +88,9 @@ def try_send_record(
             producer.purge()
 
 
+EXIT_STALL_S = 30.0
+"""How long an exiting process waits for the next acknowledgement before it gives up."""
+
 _Reports = deque[tuple[asyncio.Future[DeliveryReport], DeliveryReport | Exception]]
 
 
@@ -96,6 +104,9 @@ class NonTransactionalProducer:
         with translate_kafka_errors("producer"):
             self._producer = env.kafka_client(Producer, build_producer_config(config, None))
         self._stopping = False
+        self._is_flushed_at_exit = False
+        self._unreported: dict[asyncio.Future[DeliveryReport], Exception] = {}
+        """The errors of failed sends that no event loop has received."""
         self._failure: OnceflowError | None = None
         # Filled by whichever thread serves reports, emptied on each loop.
         self._delivered: dict[asyncio.AbstractEventLoop, _Reports] = {}
@@ -128,9 +139,10 @@ class NonTransactionalProducer:
         future: asyncio.Future[DeliveryReport] = loop.create_future()
 
         def on_delivery(error: KafkaError | None, message: Message) -> None:
-            self._delivered.setdefault(loop, deque()).append(
-                (future, _parse_delivery_report(error, message))
-            )
+            outcome = _parse_delivery_report(error, message)
+            if isinstance(outcome, Exception) and self._is_flushed_at_exit:
+                self._unreported[future] = outcome
+            self._delivered.setdefault(loop, deque()).append((future, outcome))
 
         enqueue_record(
             self._producer, topic, value, key, partition, timestamp_ms, headers, on_delivery
@@ -149,6 +161,27 @@ class NonTransactionalProducer:
                 "outstanding); they may still be delivered later. Check that the brokers are "
                 "available"
             )
+
+    def flush_at_exit(self) -> None:
+        """Deliver the queued records before the process exits, even if nobody calls `stop`."""
+        if not self._is_flushed_at_exit:
+            self._is_flushed_at_exit = True
+            env.at_exit(self._flush_without_loop)
+
+    def _flush_without_loop(self) -> None:
+        """Block while the brokers make progress, then log the records that did not arrive."""
+        if self._stopping:  # `stop` has flushed, or raised
+            return
+        before, left = math.inf, self.queued
+        with suppress(KafkaException):  # After a fatal error, each record has its own report.
+            while 0 < left < before:
+                before, left = left, self._producer.flush(EXIT_STALL_S)
+        self._stopping = True
+        self._thread.join(5.0)
+        errors = [*self._unreported.values()]
+        if lost := self.queued + len(errors):
+            cause = errors[0] if errors else "the brokers did not acknowledge them"
+            log.error(LogEvent.SENDS_UNDELIVERED, records=lost, error=str(cause))
 
     async def stop(self, timeout_s: float = 10.0) -> None:
         """Flush the queued records and stop the polling thread."""
@@ -187,6 +220,7 @@ class NonTransactionalProducer:
             if isinstance(outcome, DeliveryReport):
                 future.set_result(outcome)
             else:
+                self._unreported.pop(future, None)
                 future.set_exception(outcome)
 
 

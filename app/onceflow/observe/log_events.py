@@ -324,6 +324,13 @@ class LogEvent(StrEnum):
 
     Action: Make the result smaller, or raise the limit that ``error`` names."""
 
+    SENDS_UNDELIVERED = "sends_undelivered"
+    """error: A process without a worker, such as a script, exits although Kafka has not
+    acknowledged ``records`` of its records. They are probably lost.
+
+    Action: Remove the cause that ``error`` names, and send the records again. To get an exception
+    instead, await the result of each send: ``await (await topic.send(...))``."""
+
     EPOCH_ABORTED = "epoch_aborted"
     """warning: The current Kafka transaction was aborted. Nothing of it is committed, and its
     records are reprocessed.

@@ -154,6 +154,9 @@ class SimulatedEnvironment(Environment):
     def limit(self, name: str, default: int) -> int:
         return self.limits.get(name, default)
 
+    def at_exit(self, function: Callable[[], object]) -> None:
+        """Do nothing: a simulated process does not end with the interpreter."""
+
     def exit(self, code: int) -> NoReturn:
         process = self._scheduler.current
         process.exit_code = code

@@ -532,6 +532,9 @@ class MemoryProducer:
         self._log = log
         self._loop = loop
 
+    def flush_at_exit(self) -> None:
+        """Do nothing, because no record is queued."""
+
     def send(
         self,
         topic: str,

@@ -45,7 +45,7 @@ from onceflow.engine.execution.record_event import (
 from onceflow.engine.execution.task_interruption_check import reraise_interruption
 from onceflow.engine.failures.fault_watching import watch_engine_faults
 from onceflow.engine.intake.async_io import AsyncCallManager, AsyncCallSpec
-from onceflow.engine.output.sender import OutputRecordSender
+from onceflow.engine.output.sender import OutputRecordSender, get_sender
 from onceflow.engine.runtime.background_tasks import wait_until_active
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.topology.agent_inspection import (
@@ -752,7 +752,7 @@ class Agent(faust.Agent):
         is_at_least_once = event is not None and DELIVERY_HEADER in event.headers
         reply_topic = get_reply_reader(self.app).consumer.get_reply_topic(reply_to)
         try:
-            await reply_topic.send(
+            sent = await reply_topic.send(
                 value=response, delivery="at_least_once" if is_at_least_once else "exactly_once"
             )
         except ConfigError as error:  # the program has not chosen this topic
@@ -761,6 +761,8 @@ class Agent(faust.Agent):
             )
             rejection.is_lasting = True
             raise rejection from error
+        # The requester notices a missing reply, and must not be able to hold up this worker.
+        get_sender(self.app).unacknowledged.forget(sent)
 
     def map(self, values: Any, key: Any = None, reply_to: Any = None) -> Any:
         """Send one request per value, and iterate over the replies in order of arrival.

@@ -24,8 +24,14 @@ from onceflow.engine.clients.worker_context import get_compatibility, get_contex
 from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.execution.topic_subscription import SubscribedTopic
 from onceflow.engine.intake.schema_prefetch import register_registry_codecs
+from onceflow.engine.output.message_futures import link_message_future
 from onceflow.engine.output.pending_sends import AcceptedSendResult
-from onceflow.engine.output.sender import OutputRecordSender, can_send_batch, get_sender
+from onceflow.engine.output.sender import (
+    OutputRecordSender,
+    can_send_batch,
+    get_sender,
+    hold_commit_for,
+)
 from onceflow.engine.output.unsendable_record_errors import (
     check_key_and_value_encoded,
     check_topic_name,
@@ -134,7 +140,7 @@ class Topic(SubscribedTopic[K, V]):
             register_topic_plan(self)
 
     # Faust's signature, with narrower types. It is one function, because it runs for each record.
-    async def send(  # noqa: C901, PLR0913  # pyright: ignore[reportIncompatibleMethodOverride]
+    async def send(  # noqa: C901, PLR0912, PLR0913  # pyright: ignore[reportIncompatibleMethodOverride]
         self,
         *,
         key: K | bytes | None = None,
@@ -159,7 +165,9 @@ class Topic(SubscribedTopic[K, V]):
           the next commit, and a crash before that commit loses it. To wait for the commit, await
           the result too: `await (await topic.send(...))`. If too many sends are pending, the call
           waits.
-        - Without a running worker, the record is sent immediately and without a transaction.
+        - Without a running worker, the record is sent in the background, without a transaction.
+          The process waits for such records before it exits, and logs those that fail. To get an
+          exception instead, await the result too.
 
         You can call this method from any thread or event loop.
 
@@ -178,7 +186,8 @@ class Topic(SubscribedTopic[K, V]):
             callback: A function that is called with Faust's `FutureMessage` for the record.
             force: Ignored. It is accepted for compatibility with Faust.
             delivery: `"exactly_once"`, or `"at_least_once"` to send immediately, outside the
-                transaction. Such a record is sent again if its input record is reprocessed.
+                transaction. The commit of the input record waits for the broker's acknowledgement,
+                and the record is sent again if the input record is reprocessed.
 
         Returns:
             An awaitable for the record's metadata. In an agent, the offset in the metadata is -1,
@@ -193,7 +202,7 @@ class Topic(SubscribedTopic[K, V]):
         del force
         sender = self._sender or self.sender
         if get_ident() != sender.gate.loop.thread_id and sender.gate.loop.is_other_thread:
-            return await sender.gate.loop.run(
+            sent = await sender.gate.loop.run(
                 Topic.send,
                 self,
                 key=key,
@@ -207,6 +216,9 @@ class Topic(SubscribedTopic[K, V]):
                 callback=callback,
                 delivery=delivery,
             )
+            if delivery == "at_least_once":
+                hold_commit_for(self.get_topic_name(), asyncio.ensure_future(sent))
+            return sent
         topics = self.topics
         name = topics[0] if len(topics) == 1 else self.get_topic_name()
         if self._is_format_unknown:
@@ -250,7 +262,7 @@ class Topic(SubscribedTopic[K, V]):
             message = self.as_future_message(
                 *record, key_serializer="raw", value_serializer="raw", callback=callback
             )
-            sender.link_message_future(sent, message)
+            link_message_future(sent, message, is_callback_only=True)
         if sent.__class__ is not AcceptedSendResult:
             await sender.pace.throttle(cast("asyncio.Future[RecordMetadata]", sent))
         return sent
@@ -530,7 +542,7 @@ class Topic(SubscribedTopic[K, V]):
             record.timestamp,
             record.headers,
         )
-        self.sender.link_message_future(sent, fut)
+        link_message_future(sent, fut)
         if wait:
             await sent
         return sent

@@ -469,6 +469,9 @@ class ShadowPlainProducer:
         """Drop the record instead of sending it, and return a dummy delivery report."""
         return DeliveryReport(topic, -1, -1, 0)
 
+    def flush_at_exit(self) -> None:
+        """Do nothing, because no record is queued."""
+
 
 def wrap_for_shadow_mode(
     producer: TransactionalProducer, own: Collection[str], upgrade: UpgradeState

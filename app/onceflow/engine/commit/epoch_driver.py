@@ -31,6 +31,7 @@ from onceflow.engine.failures.fault_watching import watch_engine_faults
 from onceflow.engine.failures.poison_pill_search import BACKOFF_FACTOR
 from onceflow.environment import env
 from onceflow.errors import (
+    ConfigError,
     DataAtRisk,
     Fenced,
     InvariantViolation,
@@ -39,6 +40,7 @@ from onceflow.errors import (
     SerializationError,
     StaleAttempt,
     TransactionAborted,
+    Unreachable,
     invariant,
 )
 from onceflow.ids import Offset, Partition
@@ -533,8 +535,9 @@ class EpochDriver:
             with self.failures.stores.abandon_if_damaged():
                 await self._produce_epoch_output(effect)
 
-        if self.work.may_run_user_callbacks() or self.context.has_event_time:
-            # A separate task lets a partition revocation cancel the window and timer callbacks.
+        may_wait = self.work.may_run_user_callbacks() or self.sender.unacknowledged
+        if may_wait or self.context.has_event_time:
+            # A separate task lets a partition revocation cancel the callbacks and the wait.
             self._wait_task = self.inbox.spawn(produce())
         else:
             await produce()
@@ -544,7 +547,10 @@ class EpochDriver:
         self.transactions.phases["process"] = started_s - self.opened_s
         self.context.crash_if_configured(CrashPoint.BEFORE_PRODUCE)
         try:
-            if not await self.work.close_due_windows_and_timers():
+            if not (
+                await self.work.close_due_windows_and_timers()
+                and await self._wait_for_at_least_once_sends(effect.commit_epoch)
+            ):
                 abortable = ev.SendFailed(effect.commit_epoch, ev.SendFailureKind.ABORTABLE)
                 self.inbox.post(abortable)
                 return
@@ -577,6 +583,18 @@ class EpochDriver:
         self.inbox.post(
             ev.EpochOutputsProduced(effect.commit_epoch, self.two_phase.rows, watermarks)
         )
+
+    async def _wait_for_at_least_once_sends(self, commit_epoch: int) -> bool:
+        """Return whether the brokers have the records that were sent outside the transaction."""
+        try:
+            await self.sender.unacknowledged.wait(self.context.settings.record_bound_s)
+        except Unreachable as error:
+            log.warning(LogEvent.EPOCH_ABORTED, commit_epoch=commit_epoch, error=str(error))
+        except (SerializationError, ConfigError) as error:
+            self.context.fail(error)
+        else:
+            return True
+        return False
 
     def _apply_epoch_to_stores(self, effect: fx.WriteEpochToStores) -> None:
         started_s = env.monotonic()

@@ -7,7 +7,8 @@ A send from a timer, task or web view has no input record, and is called a *pend
 produced in the current transaction and repeated after an abort. Its future resolves after the
 commit. Cancelling the future withdraws the send, unless the send is already in a transaction.
 
-A send with ``delivery="at_least_once"`` uses a non-transactional producer.
+A send with ``delivery="at_least_once"`` uses a non-transactional producer. The commit of its input
+record waits for the broker's acknowledgement.
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ from onceflow.engine.execution.side_effect_guard import (
     mark_attempt_uncommittable,
     reject_write_outside_transaction,
 )
+from onceflow.engine.output.message_futures import link_message_future
 from onceflow.engine.output.oversized_records import find_size_error, find_size_errors
 from onceflow.engine.output.pending_sends import (
     AcceptedSendCache,
@@ -62,6 +64,7 @@ from onceflow.engine.output.pending_sends import (
 )
 from onceflow.engine.output.record_headers import normalize_headers
 from onceflow.engine.output.sort_key_writer import SortKeyWriter
+from onceflow.engine.output.unacknowledged_sends import UnacknowledgedSends
 from onceflow.engine.output.unsendable_record_errors import (
     check_key_and_value_encoded,
 )
@@ -119,6 +122,7 @@ class OutputRecordSender(EpochListener):
         waiting: the pending sends that are not in the current transaction yet, oldest first.
         in_epoch: the pending sends in the current transaction. Invariant: an abort moves them
             to the front of ``waiting``, in order.
+        unacknowledged: the at-least-once sends that the next commit has to wait for.
         sent: the number of records sent in the current transaction, excluding pending sends.
         is_pending_rejected: whether the transaction rejected a pending send and must
             therefore end.
@@ -158,6 +162,7 @@ class OutputRecordSender(EpochListener):
         """The monotonic time at which a send last waited for space in the producer's queue."""
         self.pace = SendThrottle(self.waiting)
         self.in_epoch: list[PendingSend] = []
+        self.unacknowledged = UnacknowledgedSends()
         self.sent = 0
         self.sent_bytes = 0
         self.is_pending_rejected = False
@@ -537,7 +542,11 @@ class OutputRecordSender(EpochListener):
             )
         if self.ended is not None:
             raise self.ended
+        if current_record() is not None:
+            self._check_size(topic, key, value, headers)
         self.pace.outside = plain = self._plain(topic)
+        if not self.in_worker:
+            plain.flush_at_exit()
         try:
             delivery_report = plain.send(topic, value, key, partition, timestamp_ms, headers)
         except Exception as error:
@@ -545,7 +554,9 @@ class OutputRecordSender(EpochListener):
             if not isinstance(error, _CALLER_ERRORS):
                 report_engine_fault(error)
             raise
-        return asyncio.ensure_future(_await_record_metadata(delivery_report))
+        sent = asyncio.ensure_future(_await_record_metadata(delivery_report))
+        hold_commit_for(topic, sent)
+        return sent
 
     def _queue_pending_send(
         self,
@@ -604,29 +615,8 @@ class OutputRecordSender(EpochListener):
             pending.timestamp,
             pending.headers,
         )
-        self.link_message_future(sent, message)
+        link_message_future(sent, message)
         return sent
-
-    def link_message_future(self, sent: Any, message: FutureMessage) -> None:
-        """Pass the result of a send on to the future that Faust uses to track the message.
-
-        ``sent`` is the awaitable that the send returned. When it is done, ``message`` gets
-        its result or error. After a successful send, the user's callback is also called.
-        """
-
-        def complete(done: Any) -> None:
-            if isinstance(done, asyncio.Future) and (done.cancelled() or done.exception()):
-                _fail_message_future(message, done)
-                return
-            if not message.done():
-                message.set_result(done.result())
-            if message.message.callback:
-                message.message.callback(message)
-
-        if isinstance(sent, (AcceptedSendResult, asyncio.Future)):
-            sent.add_done_callback(complete)
-        else:
-            asyncio.ensure_future(sent).add_done_callback(complete)
 
     def attach_transaction(self, transaction: TransactionalProducer) -> None:
         """Route further sends into a new transaction, and produce the sends that were waiting."""
@@ -756,6 +746,7 @@ class OutputRecordSender(EpochListener):
         self.sent_bytes = 0
         self.transaction = None
         self.commit_callbacks.clear()
+        self.unacknowledged.clear()
         self.gate.abort_flag.is_aborted = True
         self.gate.abort_flag = EpochAbortFlag()
         entries = [*self.in_epoch, *self.waiting]
@@ -849,23 +840,26 @@ def get_sender(app: AppT) -> OutputRecordSender:
     return get_component_registry(app)[OutputRecordSender]
 
 
+def hold_commit_for(topic: str, sent: asyncio.Future[Any]) -> None:
+    """Make the commit of the current record, if there is one, wait for an at-least-once send.
+
+    The topic may belong to another app. If that app runs on another thread, `Topic.send` calls
+    this function again, with a future of the record's own event loop.
+    """
+    reference = get_current_ref(None)
+    record = None if reference is None else reference()
+    if isinstance(record, RecordEvent):  # also in an `ahead=` function
+        sender = get_sender(record.app)
+        if not sender.gate.loop.is_other_thread:
+            sender.unacknowledged.add(topic, sent)
+
+
 def _record_finished_error(topic: str) -> OutsideRecord:
     return OutsideRecord(
         f"A send to {topic} happened after its input record had finished processing, for example "
         "in a task that the agent did not await. Nothing was sent, because the record may already "
         "be committed. Await the work inside the agent, or send with delivery='at_least_once'."
     )
-
-
-def _fail_message_future(message: FutureMessage, sent: asyncio.Future[Any]) -> None:
-    """Copy the error or cancellation of ``sent`` to Faust's message future."""
-    if message.done():
-        return
-    error = None if sent.cancelled() else sent.exception()
-    if error is None:
-        message.cancel()
-    else:
-        message.set_exception(error)
 
 
 def _noop_send_lost_callback(error: BaseException) -> None:

@@ -84,6 +84,9 @@ class Plain:
         future.set_result(types.SimpleNamespace(topic=topic, number=1, offset=9))
         return future
 
+    def flush_at_exit(self):
+        self.is_flushed_at_exit = True
+
 
 @pytest.fixture
 def sender():
@@ -242,9 +245,12 @@ async def test_without_a_worker_a_send_is_produced_immediately(sender):
     sender.in_worker = False
     metadata = await sender.send("out", None, b"v")
     assert (metadata.topic, metadata.partition, metadata.offset) == ("out", 1, 9)
+    assert sender.plain.is_flushed_at_exit
 
 
-async def test_at_least_once_bypasses_the_transaction(sender, record):
+async def test_at_least_once_bypasses_the_transaction(sender, record, monkeypatch):
+    record.channel.app = sender
+    monkeypatch.setattr("onceflow.engine.output.sender.get_sender", lambda app: app)
     transaction = Transaction()
     sender.attach_transaction(transaction)
     await sender.send("out", None, b"v", delivery="at_least_once")
