@@ -25,9 +25,10 @@ SOURCE = """
     results = app.topic(app.conf.id + "-out", key_type=str, value_type=int)
 
     @app.agent(app.topic(app.conf.id + "-in", key_type=str, value_type=int))
-    async def pass_on(stream):
-        async for key, value in stream.items():
-            await results.send(key=key, value=value)
+    async def count_up(stream):
+        async for key, count in stream.items():
+            for number in range(count):
+                await results.send(key=key, value=number)
 """
 
 
@@ -38,7 +39,9 @@ def test_results_that_the_broker_initially_rejected_are_written_once(
     asyncio.run(admin.create_topic(f"{name}-in", 1))
     with KafkaProxy(kafka.bootstrap) as proxy:
         program = Program(tmp_path, SOURCE, bootstrap=proxy.bootstrap, app_id=name)
-        program.send(f"{name}-in", [(b"k", b"%d" % n, 0, None) for n in range(5)])
+        # One input record: a commit could separate the results of several, and the second result
+        # would then wait for the response to the first.
+        program.send(f"{name}-in", [(b"k", b"5", 0, None)])
 
         def is_result(request):
             # The notes of the application name the topics to which it sends.
