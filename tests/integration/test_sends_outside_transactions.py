@@ -60,13 +60,15 @@ PROGRAM = """
         consumer_auto_offset_reset="earliest",
     )
     remote = faust.App("remote", broker=os.environ["REMOTE"], topic_partitions=1)
-    copies = remote.topic(f"{app.conf.id}-copies", value_type=int)
+    limit = {"max.message.bytes": "2000"}
+    copies = remote.topic(f"{app.conf.id}-copies", value_type=int, config=limit)
     errors = app.topic(f"{app.conf.id}-errors", value_type=int)
 
     @app.agent(app.topic(f"{app.conf.id}-in", value_type=int))
     async def copy(stream):
         async for number in stream:
-            sent = await copies.send(value=number, delivery="at_least_once", callback=id)
+            value = os.urandom(-number) if number < -1 else number
+            sent = await copies.send(value=value, delivery="at_least_once", callback=id)
             if number < 0:
                 try:
                     await sent
@@ -154,3 +156,10 @@ def test_a_rejected_record_stops_the_worker_unless_the_agent_gets_the_error(kafk
     program.add(1)
     assert program.workers[0].wait() != 0
     assert f"A send to {copies} with delivery='at_least_once' was rejected" in program.tails()
+
+
+def test_the_result_of_a_send_reports_a_record_that_is_too_large_for_its_topic(program):
+    program.add(-3000)
+    program.add(1)
+    assert [each[2] for each in program.wait_values(f"{program.app_id}-errors", 1)] == [b"-3000"]
+    assert [each[2] for each in program.wait_values(f"{program.app_id}-copies", 2)] == [b"0", b"1"]

@@ -60,6 +60,10 @@ class ProducerFull(OnceflowError):  # noqa: N818 - it says what to do, not that 
     """The producer's local queue is full. Call ``poll``, wait, and then produce again."""
 
 
+class CorruptedInTransit(SerializationError):  # noqa: N818 - named like the other errors
+    """A broker rejected records because of their checksum, and will accept them if sent again."""
+
+
 _K = KafkaError
 
 
@@ -75,8 +79,9 @@ _PERMANENT_ERRORS = _map_error_codes_to_classes(
         SerializationError: (
             *(_K.MSG_SIZE_TOO_LARGE, _K.RECORD_LIST_TOO_LARGE, _K.INVALID_MSG_SIZE),
             *(_K.INVALID_TIMESTAMP, _K.INVALID_RECORD),
-            _K.INVALID_MSG,  # corrupted in transit: accepted when it is reprocessed
         ),
+        # Rejected in the same way, but accepted when it is reprocessed.
+        CorruptedInTransit: (_K.INVALID_MSG,),
         # Settings and ACLs: only fixing them helps.
         ConfigError: (
             *(_K.TOPIC_AUTHORIZATION_FAILED, _K.GROUP_AUTHORIZATION_FAILED),
@@ -179,6 +184,10 @@ _MEANING: dict[type[OnceflowError], str] = {
     SerializationError: (
         "Kafka rejects this record and would reject it on every retry, so its transaction cannot "
         "commit. Make the record smaller, or give it a timestamp that the topic accepts"
+    ),
+    CorruptedInTransit: (
+        "the records were corrupted on their way. If this persists, check the network and the "
+        "brokers' disks"
     ),
     ConfigError: (
         "nothing was committed. Fix the setting, credentials or ACLs that the error refers to"

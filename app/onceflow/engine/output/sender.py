@@ -542,8 +542,6 @@ class OutputRecordSender(EpochListener):
             )
         if self.ended is not None:
             raise self.ended
-        if current_record() is not None:
-            self._check_size(topic, key, value, headers)
         self.pace.outside = plain = self._plain(topic)
         if not self.in_worker:
             plain.flush_at_exit()

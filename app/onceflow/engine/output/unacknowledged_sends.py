@@ -10,6 +10,7 @@ import asyncio
 from typing import Any
 
 from onceflow.errors import ConfigError, OnceflowError, SerializationError, Unreachable
+from onceflow.kafka.errors import CorruptedInTransit
 
 
 class UnacknowledgedSends:
@@ -64,7 +65,7 @@ def has_unseen_error(sent: asyncio.Future[Any]) -> bool:
 
 
 def _explain_failure(what: str, error: BaseException | None) -> OnceflowError:
-    if isinstance(error, SerializationError) or (
+    if (isinstance(error, SerializationError) and not isinstance(error, CorruptedInTransit)) or (
         isinstance(error, ConfigError) and error.is_lasting
     ):
         return type(error)(

@@ -16,7 +16,7 @@ from onceflow.errors import (
     TransactionAborted,
     Unreachable,
 )
-from onceflow.kafka.errors import ProducerFull, classify_error, get_error_class
+from onceflow.kafka.errors import CorruptedInTransit, ProducerFull, classify_error, get_error_class
 
 FATAL = {"fatal": True}
 ABORTABLE = {"txn_requires_abort": True}
@@ -90,8 +90,9 @@ RETRIABLE = {"retriable": True}
         (K.MSG_SIZE_TOO_LARGE, ABORTABLE, SerializationError),
         (K.INVALID_TIMESTAMP, ABORTABLE, SerializationError),
         (K.INVALID_RECORD, ABORTABLE, SerializationError),
-        (K.INVALID_MSG, ABORTABLE, SerializationError),
         (K.RECORD_LIST_TOO_LARGE, ABORTABLE, SerializationError),
+        # The network is.
+        (K.INVALID_MSG, ABORTABLE, CorruptedInTransit),
         # Another record of its batch is.
         (K._INVALID_DIFFERENT_RECORD, {}, TransactionAborted),
         # The producer's place in its sequence is lost, with the transaction.

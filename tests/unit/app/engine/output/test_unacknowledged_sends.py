@@ -6,6 +6,7 @@ import pytest
 
 from onceflow.engine.output.unacknowledged_sends import UnacknowledgedSends
 from onceflow.errors import ConfigError, SerializationError, TransactionAborted, Unreachable
+from onceflow.kafka.errors import CorruptedInTransit
 
 
 @pytest.fixture
@@ -35,6 +36,7 @@ async def test_a_commit_does_not_wait_for_sends_that_were_made_after_it_began(se
     [
         (SerializationError, SerializationError),
         (ConfigError, ConfigError),
+        (CorruptedInTransit, Unreachable),
         (TransactionAborted, Unreachable),
         (Unreachable, Unreachable),
     ],
