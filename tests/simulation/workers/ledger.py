@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import re
 from collections import defaultdict
 from typing import Any, NamedTuple
@@ -21,6 +22,7 @@ from onceflow.sinks.sql_outbox import decode_outbox_message
 from simulation.workers.inputs import ID, partition_of
 from simulation.workers.library import SENTINEL
 from simulation.workers.model import DIRECT_SOURCES, PLAIN_TABLES, Agent, Plan, Source, Version
+from simulation.workers.sorted_order import Releases, choose_order
 from simulation.workers.versions import app_id, common_name, owner_of
 
 _IDS = re.compile(rb'"id": ?"(\w+)"')
@@ -100,8 +102,9 @@ class Ledger:
             before the next record.
     """
 
-    def __init__(self, plan: Plan, simulation: Simulation) -> None:
+    def __init__(self, plan: Plan, simulation: Simulation, releases: Releases) -> None:
         self.plan = plan
+        self._releases = releases
         self._simulation = simulation
         self.start_over()
 
@@ -240,10 +243,21 @@ class Ledger:
         done = [e for e in keyed if after.is_done(*e[:2]) and not before.is_done(*e[:2])]
         done.sort(key=lambda each: (each[1] != before.next_offset, each[:2]))
         positions = [each.offset for each in records if each.offset in offsets]
-        for (_, _, record), position in zip(done, positions, strict=True):
-            self._consume(partition, delivery_of(record._replace(offset=position)))
+        deliveries = {offset: delivery_of(record) for _, offset, record in done}
+        order = choose_order(
+            [*deliveries],
+            [self._releases.get((partition, each), each) for each in positions],
+            lambda offset: self._get_input_s(deliveries[offset].id),
+        )
+        for offset, position in zip(order, positions, strict=True):
+            delivery = deliveries[offset]._replace(position=Position(*partition, position))
+            self._consume(partition, delivery)
         for record in [each for each in records if each.offset >= offsets.stop][:1]:
             self._advance_stream_time(partition, delivery_of(record).time_ms - 1)
+
+    def _get_input_s(self, record_id: str) -> float:
+        """Return when the plan appends a record. Sentinels follow all others."""
+        return self.records[record_id].at_s if record_id in self.records else math.inf
 
     def _advance_stream_time(self, partition: Partition, time_ms: int) -> None:
         if time_ms > self.stream_times_ms.get(partition, 0):

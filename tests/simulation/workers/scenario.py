@@ -35,6 +35,7 @@ from simulation.workers.oracle_time import check_event_time
 from simulation.workers.program import Program
 from simulation.workers.protocol import ProtocolChecker, check_open_tasks
 from simulation.workers.sink_loss import SinkLossOracle
+from simulation.workers.sorted_order import Releases, observe_releases
 from simulation.workers.store_invariants import StoreChecker
 from simulation.workers.upgrader import SESSION_S, Upgrader
 from simulation.workers.versions import app_id, internal_topics
@@ -53,12 +54,12 @@ QUIET_S = 0.25
 
 def run_plan(plan: Plan, simulation: Simulation) -> None:
     """Run a plan as the scenario of a simulation, to which it reports its problems."""
-    with override_capacities(plan.capacities):
-        _Run(plan, simulation).run()
+    with override_capacities(plan.capacities), observe_releases() as releases:
+        _Run(plan, simulation, releases).run()
 
 
 class _Run:
-    def __init__(self, plan: Plan, simulation: Simulation) -> None:
+    def __init__(self, plan: Plan, simulation: Simulation, releases: Releases) -> None:
         self._plan = plan
         self._simulation = simulation
         rejects = {
@@ -74,7 +75,7 @@ class _Run:
             policy = BatchPolicy(*plan.lake_batches, timeout_s=10)
             self._databases[Sink.OUTBOX] = SimulatedLake(simulation.scheduler, policy)
         self._program = Program(plan, simulation.directory, self._databases)
-        self._ledger = Ledger(plan, simulation)
+        self._ledger = Ledger(plan, simulation, releases)
         self._queries = QueryClient(simulation, self._ledger)
         self._operator = Operator(simulation, self._ledger, self._program)
         self._upgrader = Upgrader(simulation, self._ledger, self._program, self._databases)

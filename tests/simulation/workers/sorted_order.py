@@ -1,0 +1,57 @@
+"""Decides in which order the records of a sorted topic count, where the manual allows several.
+
+A reader releases a record once the other sources are quiet. If a producer then writes an older
+record, timing decides which of the two is processed first, and one commit can cover both. The
+committed offsets do not tell, so the order of the releases is observed. It is accepted only for
+such pairs: all others must be in the order of their sort keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from itertools import combinations
+from unittest.mock import patch
+
+from onceflow.engine.intake import partition_sorter
+from onceflow.ids import Partition
+from onceflow.kafka.records import RecordRun
+
+Releases = dict[tuple[Partition, int], int]
+"""Per partition and position, the offset of the record that was last released with it."""
+
+
+@contextmanager
+def observe_releases() -> Generator[Releases]:
+    """Collect what the sorters of all workers release."""
+    releases: Releases = {}
+    to_run = partition_sorter.to_run
+
+    def observe(partition: Partition, rows: list, positions: list[int]) -> RecordRun:
+        run = to_run(partition, rows, positions)
+        for index, position in enumerate(positions):
+            releases[partition, position] = run.get_log_offset(index)
+        return run
+
+    with patch.object(partition_sorter, "to_run", observe):
+        yield releases
+
+
+def choose_order(
+    by_key: list[int], released: list[int], get_input_s: Callable[[int], float]
+) -> list[int]:
+    """Return the offsets of one commit's records in the order that the oracles must assume.
+
+    Args:
+        by_key: The offsets in the order of their sort keys.
+        released: The offsets in the order in which they were released.
+        get_input_s: Returns when the producer wrote the input record behind an offset.
+    """
+    if released == by_key or sorted(released) != sorted(by_key):
+        return by_key
+    ranks = {offset: rank for rank, offset in enumerate(by_key)}
+    is_allowed = all(
+        ranks[first] < ranks[second] or get_input_s(first) < get_input_s(second)
+        for first, second in combinations(released, 2)
+    )
+    return released if is_allowed else by_key
