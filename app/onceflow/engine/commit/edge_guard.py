@@ -253,7 +253,7 @@ class EdgeGuard:
         self._times_ms = {
             at.partition: [
                 times_ms if count == len(times_ms) else times_ms[:count]
-                for run, times_ms in at.event_times.runs
+                for run, times_ms, _ in at.event_times.runs
                 if (count := bisect_left(run, offsets.get(at.partition, 0)))
             ]
             for at in self._watermarks.progress.inputs.busy

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset
 from onceflow.decisions.event_time.watermark_propagation import (
@@ -41,6 +41,16 @@ if TYPE_CHECKING:
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 
+class SortedPartitions(Protocol):
+    """What watermarks need to know about the records that `SortedInputs` holds."""
+
+    def get_state(self, partition: Partition, position: int) -> SortState | None: ...
+
+    def find_overtaken_key(self, partition: Partition, position: int) -> bytes: ...
+
+    def skip_markers(self, partition: Partition, position: int) -> int: ...
+
+
 class UpstreamWatermarks:
     """Computes watermarks for topics that the application both writes and reads.
 
@@ -64,7 +74,7 @@ class UpstreamWatermarks:
 
         An intermediate topic is a topic that the app both writes and reads.
         """
-        self.get_sort_state: Callable[[Partition, int], SortState | None] = lambda *_: None
+        self.sorted: SortedPartitions
         self._poll_lock = asyncio.Lock()
         self._senders: Mapping[str, UpstreamTopicSources] = {}
 
@@ -227,9 +237,9 @@ class UpstreamWatermarks:
         pending = self._inputs[partition].marks
         if pending is None:
             return Progress()
-        at, sort = self._inputs[partition], self.get_sort_state(partition, position)
+        sort = self.sorted.get_state(partition, position)
         if sort is None:
-            position = max(position, at.fetched_to if at.reached <= position else 0)
+            position = self.sorted.skip_markers(partition, position)
             found = pending.progress_at(
                 self._ends.skip_offsets_without_records(partition, position)
             )
@@ -246,12 +256,18 @@ class UpstreamWatermarks:
         )
 
     def get_sorted_limit_ms(self, partition: Partition, position: int) -> int | None:
-        """Return how far the records of a sorted partition may advance its watermark."""
-        pending, sort = self._inputs[partition].marks, self.get_sort_state(partition, position)
+        """Return how far the records of a sorted partition may advance its watermark.
+
+        The watermark must pass neither that of the sources, nor a record that waits behind a newer
+        one. None or 0 means that it advances only at commits.
+        """
+        pending, sort = self._inputs[partition].marks, self.sorted.get_state(partition, position)
         if pending is None or sort is None or not get_key_time_ms(sort.get_done_bound(sort.end)):
             return None
-        is_ordered = self._graph.order.is_in_time_order(partition.topic)
-        return pending.progress_at(sort.end).watermark_ms if is_ordered else None
+        if not self._graph.order.is_in_time_order(partition.topic):
+            return None
+        overtaken_ms = get_key_time_ms(self.sorted.find_overtaken_key(partition, position))
+        return min(pending.progress_at(sort.end).watermark_ms or 0, max(0, overtaken_ms - 1))
 
     def watermark_limit_ms(
         self, partition: Partition, position: int, idle_timeout: PartitionIdleTimeout, delay_ms: int

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from onceflow.columns.record_batch import RecordBatch
 from onceflow.decisions.event_time.watermarks import EventTimeSummary, summarize_timestamps
+from onceflow.decisions.order.sort_state import get_key_time_ms
 from onceflow.engine.execution.batch_slicing import slice_record_run, split_record_run
 from onceflow.kafka.records import RecordRun
 
@@ -113,15 +114,18 @@ class UncommittedEventTimes:
     """The event times of one partition's records that are delivered but not yet committed.
 
     Each time is stored with its offset, because a transaction may end in the middle of a batch.
+
+    Attributes:
+        runs: The offsets, event times and sort keys of each run. Only sorted records have keys.
     """
 
     __slots__ = ("runs",)
 
     def __init__(self) -> None:
-        self.runs: list[tuple[list[int], list[int]]] = []
+        self.runs: list[tuple[list[int], list[int], list[bytes] | None]] = []
 
     def add_run(self, run: RecordRun) -> None:
-        self.runs.append((run.offsets, get_watermark_times(run)))
+        self.runs.append((run.offsets, get_watermark_times(run), run.sort_keys))
 
     def pop_event_time_summary(self, position: int, limit_ms: int) -> EventTimeSummary:
         """Remove the event times of the records before an offset, and return a summary of them.
@@ -135,12 +139,12 @@ class UncommittedEventTimes:
         """
         latest_ms, ahead, first_ms = None, 0, None
         runs, self.runs = self.runs, []
-        for offsets, times_ms in runs:
+        for offsets, times_ms, keys in runs:
             count = bisect_left(offsets, position)
             if not count:
-                self.runs.append((offsets, times_ms))
+                self.runs.append((offsets, times_ms, keys))
             elif count < len(offsets):
-                self.runs.append((offsets[count:], times_ms[count:]))
+                self.runs.append((offsets[count:], times_ms[count:], keys and keys[count:]))
             if count:
                 found = summarize_timestamps(times_ms[:count], limit_ms)
                 ahead += found.future_count
@@ -155,9 +159,13 @@ class UncommittedEventTimes:
 
 
 class MaxEventTimeScanner:
-    """Tracks the highest event time read so far from one partition in a transaction."""
+    """Tracks the highest event time read so far from one partition in a transaction.
 
-    __slots__ = ("_index", "_limit_ms", "_run", "_runs")
+    A sorted record counts with the time of its sort key, as it does at a commit. Keys are capped,
+    so its own timestamp can be later than those of the records behind it.
+    """
+
+    __slots__ = ("_index", "_limit_ms", "_run", "_runs", "_times_ms")
 
     def __init__(self, times: UncommittedEventTimes, limit_ms: int) -> None:
         """Start the scan at the first record of the current transaction.
@@ -166,6 +174,8 @@ class MaxEventTimeScanner:
         """
         self._runs, self._limit_ms = times.runs, limit_ms
         self._run = self._index = 0
+        self._times_ms: list[int] = []
+        """The times of the current run, once the scan has reached it."""
 
     def advance(self, position: int, latest_ms: int) -> int:
         """Continue the scan up to the offset ``position``, and return the highest event time.
@@ -175,21 +185,24 @@ class MaxEventTimeScanner:
         """
         runs, index = self._runs, self._index
         while self._run < len(runs):
-            offsets, times_ms = runs[self._run]
+            offsets, own_ms, keys = runs[self._run]
+            times_ms = self._times_ms = self._times_ms or (
+                own_ms if keys is None else [*map(get_key_time_ms, keys)]
+            )
             while index < len(offsets) and offsets[index] < position:
                 if latest_ms < times_ms[index] <= self._limit_ms:
                     latest_ms = times_ms[index]
                 index += 1
             if index < len(offsets):
                 break
-            self._run, index = self._run + 1, 0
+            self._run, self._times_ms, index = self._run + 1, [], 0
         self._index = index
         return latest_ms
 
     @property
     def next_ms(self) -> int:
         """The time of the record at which the scan has stopped; -1 if it has none that counts."""
-        at_ms = self._runs[self._run][1][self._index] if self._run < len(self._runs) else -1
+        at_ms = self._times_ms[self._index] if self._times_ms else -1
         return at_ms if at_ms <= self._limit_ms else -1
 
 

@@ -89,6 +89,11 @@ class PartitionSorter:
     def _is_restoring(self) -> bool:
         return self.read < self._restored.end
 
+    @property
+    def has_records(self) -> bool:
+        """Whether `pop_run` has yet to return a record that was read."""
+        return bool(self.held or self._released)
+
     def add_run(self, run: RecordRun) -> None:
         """Take polled records."""
         rows, restored = to_rows(run), self._restored
@@ -192,6 +197,22 @@ class PartitionSorter:
             return NO_KEY
         bound = max([key for poll, key in self._bounds if poll.at_s >= arrived_s], default=NO_KEY)
         return min(bound, (self._open.first or (LAST_KEY,))[0])
+
+    def find_overtaken_key(self, position: int) -> bytes:
+        """Return a lower bound for the keys of the overtaken records from ``position`` on.
+
+        A record is *overtaken* if it arrives after a newer one was released, and waits behind it.
+        """
+        if self._is_restoring:
+            return NO_KEY
+        _, runs = self._split_runs(position)
+        spans = [(_get_sort_pair(run, 0)[0], _get_sort_pair(run, -1)[0]) for run in runs]
+        spans += [(e.first[0], LAST_KEY) for e in (*self._closed, self._open) if e.first]
+        found, highest = LAST_KEY, NO_KEY
+        for first, last in spans:
+            found = min(found, first) if first < highest else found
+            highest = max(highest, last)
+        return found
 
     def get_state(self, position: int) -> SortState | None:
         """Return the state to commit with ``position``; None if the offset says it all."""

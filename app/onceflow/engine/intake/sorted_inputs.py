@@ -233,6 +233,16 @@ class SortedInputs(EpochListener):
         sorter = self.sorters.get(partition)
         return None if sorter is None else sorter.get_state(position)
 
+    def find_overtaken_key(self, partition: Partition, position: int) -> bytes:
+        """Return a lower bound for the unprocessed records that wait behind a newer one."""
+        return self.sorters[partition].find_overtaken_key(position)
+
+    def skip_markers(self, partition: Partition, position: int) -> int:
+        """Return how far the consumer has read if only markers follow, or else ``position``."""
+        at, sorter = self._intake.inputs[partition], self.sorters.get(partition)
+        has_records = at.reached > position or (sorter is not None and sorter.has_records)
+        return position if has_records else max(position, at.fetched_to)
+
     def publish_progress(self, offsets: MutableMapping[Partition, Offset]) -> bool:
         """Advance ``offsets`` over transaction markers, and return whether sorters need a commit.
 
@@ -241,13 +251,12 @@ class SortedInputs(EpochListener):
         """
         sources, is_needed = self._graph.sortable_sources if self.is_in_use else (), False
         for partition in [each for each in offsets if each.topic in sources] if sources else ():
-            at, offset = self._intake.inputs[partition], offsets[partition]
+            offset = offsets[partition]
+            end = self.skip_markers(partition, offset)
             if (state := self.get_state(partition, offset)) is not None:
                 is_needed |= state != self.committed.get(partition)
-            elif at.reached <= offset < at.fetched_to and self._context.upgrade.can_process(
-                partition, at.fetched_to - 1
-            ):
-                offsets[partition], is_needed = Offset(at.fetched_to), True
+            elif offset < end and self._context.upgrade.can_process(partition, end - 1):
+                offsets[partition], is_needed = Offset(end), True
         return is_needed
 
     @property

@@ -347,7 +347,7 @@ class EngineComponents:
         writer.topics = self.graph.sorted
         writer.get_watermark_ms = watermarks.get_highest_time_ms
         writer.get_limits_ms = lambda: self.context.get_order_limits_ms()  # noqa: PLW0108
-        watermarks.upstream.get_sort_state = intake.sorted.get_state
+        watermarks.upstream.sorted = intake.sorted
         self.replay_checkpointer.sort_states = intake.sorted.committed
 
     def _create_sinks(self) -> None:

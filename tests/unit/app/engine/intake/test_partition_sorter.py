@@ -9,7 +9,13 @@ import pytest
 
 from harness.sampling import seeds
 from onceflow.decisions.commit.offset_metadata_codec import CommitMarker, parse_marker
-from onceflow.decisions.order.sort_state import LAST_KEY, SORT_HEADER, SortState, pack_sort_key
+from onceflow.decisions.order.sort_state import (
+    LAST_KEY,
+    NO_KEY,
+    SORT_HEADER,
+    SortState,
+    pack_sort_key,
+)
 from onceflow.decisions.order.source_progress import (
     PartitionSnapshot,
     Poll,
@@ -64,6 +70,7 @@ def test_each_record_is_committed_once_and_in_the_order_of_its_source(tmp_path, 
             delivered += zip(run.offsets, map(int, run.values), strict=True)
         if delivered and state.next_offset >= 0:
             assert delivered[0][1] == state.next_offset
+        check_overtaken_key(log, sorter, state.position, committed, delivered)
         count = rng.randint(0, len(delivered))
         committed, delivered = committed + delivered[:count], delivered[count:]
         position = committed[-1][0] + 1 if committed else 0
@@ -81,6 +88,17 @@ def test_each_record_is_committed_once_and_in_the_order_of_its_source(tmp_path, 
         own = [offset for offset, each, _ in log if each == source]
         assert [each for each in offsets if each in own] == own
     check_replay(log, committed, states, rng.choice([*states])[1])
+
+
+def check_overtaken_key(log, sorter, position, committed, delivered):
+    """No record that has been read follows a higher key, unless the sorter reports its key."""
+    keys = {offset: headers[0][1] for offset, _, headers in log if headers and offset < sorter.read}
+    released = [offset for _, offset in delivered]
+    waiting = keys.keys() - {offset for _, offset in committed + delivered}
+    reported, highest = sorter.find_overtaken_key(position), NO_KEY
+    for key in [keys[e] for e in released if e in keys] + sorted(keys[e] for e in waiting):
+        assert key > highest or reported <= key
+        highest = max(highest, key)
 
 
 def check_replay(log, committed, states, start):

@@ -122,6 +122,27 @@ async def test_a_dead_letter_of_a_sorted_topic_has_its_offset_in_kafka(tmp_path)
         assert driver.outputs(regrouped)[int(headers["onceflow-log-offset"])].value == b"1"
 
 
+async def test_a_commit_does_not_skip_a_held_record_without_a_sort_key(tmp_path, monkeypatch):
+    shop = Shop()
+    first = shop.app.group_by(shop.topic("a"), lambda _: "k", name="first")
+    second = shop.app.group_by(first, lambda _: "k", name="second")
+    shop.app.agent(second, name="second", order="time")(shop.append)
+    async with TopologyDriver(shop.app, tmp_path) as driver:
+        await feed(driver, ("a", 0))
+        intake, partition = get_runtime(shop.app).intake, Partition(first.get_topic_name(), 0)
+        sorter, offsets = intake.sorted.sorters[partition], {partition: 1}
+        with monkeypatch.context() as patch:  # A commit can come between the poll and the release.
+            patch.setattr(sorter, "pop_run", lambda _: None)
+            await driver.feed(first, 1, key="k", timestamp=START_S + 1)
+            await until(lambda: sorter.held)
+            intake.inputs[partition].fetched_to = 2  # Only Kafka's consumer reports its position.
+            intake.sorted.publish_progress(offsets)
+            assert offsets == {partition: 1}
+        intake.sorted.release_soon(partition)
+        await driver.settle()
+        assert driver.table("seen") == {"k": [0, 1]}
+
+
 async def test_a_merge_says_what_it_waits_for(tmp_path):
     app = Shop().add_agents(*"ab").app
     async with TopologyDriver(app, tmp_path) as driver:
