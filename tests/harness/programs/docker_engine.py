@@ -26,7 +26,8 @@ PYTHON, KAFKA = "python:3.11.14-slim-bookworm", "apache/kafka:4.4.0"
 ENGINE = ("docker.io", "docker-cli", "docker-compose", "docker-buildx", "containerd", "tini")
 WITH_COMPOSE = "trixie"
 """The first release of Debian whose Docker has ``docker compose``."""
-NAMESPACE = "onceflow-tests"
+NAMESPACE = f"onceflow-tests-{os.getpid()}"
+"""Unique, because a run that is killed leaves its namespace behind."""
 
 
 class Docker:
