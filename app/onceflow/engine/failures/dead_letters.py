@@ -377,11 +377,16 @@ class DeadLetterWriter(EpochListener):
         return text
 
     def report_failure(self, suspected: SuspectedFailureRecords, error: BaseException) -> ErrorText:
-        """Log and count an agent's failure, and store its error text for the dead letter."""
+        """Log and count an agent's failure, and store its error text for the dead letter.
+
+        A failure of several records does not replace the error that the first of them has caused.
+        """
         agent, _, culprits = suspected
         if self.tracing.traces is not None:
             self.tracing.traces.record_error(suspected, error)
-        text = self.store_error(culprits.partition, culprits.offset, agent, error)
+        key, text = (culprits.partition, culprits.offset, agent), format_error(error, redact_text)
+        if culprits.records == 1 or key not in self.errors:
+            self.errors[key] = text
         if _count_failure_and_should_log(self._failed, agent):
             log.error(
                 LogEvent.RECORD_FAILED,
