@@ -104,7 +104,7 @@ _DESCRIBE_PRODUCERS: Final = _KafkaApiSpec(
     ),
 )
 _LIST_TRANSACTIONS: Final = _KafkaApiSpec(
-    "ListTransactionsQuery",
+    "ListTransactions",
     key=66,
     version=0,
     request=_message_schema(states=CompactArray(_TEXT), producer_ids=CompactArray(Int64)),

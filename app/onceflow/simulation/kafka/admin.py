@@ -175,7 +175,7 @@ class AdminClient:
             return admin.ListOffsetsResultInfo(offset, timestamp_ms, 0)
 
         return self._send_admin_request(
-            "ListOffsetsQuery", topic_partition_offsets, find_partition_offset, options
+            "ListOffsets", topic_partition_offsets, find_partition_offset, options
         )
 
     def delete_records(

@@ -98,7 +98,7 @@ class AssignableConsumer:
         handle = create_immediate_reply_handler(
             lambda: [TopicPartition(*p, find(p, t)[0]) for p, t in times_ms.items()]
         )
-        return self._client.call(self._client.data, "ListOffsetsQuery", handle, timeout)
+        return self._client.call(self._client.data, "ListOffsets", handle, timeout)
 
     def _record_assignment_call(self) -> None:
         self._require_open()
