@@ -6,18 +6,19 @@ from __future__ import annotations
 
 import asyncio
 import re
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 
 import pytest
 from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, KafkaException, TopicPartition
-from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
 
 from harness.kafka.topics import produce
-from harness.waiting import until
+from harness.waiting import POLL_INTERVAL_S, until
 from harness.workers.app_workers import Program
 from onceflow.engine.clients.kafka_clients import transactional_ids
 from onceflow.engine.clients.offset_backup import encode_not_key_partitioned_record
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
+from onceflow.errors import Unreachable
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import read_to_end
@@ -145,6 +146,15 @@ def writer_of(kafka, app):
     return name_at(kafka, "__transaction_state", ids, is_away=False)
 
 
+def leader_epoch(kafka, topic):
+    """Return the leader epoch as the leader itself reports it, or -1 if it does not answer."""
+    client = AdminClient({"bootstrap.servers": kafka.bootstrap, "log_level": 2})
+    [end] = client.list_offsets(
+        {TopicPartition(topic, 0): OffsetSpec.latest()}, request_timeout=3
+    ).values()
+    return -1 if end.exception() else end.result().leader_epoch
+
+
 def sums_of_a_worker(kafka, directory, app, count):
     """Return what a new worker emits, which has to end a forgotten transaction first."""
     program = Program(directory, SOURCE, bootstrap=kafka.bootstrap, app_id=app)
@@ -197,13 +207,23 @@ def test_a_worker_ends_a_hanging_transaction_that_blocks_only_its_metadata_recor
     assert sums_of_a_worker(cluster, tmp_path, "noted", 5) == [0, 1, 3, 6, 10]
 
 
+async def survey_of(admin, topics):
+    """Look for blocked partitions as a worker does, which waits until they all have a leader."""
+    while True:
+        with suppress(Unreachable):
+            survey = await find_blocked_partitions(admin, "survey", topics, {})
+            if not survey.leaderless:
+                return survey
+        await asyncio.sleep(POLL_INTERVAL_S)
+
+
 def repair(kafka, topic, ids, log_bytes=1 << 20):
     """Search a topic for the hanging transactions of some ids, and return the finished repair."""
 
     async def run():
         config = ClientConfig(kafka.bootstrap)
         with closing(KafkaAdmin(config)) as admin:
-            survey = await find_blocked_partitions(admin, config.group, [topic], {})
+            survey = await survey_of(admin, [topic])
             assert survey.blocked.keys() == {Partition(topic, 0)}
             attempt = HangingTxnRepair(
                 admin, config, re.compile(ids), HangingTxnRepairLimits(60, log_bytes)
@@ -229,6 +249,36 @@ def test_a_partition_that_never_lost_its_leader_is_not_examined(cluster):
     producer = writing(cluster, "steady.a.0", "steady", b"open")
     with closing(KafkaAdmin(ClientConfig(cluster.bootstrap))) as admin:
         assert not asyncio.run(find_blocked_partitions(admin, "steady", ["steady"], {})).blocked
+    producer.destroy()
+
+
+def test_a_partition_with_one_in_sync_replica_is_examined_in_any_leader_epoch(cluster):
+    create(cluster, only_at_away("alone"))
+    producer = writing(cluster, "alone.a.0", "alone", b"open")
+    with closing(KafkaAdmin(ClientConfig(cluster.bootstrap))) as admin:
+        survey = asyncio.run(survey_of(admin, ["alone", "in"]))
+    assert survey.blocked.keys() == {Partition("alone", 0)}
+    producer.destroy()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("topic", [f"resumed{n}" for n in range(4)])
+def test_a_hanging_transaction_is_found_while_its_broker_resumes(cluster, topic):
+    """In some runs, the broker answers before it learns that it lost the partition."""
+    create(cluster, only_at_away(topic))
+    producer = writing(cluster, writer_of(cluster, topic), topic, b"paid")
+
+    async def run(admin):
+        await survey_of(admin, [topic])  # This connects to the broker.
+        with away(cluster, topic):
+            assert producer.commit_transaction(10).outcome is TxnEndOutcome.COMMITTED
+            survey = asyncio.create_task(survey_of(admin, [topic, "in"]))
+            await asyncio.sleep(0.2)  # Its first request now waits for the broker.
+            cluster.resume(AWAY)
+            return await survey
+
+    with closing(KafkaAdmin(ClientConfig(cluster.bootstrap.split(",")[AWAY - 1]))) as admin:
+        assert asyncio.run(run(admin)).blocked.keys() == {Partition(topic, 0)}
     producer.destroy()
 
 
@@ -313,11 +363,14 @@ def test_a_running_worker_ends_its_own_transaction_before_it_writes_again(cluste
 @contextmanager
 def away(kafka, topic):
     """Leave a topic without a leader, and the transactions that end meanwhile without markers."""
+    before = leader_epoch(kafka, topic)
     kafka.pause(AWAY)
     until(lambda: leaders(kafka, topic).get(0) == -1)
     yield
     kafka.resume(AWAY)
     until(lambda: leaders(kafka, topic).get(0) == AWAY)
+    # The broker itself is the last to learn that it leads again.
+    until(lambda: leader_epoch(kafka, topic) > max(before, 0))
 
 
 def confirm(kafka, name, topic, record, app=None):

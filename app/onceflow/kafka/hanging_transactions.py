@@ -8,7 +8,8 @@ the old records get the outcome of that later transaction.
 The search has four steps, from cheapest to most expensive. Each step examines only the results of
 the previous step.
 
-1. Find the partitions whose leader epoch has changed. They may have been without a leader.
+1. Find the partitions that may have been without a leader: those whose leader epoch has changed,
+   and those with a single in-sync replica, which may not know of the change yet.
 2. Keep the partitions whose last stable offset does not advance. Steps 1 and 2 need no additional
    ACL.
 3. Find this application's producers with an open transaction in such a partition. If the
@@ -77,8 +78,8 @@ They are read from the end of a ``__transaction_state`` partition.
 class BlockedPartition(NamedTuple):
     """The leader and replication details of a partition that may have a hanging transaction.
 
-    Such a partition has had a leader change, and its last stable offset is stuck before the end of
-    the log.
+    Such a partition may have been without a leader, and its last stable offset is stuck before the
+    end of the log.
     """
 
     broker: ListenerAddress
@@ -105,7 +106,7 @@ async def find_blocked_partitions(
 ) -> BlockedPartitionsReport:
     """Return the partitions that may have a hanging transaction.
 
-    A partition is suspect if its leader epoch has changed, and its last stable offset does
+    A partition is suspect if it may have been without a leader, and its last stable offset does
     not catch up with its end offset within a short wait.
 
     Args:
@@ -114,8 +115,8 @@ async def find_blocked_partitions(
             is examined.
         topics: The topics to examine.
         cleared: Maps each partition to the last leader epoch in which it was found healthy. A
-            missing entry counts as 0. A partition that is still in that epoch is skipped.
-            This function updates the dict.
+            missing entry counts as 0. A partition that is still in that epoch is skipped, unless
+            its leader is the only in-sync replica. This function updates the dict.
     """
     described, denied = await admin.run_request(
         "describe topics", partial(_describe_topics, sorted(topics))
@@ -131,7 +132,14 @@ async def find_blocked_partitions(
     ends = await admin.run_request(
         "list offsets", partial(_fetch_log_ends, sorted(replicas.keys() - leaderless))
     )
-    lagging = [p for p, end in ends.items() if end.leader_epoch != cleared.get(p, 0)]
+    # A broker that resumes after a pause briefly reports its old leader epochs. Other brokers may
+    # have ended transactions meanwhile, and skipped the partitions that had no other replica.
+    brokers = {r.id for t in described.values() for each in t.partitions for r in each.replicas}
+    lagging = [
+        p
+        for p, end in ends.items()
+        if end.leader_epoch != cleared.get(p, 0) or (len(replicas[p].isr) == 1 and len(brokers) > 1)
+    ]
     deadline_s = env.monotonic() + _BLOCKED_S
     while lagging:
         stable = await admin.last_stable_offsets(lagging)

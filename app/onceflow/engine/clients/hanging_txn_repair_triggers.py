@@ -90,8 +90,8 @@ class HangingTxnRepairer:
         ids = re.compile("|".join(map(re.escape, transactional_ids)))
         for attempt in count(1):
             try:
-                # This costs one metadata request and one offset request, unless a partition leader
-                # has changed since the last call.
+                # This costs one metadata request and one offset request, unless a partition may
+                # have been without a leader since the last call.
                 survey = await self._clients.retry_transient_errors(
                     self._find_blocked_output_partitions
                 )
