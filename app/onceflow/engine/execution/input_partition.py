@@ -41,9 +41,9 @@ class DeliveryWaitReason(Enum):
     CALLS = "a function that is called ahead of an agent has not returned"
     AHEAD = "the records would only wait in a sorted topic for those of other sources"
     ORDER = "another input of the task may have older records"
+    OTHER_VERSION = "another version of the application is not as far, or takes over"
     SUSPECTS = "a record failed, and is to be tried alone"
     READERS = "several agents read the partition, and one has not read the piece before"
-    OTHER_VERSION = "another version of the application is not as far, or takes over"
     EPOCH_SIZE = "a commit has timed out, so epochs are limited to fewer records"
 
 

@@ -180,13 +180,13 @@ class RecordIntake(EpochListener):
             DeliveryWaitReason.CALLS: lambda at: self.calls.count_deliverable(at.queue[0].run),
             DeliveryWaitReason.AHEAD: lambda at: self.sorted.count_deliverable(at),  # noqa: PLW0108
             DeliveryWaitReason.ORDER: lambda at: self.merged.count_deliverable(at),  # noqa: PLW0108
+            DeliveryWaitReason.OTHER_VERSION: lambda at: context.upgrade.count_processable_records(
+                at.queue[0].run
+            ),
             DeliveryWaitReason.SUSPECTS: lambda at: self.isolation.count_deliverable(
                 at, at.queue[0].run
             ),
             DeliveryWaitReason.READERS: self._count_ready_for_lockstep,
-            DeliveryWaitReason.OTHER_VERSION: lambda at: context.upgrade.count_processable_records(
-                at.queue[0].run
-            ),
             DeliveryWaitReason.EPOCH_SIZE: self.size_limiter.count_deliverable,
         }
         """Maps each `DeliveryWaitReason` to the function that checks it for a partition.
@@ -422,7 +422,10 @@ class RecordIntake(EpochListener):
         held = self.get_waiting_partitions(
             DeliveryWaitReason.SUSPECTS, DeliveryWaitReason.READERS, DeliveryWaitReason.EPOCH_SIZE
         )
-        self.isolation.plan_epoch({at.partition: Offset(at.queue[0].run.offsets[0]) for at in held})
+        # An epoch that is reserved for a record that the role forbids would block all other input.
+        runs = [at.queue[0].run for at in held]
+        allowed = filter(self.context.upgrade.count_processable_records, runs)
+        self.isolation.plan_epoch({run.partition: Offset(run.offsets[0]) for run in allowed})
 
     def deliver_waiting_records(self, *reasons: DeliveryWaitReason) -> None:
         """Try again to deliver the queued records that wait for any of the given reasons."""
