@@ -10,12 +10,16 @@ from typing import Any
 
 from onceflow.errors import OnceflowError, OutcomeUnknown
 from onceflow.simulation.simulation import GuaranteeViolation, Simulation
-from onceflow.simulation.worker import WorkerUnavailable
+from onceflow.simulation.worker import SimulatedWorker, WorkerUnavailable
 from simulation.workers.oracle import compare
 
 TOPIC = "requests"
 WAIT_S = 1.5
 RECOVERY_S = 90
+
+
+def _is_up(worker: SimulatedWorker) -> bool:
+    return worker.app is not None and not worker.app.should_stop
 
 
 class ExternalSender:
@@ -42,6 +46,8 @@ class ExternalSender:
     def check_all_workers(self) -> None:
         """Once the faults have ended, every worker must confirm a send, even without partitions."""
         for worker in self._simulation.workers:
+            # The last fault may be a SIGTERM, and the shutdown outlasts the fault.
+            self._simulation.wait_until(partial(_is_up, worker), RECOVERY_S)
             try:
                 worker.call(partial(self._send, worker.name.encode()), RECOVERY_S)
             except WorkerUnavailable as error:
