@@ -91,7 +91,7 @@ class ReadProgress:
         )
 
     def _has_no_records_beyond(self, at: InputPartition, position: int) -> bool:
-        return at.reached <= position and at.partition in self.fetched_partitions
+        return not at.has_records_from(position) and at.partition in self.fetched_partitions
 
     def _was_at_end_since(self, partition: Partition, since_s: float) -> bool:
         return since_s < self.inputs[partition].at_end_s

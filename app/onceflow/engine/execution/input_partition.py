@@ -102,6 +102,7 @@ class InputPartition:
             because its records keep failing.
         unfinished: the records that have arrived and are not yet committed.
         reached: the offset after the last record that arrived.
+        dropped_to: the offset after the last record that was polled, but has to be fetched again.
         fetched_to: the offset that the Kafka client has passed, if the order of records needs it.
         polled_end: when a merge last requested the end offset, and the result.
         delay_ms: how much older the last merged record was than its Kafka timestamp.
@@ -146,6 +147,7 @@ class InputPartition:
     is_held_by_sink: bool = False
     unfinished: UncommittedRecords = field(default_factory=UncommittedRecords)
     reached: int = 0
+    dropped_to: int = 0
     fetched_to: int = 0
     polled_end: tuple[float, int] = (float("-inf"), 0)
     delay_ms: int | None = None
@@ -175,6 +177,18 @@ class InputPartition:
     def queued_records(self) -> int:
         """The number of queued records. Computing it iterates over the whole queue."""
         return sum([len(each.run) for each in self.queue])
+
+    def on_records_dropped(self, run: RecordRun) -> None:
+        """Remember that these polled records exist, although they have to be fetched again."""
+        self.dropped_to = max(self.dropped_to, run.offsets[-1] + 1)
+
+    def has_records_from(self, position: int) -> bool:
+        """Return whether a record at or after ``position`` has been polled.
+
+        The client's statistics count dropped records as consumed, and so can report the end of the
+        partition too early.
+        """
+        return max(self.reached, self.dropped_to) > position
 
     def cancel_retry_timer(self) -> None:
         """Cancel the back-off timer of the partition's failed record, if a timer is running."""

@@ -238,6 +238,8 @@ class RecordIntake(EpochListener):
                 "INV-EPOCH-2: no record arrives before a position that the consumer has reported",
                 partition=run.partition,
             )
+            if not is_current and (at := self.inputs.get(run.partition)) is not None:
+                at.on_records_dropped(run)
             if is_current and not self.sorted.try_hold(run):
                 self.accept_run(run, poll)
             else:
@@ -384,6 +386,7 @@ class RecordIntake(EpochListener):
         if dropped is not None:
             poll.mark_finished(at.partition, len(dropped), dropped.size_bytes)
             at.paused_at = Offset(dropped.offsets[0])
+            at.on_records_dropped(dropped)
 
     # -- in the queues --
 

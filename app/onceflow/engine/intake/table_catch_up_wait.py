@@ -222,7 +222,7 @@ class TableWaitTracker:
         if at.first_end is None:
             at.first_end = at.end_offset
         # The client may have passed control records, or records of an open transaction.
-        has_passed = at.lag is not None and at.lag[0] == 0 and at.reached <= position
+        has_passed = at.lag is not None and at.lag[0] == 0 and not at.has_records_from(position)
         return TableReadProgress(
             has_all=self._progress.has_processed_all_as_of(at, position, since_s),
             has_start=has_passed or (at.first_end is not None and position >= at.first_end),
