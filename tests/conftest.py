@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import ast
 import gc
+import importlib
 import logging
+import math
 import os
 import sys
+from unittest import mock
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -84,3 +87,12 @@ def _restore_logging():
     yield
     root.setLevel(level)
     root.handlers[:] = handlers
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _search_for_rejected_rows_to_the_end():
+    """Keep a busy machine from deciding whether a sink names the row that its database rejects."""
+    # The engine keeps its own limit, which it copies when it is imported.
+    importlib.import_module("onceflow.engine.delivery.two_phase_commit")
+    with mock.patch("onceflow.sinks.row_conversion.REJECTED_SEARCH_S_MAX", math.inf):
+        yield

@@ -152,7 +152,9 @@ def leader_epoch(kafka, topic):
     [end] = client.list_offsets(
         {TopicPartition(topic, 0): OffsetSpec.latest()}, request_timeout=3
     ).values()
-    return -1 if end.exception() else end.result().leader_epoch
+    # If the broker is unavailable, the client may also return a result without an epoch.
+    epoch = None if end.exception() else end.result().leader_epoch
+    return -1 if epoch is None else epoch
 
 
 def sums_of_a_worker(kafka, directory, app, count):

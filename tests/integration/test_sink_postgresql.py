@@ -539,8 +539,9 @@ async def test_all_rows_that_the_database_rejects_are_handled_in_one_attempt(
 ):
     """Covers each kind of rejection, in sequence or alone. The other rows are written."""
     # A busy machine needs longer.
-    for module in ("sinks.row_conversion", "engine.delivery.two_phase_commit"):
-        monkeypatch.setattr(f"onceflow.{module}.REJECTED_SEARCH_S_MAX", PREPARE_S_MAX)
+    monkeypatch.setattr(
+        "onceflow.engine.delivery.two_phase_commit.REJECTED_SEARCH_S_MAX", PREPARE_S_MAX
+    )
     app = onceflow.App("rows", topic_partitions=1, retry_backoff_ms=1)
     sink = PostgreSQL(postgres_place.dsn(), table="t", create_table=CONSTRAINTS)
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
+from onceflow.sinks import row_conversion
 from onceflow.sinks.mysql.row_encoding import StatementColumns
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.row_conversion import bisect_rejected_rows
@@ -51,3 +54,12 @@ def test_other_rows_are_found_one_by_one():
         4_000,
     ]
     assert table.parts < 100
+
+
+def test_the_search_returns_what_it_has_found_at_its_time_limit(monkeypatch):
+    rows = [row(n, "id") for n in range(4)]
+    table = Table(lambda _, number: number in {0, 3})
+    monkeypatch.setattr(row_conversion, "env", SimpleNamespace(monotonic=lambda: table.parts))
+    monkeypatch.setattr(row_conversion, "REJECTED_SEARCH_S_MAX", 3)
+    assert [at for at, _ in bisect_rejected_rows(rows, table.write, lambda _: False)] == [0]
+    assert table.parts == 3
