@@ -3,6 +3,7 @@
 from simulation.workers import directed
 from simulation.workers.directed_batches import BATCH_SCENARIOS
 from simulation.workers.directed_sink_loss import SINK_LOSS_SCENARIOS
+from simulation.workers.directed_slow_readers import SLOW_READER_SCENARIOS
 from simulation.workers.directed_standbys import STANDBY_SCENARIOS
 from simulation.workers.directed_subscriptions import SUBSCRIPTION_SCENARIOS
 
@@ -12,4 +13,5 @@ SCENARIOS = {
     **STANDBY_SCENARIOS,
     **BATCH_SCENARIOS,
     **SUBSCRIPTION_SCENARIOS,
+    **SLOW_READER_SCENARIOS,
 }

@@ -720,6 +720,7 @@ class FailureHandler(EpochListener):
         self._log_commit_wait_timeout()
         # One agent was too far behind the other agents, so reprocess in smaller batches.
         shrink_lockstep_slices(self.isolation.inputs.busy)
+        self.isolation.shrink_epochs()
         self.inbox.post(ev.DrainTimedOut(commit_epoch))
 
     def _log_commit_wait_timeout(self) -> None:

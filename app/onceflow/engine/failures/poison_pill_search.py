@@ -103,6 +103,10 @@ class PoisonPillIsolator:
         self.performed = False
         self.is_lost = False
         self.lost_s = self._opened_s = 0.0
+        self._delivered = 0
+        """How many records of the plan's partition the current epoch has delivered."""
+        self._records_max: dict[Partition, int] = {}
+        """How many records an epoch may read of a partition whose search has timed out."""
 
     def delay_retry(self, partition: Partition, after_s: float) -> None:
         """Delay the next retry of a partition's suspected poison pill.
@@ -183,13 +187,13 @@ class PoisonPillIsolator:
         """
         self.gate.targets.clear()
         self._update_isolation_time()
-        self.plan = (
-            self._choose_plan(next_offsets) if self.policy.partitions_with_failing_records else None
-        )
+        failing = self.policy.partitions_with_failing_records
+        self._records_max = {p: most for p, most in self._records_max.items() if p in failing}
+        self.plan = self._choose_plan(next_offsets) if failing else None
         self.is_lost = isinstance(
             self.plan, CommitAttemptCountBeforeRetry | ProcessRecordsInOwnEpoch
         )
-        self.performed = False
+        self.performed, self._delivered = False, 0
         match self.plan:
             case ProcessRecordsInOwnEpoch(partition, _):
                 self.gate.restrict_reading(frozenset({partition}))
@@ -271,20 +275,21 @@ class PoisonPillIsolator:
         """Return how many records of ``run`` precede the suspected poison pill at ``offset``.
 
         The suspect must be retried in a transaction of its own, so only these records may be
-        delivered now. Once the suspect is the next record, this method also requests a commit
-        to end the current transaction.
+        delivered now. Once the suspect is the next record, or the transaction is full, this method
+        also requests a commit to end the current transaction.
         """
-        records = bisect_left(run.offsets, offset)
+        records = self._limit_to_epoch(run.partition, bisect_left(run.offsets, offset))
         if not records and not self.performed:
             self.performed = True
-            self.gate.targets[run.partition] = self._find_epoch_end(run.partition, offset)
+            end = min(offset, run.offsets[0])
+            self.gate.targets[run.partition] = self._find_epoch_end(run.partition, end)
             self.inbox.post(ev.CommitDue(ev.CommitReason.ISOLATION))
         return records
 
     def _find_epoch_end(self, partition: Partition, offset: int) -> int:
-        """Return the offset at which the current transaction ends, just before a suspect record.
+        """Return the offset at which the current transaction ends, just before ``offset``.
 
-        The suspect record is at ``offset``. A later transaction retries that record alone.
+        The record at ``offset`` is left to a later transaction, usually because it is a suspect.
         """
         cursors = self.cursors(partition)
         unread = [
@@ -314,7 +319,26 @@ class PoisonPillIsolator:
         end_offset = self.policy.get_isolation_end_offset(run.partition)
         if end_offset is not None:
             records = min(records, max(1, bisect_left(run.offsets, end_offset)))
-        return records
+        return self._limit_to_epoch(run.partition, records)
+
+    def _limit_to_epoch(self, partition: Partition, records: int) -> int:
+        """Return how many of ``records`` further records the current epoch has room for."""
+        most = self._records_max.get(partition)
+        return records if most is None else min(records, max(0, most - self._delivered))
+
+    def shrink_epochs(self) -> None:
+        """Let the search read fewer records per epoch, because an agent did not finish in time.
+
+        A commit waits until every agent has read all records that the search has delivered. An
+        agent that is too slow for that would otherwise time out in every attempt.
+        """
+        match self.plan:
+            case ReadUntilSuspectRecord(partition) | ProcessRecordsInOwnEpoch(partition) if (
+                self._delivered
+            ):
+                self._records_max[partition] = max(1, self._delivered // 4)
+            case _:
+                pass
 
     def on_records_delivered(
         self, run: RecordRun, excluded: frozenset[str]
@@ -322,7 +346,7 @@ class PoisonPillIsolator:
         """Request a commit if the delivered records are suspected poison pills.
 
         Suspected records are retried in a transaction of their own, so the commit must come
-        right after the last of these records. For any other records, this method does nothing.
+        right after the last of these records.
 
         Args:
             run: the records that are being delivered to the agents.
@@ -335,10 +359,13 @@ class PoisonPillIsolator:
             ``run`` has more than one record.
         """
         match self.plan:
+            case ReadUntilSuspectRecord(partition) if partition == run.partition:
+                self._delivered += len(run)
+                return []
             case ProcessRecordsInOwnEpoch(partition, _) if (
                 partition == run.partition and self.inbox.is_open
             ):
-                self.performed = True
+                self.performed, self._delivered = True, len(run)
                 skipping = self._apply_failure_actions(run, excluded) if len(run) == 1 else []
                 if len(skipping) < len(self.cursors(partition)):
                     tried = self.policy.count_failed_attempts(partition, Offset(run.offsets[0]))

@@ -166,6 +166,12 @@ _EVENT_TIME = (
         scenario="slow_reader_next_to_a_failing_record",
     ),
     Mutation(
+        "search-keeps-its-epoch-size",
+        "A slow agent cannot read up to another agent's poison pill, so every commit times out.",
+        Edit("engine.failures.failure_handler", "self.isolation.shrink_epochs()", "pass"),
+        scenario="slow_reader_before_a_failed_batch",
+    ),
+    Mutation(
         "only-complete-tasks-open",
         "A takeover opens no store while a topic that was subscribed to late is not yet assigned.",
         Edit(
