@@ -41,5 +41,5 @@ def test_a_sweep_finds_a_fault_only_with_its_mutation():
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", MUTATIONS)
-def test_a_sweep_finds_a_mutation_within_five_minutes(name: str):
+def test_a_sweep_finds_a_mutation_within_its_seeds(name: str):
     assert search(name).failure is not None, MUTATIONS[name].description

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from contextlib import closing
-from itertools import count
+from itertools import count, islice
 from typing import NamedTuple
 
 from simulation.workers.mutations import (
@@ -39,15 +39,12 @@ MUTATIONS = {
 VARIABLE = "ONCEFLOW_MUTATION"
 """The environment variable that names the mutation of a subprocess."""
 
-HUNT_S = 300.0
-"""The CPU time within which a sweep must find a mutation. Unlike elapsed time, it hardly depends
-on what else the machine does."""
+HUNT_SEEDS = 250
+"""The number of seeds within which a sweep must find a mutation. A time limit would let the
+machine's speed decide."""
 
 _MISTAKES = re.compile(r"\b(Attribute|Import|Name|Type)Error\b")
 """Errors that show a mistake in a mutation, and not the fault that it stands for."""
-
-_CRASH_S = 5.0
-"""What a run that crashed counts for, because it reports no CPU time."""
 
 
 class Search(NamedTuple):
@@ -64,21 +61,19 @@ def subprocess_options(name: str) -> dict:
     return {"target": f"{__name__}.mutated:run_request", "variables": {VARIABLE: name}}
 
 
-def search(name: str, first_seed: int = 0, jobs: int = 1, limit_s: float = HUNT_S) -> Search:
+def search(name: str, first_seed: int = 0, jobs: int = 1) -> Search:
     """Sweep until a seed fails with a mutation and passes without it."""
     options, scenario = subprocess_options(name), MUTATIONS[name].scenario
     candidates = (upgrade_seeds if MUTATIONS[name].needs_upgrade else count)(first_seed)
-    requests = ({"seed": seed, "scenario": scenario} for seed in candidates)
+    requests = ({"seed": seed, "scenario": scenario} for seed in islice(candidates, HUNT_SEEDS))
     seeds, cpu_s = 0, 0.0
     with closing(run_requests(requests, jobs=jobs, **options)) as outcomes:
         for outcome in outcomes:
-            seeds, cpu_s = seeds + 1, cpu_s + (outcome.cpu_s or _CRASH_S)
+            seeds, cpu_s = seeds + 1, cpu_s + outcome.cpu_s
             if outcome.problems and _passes_unchanged(outcome.seed, scenario):
                 if any(_MISTAKES.search(detail) for _, detail in outcome.problems):
                     raise RuntimeError(f"Mutation {name} does not fit the code: {outcome.problems}")
                 return Search(outcome, seeds, cpu_s)
-            if cpu_s > limit_s:
-                break
     return Search(None, seeds, cpu_s)
 
 
