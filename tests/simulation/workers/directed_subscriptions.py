@@ -12,7 +12,7 @@ from typing import Any
 import onceflow
 from onceflow.decisions.replay_checkpoints import decode_checkpoint
 from onceflow.engine.clients.worker_context import replay_checkpoint_topic
-from onceflow.limits import SET_UP_S_MAX
+from onceflow.limits import SET_UP_S_MAX, TRIM_INTERVAL_S
 from onceflow.operate.agent_pause import PauseAction, pause_or_resume_agent
 from onceflow.simulation.faults import Fault, FaultKind, inject_faults
 from onceflow.simulation.simulation import Simulation
@@ -210,7 +210,7 @@ def pause_during_set_up(simulation: Simulation) -> None:
     _expect(simulation, ["charged", "shipped"])
 
 
-def _make_late_grouping(set_up_s: float, protocol: str) -> Any:
+def _make_late_grouping(set_up_s: float, protocol: str, name: str = "late") -> Any:
     """Return an application whose second topic joins the task of a table after an await."""
     settings = {"group_protocol": protocol, "keep_past": "1h", "retries_max": 1}
     app = onceflow.App(APP_ID, topic_partitions=2, **settings)
@@ -219,7 +219,7 @@ def _make_late_grouping(set_up_s: float, protocol: str) -> Any:
     @app.agent(app.topic("b"))
     async def group(stream):
         await asyncio.sleep(set_up_s)
-        async for _ in stream.group_by(str, name="late"):
+        async for _ in stream.group_by(str, name=name):
             pass
 
     @app.agent(source)
@@ -279,6 +279,54 @@ def checkpoint_after_late_subscription(simulation: Simulation) -> None:
         simulation.report_problem("checkpoint lacks a topic", str(topics))
 
 
+def _restart_with_backlog(
+    simulation: Simulation, set_up_s: float, outage_at_s: float | None = None, name: str = "late"
+) -> None:
+    """Restart with an unread record in a repartition topic, and the ``group_by`` named ``name``.
+
+    The record must be reported as left behind if the name has changed, and only then.
+    """
+    kafka, deployed = simulation.kafka, [0.0, "consumer", "late"]
+    worker = simulation.add_worker(lambda: _make_late_grouping(*deployed))
+    kafka.create_topic("b", 2)
+    kafka.append("b", None, b"1")
+    worker.start()
+    simulation.sleep(SET_UP_S)
+    [topic] = [each for each in worker.runtime.context.partition_counts if "repartition" in each]
+    worker.shut_down()
+    simulation.wait_until(lambda: worker.process is None, PATIENCE_S)
+    [record] = kafka.records(topic)
+    kafka.append(topic, record.key, record.value, headers=record.headers)
+    deployed[:] = set_up_s, "consumer", name
+    worker.start()
+    if outage_at_s is not None:
+        outage = Fault(FaultKind.LONG_BROKER_OUTAGE, outage_at_s, duration_s=TRIM_INTERVAL_S + 10)
+        inject_faults(simulation, [outage])
+    simulation.sleep(set_up_s + 2 * TRIM_INTERVAL_S)
+    if (found := simulation.scheduler.paths["log.records_left_behind"]) != (name != "late"):
+        simulation.report_problem("records_left_behind", f"{found} warnings")
+
+
+def backlog_is_not_left_behind_in_an_outage(simulation: Simulation) -> None:
+    """Kafka is unavailable from before the worker's subscription until the check is due."""
+    _restart_with_backlog(simulation, set_up_s=5, outage_at_s=2)
+
+
+def backlog_is_not_left_behind_by_a_late_agent(simulation: Simulation) -> None:
+    """The agent of a repartition topic has not started to read when the check is due."""
+    _restart_with_backlog(simulation, set_up_s=TRIM_INTERVAL_S + 10)
+
+
+def backlog_is_not_left_behind_by_a_new_stream(simulation: Simulation) -> None:
+    """A late agent opens its stream during an outage, which delays the second subscription."""
+    _restart_with_backlog(simulation, set_up_s=SET_UP_S + 5, outage_at_s=SET_UP_S)
+
+
+def renamed_grouping_is_reported_after_a_slow_start(simulation: Simulation) -> None:
+    """An outage and a late agent only delay the warning."""
+    _restart_with_backlog(simulation, set_up_s=TRIM_INTERVAL_S + 20, outage_at_s=2, name="renamed")
+
+
 def late_topic_is_no_failure_of_a_record(simulation: Simulation) -> None:
     """A table rejects a topic that was subscribed to late, and the agent wraps that error."""
 
@@ -313,5 +361,8 @@ SUBSCRIPTION_SCENARIOS = {
         *(late_topic_is_no_failure_of_a_record, stream_opened_after_a_short_set_up),
         *(windows_wait_for_a_late_repartition, outage_during_late_subscription),
         *(overlapping_stream_is_not_late, similar_names_are_no_subscriptions),
+        *(backlog_is_not_left_behind_in_an_outage, backlog_is_not_left_behind_by_a_late_agent),
+        backlog_is_not_left_behind_by_a_new_stream,
+        renamed_grouping_is_reported_after_a_slow_start,
     )
 }

@@ -530,16 +530,16 @@ class EngineRuntime(EngineComponents):
     def _trim_repartition_topics(self) -> None:
         """Delete processed records from the repartition topics, which have unlimited retention.
 
-        This runs at most once per `TRIM_INTERVAL_S`. The first run also warns about internal
-        topics that have unread records but no reader. Renaming an agent, for example, can leave
-        such a topic behind.
+        This runs at most once per `TRIM_INTERVAL_S`. The first run that knows all input topics
+        also warns about internal topics that have unread records but no reader. Renaming an agent,
+        for example, can leave such a topic behind.
         """
         now_s = env.monotonic()
         if now_s - self._trimmed_s < TRIM_INTERVAL_S:
             return
         self._trimmed_s = now_s
-        # All streams have started by now.
-        if not self._has_checked_orphans:
+        knows_inputs = self.context.partition_counts and not self.context.starting_agents
+        if knows_inputs and not self._has_checked_orphans:
             self._has_checked_orphans = True
             for warn in (warn_of_orphaned_records, warn_of_shared_topics):
                 check = asyncio.ensure_future(warn(self.context, self.clients))

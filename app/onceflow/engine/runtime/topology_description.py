@@ -504,12 +504,13 @@ async def warn_of_orphaned_records(context: WorkerContext, clients: KafkaClients
 
     This happens when a deployment renames or removes an agent, a join or a `group_by()`.
     """
-    own = f"{context.app.conf.id}-"
+    own, partitions = f"{context.app.conf.id}-", await clients.admin.list_partitions()
+    # The worker subscribes to the topic of a new stream only after a delay.
+    read = {*context.partition_counts}.union(*[each.topics for each in context.app.topics])
     others = {
         partition
-        for partition in await clients.admin.list_partitions()
-        if partition.topic not in context.partition_counts
-        and may_be_internal_topic(partition.topic, own)
+        for partition in partitions
+        if partition.topic not in read and may_be_internal_topic(partition.topic, own)
     }
     if not others:
         return
