@@ -30,6 +30,7 @@ from onceflow.simulation.kafka import CommittedTransaction
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.simulation.worker import SimulatedWorker, WorkerUnavailable
+from simulation.workers.external_sends import is_up
 from simulation.workers.ledger import Ledger
 from simulation.workers.model import APP_ID, AgentPause, Query, Restart, StateEdit
 from simulation.workers.program import Program
@@ -132,7 +133,7 @@ class Operator:
             await ending.run_to_end()
 
         self._simulation.wait_until(
-            lambda: worker.runtime and worker.runtime.context.subscribed_partitions, STOP_S
+            lambda: is_up(worker) and worker.runtime.context.subscribed_partitions, STOP_S
         )
         process, is_finished = worker.process, False
         try:

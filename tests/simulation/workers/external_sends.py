@@ -18,7 +18,8 @@ WAIT_S = 1.5
 RECOVERY_S = 90
 
 
-def _is_up(worker: SimulatedWorker) -> bool:
+def is_up(worker: SimulatedWorker) -> bool:
+    """Return whether a worker runs and is not stopping. A shutdown outlasts its SIGTERM fault."""
     return worker.app is not None and not worker.app.should_stop
 
 
@@ -46,8 +47,7 @@ class ExternalSender:
     def check_all_workers(self) -> None:
         """Once the faults have ended, every worker must confirm a send, even without partitions."""
         for worker in self._simulation.workers:
-            # The last fault may be a SIGTERM, and the shutdown outlasts the fault.
-            self._simulation.wait_until(partial(_is_up, worker), RECOVERY_S)
+            self._simulation.wait_until(partial(is_up, worker), RECOVERY_S)
             try:
                 worker.call(partial(self._send, worker.name.encode()), RECOVERY_S)
             except WorkerUnavailable as error:
