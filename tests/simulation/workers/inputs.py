@@ -35,9 +35,9 @@ def append(cluster: Cluster, record: Record) -> None:
     )
 
 
-def append_sentinels(cluster: Cluster, plan: Plan) -> None:
-    """End each input partition with a record that moves its watermark past all windows."""
-    time_ms = max((each.time_ms for each in plan.records), default=0) + SENTINEL_AHEAD_MS
+def append_sentinels(cluster: Cluster, plan: Plan, ahead_ms: int = SENTINEL_AHEAD_MS) -> None:
+    """End each input partition with a record, whose default timestamp is past all windows."""
+    time_ms = max((each.time_ms for each in plan.records), default=0) + ahead_ms
     for topic in plan.topics:
         for number in range(plan.partitions):
             keys = (f"{SENTINEL}-{topic}-{each}" for each in count())

@@ -96,7 +96,6 @@ class Ledger:
         outputs: per kind the records of the topic "out", in commit order.
         skipped: the errors with which each agent has logged that it skips a record.
         edits: per table and key what ``state set`` has added to the value.
-        last_readers: per topic the version that has last advanced a committed offset.
         offsets_without_ttl: the offsets that a version without a TTL has last committed.
         stream_times_ms: the largest event time below each committed offset, or the time just
             before the next record.
@@ -123,7 +122,6 @@ class Ledger:
         self.skipped: defaultdict[tuple[str, Position], list[str]] = defaultdict(list)
         self.edits: dict[tuple[str, str], int] = {}
         self.offsets: dict[Partition, int] = {}
-        self.last_readers: dict[str, Version] = {}
         self.offsets_without_ttl: dict[Partition, int] = {}
         self.stream_times_ms: dict[Partition, int] = {}
         self._sorts: dict[Partition, SortState | None] = {}
@@ -224,8 +222,6 @@ class Ledger:
                 )
                 continue
             has_advanced, self.offsets[partition] = has_advanced or end > start, end
-            if end > start:
-                self.last_readers[partition.topic] = self.active
             if end > start and self.active.ttl_s is None:
                 self.offsets_without_ttl[partition] = end
             if end > start or partition.topic in DIRECT_SOURCES:

@@ -493,6 +493,12 @@ class Plan:
         return replace(self.versions[0], **changes.get(self.restart, {}))
 
     @property
+    def may_add_ttl(self) -> bool:
+        """Whether a restart, a cutover or a rollback can give a table a TTL."""
+        ttls_s = {each.ttl_s for each in (self.first_version, *self.versions)}
+        return None in ttls_s and len(ttls_s) > 1
+
+    @property
     def all_agents(self) -> tuple[Agent, ...]:
         """`agents`, and the one that deduplicates, which has its own oracle."""
         return (*self.agents, self.deduplication.agent) if self.deduplication else self.agents

@@ -20,7 +20,6 @@ from simulation.workers.ledger import Delivery, Ledger, Output
 from simulation.workers.model import (
     DIRECT_SOURCES,
     JOIN_SOURCES,
-    REPARTITIONED_SOURCES,
     TTL_CALLBACK_STEPS,
     TTL_STEPS,
     WALL_TTL_STEPS,
@@ -116,7 +115,7 @@ class _TableModel:
     def check_stores(self, stores: dict[str, dict[Any, Any]]) -> Iterator[GuaranteeViolation]:
         """Check the final state. Call `replay` first."""
         rows = {k: tags for k, tags in self._ledger.changelogs[self._table].items() if tags}
-        if self._ledger.active.ttl_s is None or self._has_no_watermark():
+        if self._ledger.active.ttl_s is None:
             if stores[self._table] != rows:
                 yield self._violation("store differs from changelog", (stores[self._table], rows))
         # The TTL of an entry without a write time may start at the final watermark.
@@ -130,15 +129,6 @@ class _TableModel:
             archive = stores[f"{self._table}_archive"]
             found = [(key, tag) for key, tags in archive.items() for tag in tags]
             yield from compare(f"{self._step}: writes of on_expire", found, expired)
-
-    def _has_no_watermark(self) -> bool:
-        """Return whether records that were repartitioned before the TTL was added were the last."""
-        ledger = self._ledger
-        return (
-            ledger.plan.restart is Restart.ADD_TTL
-            and self._agent.source in REPARTITIONED_SOURCES
-            and ledger.last_readers.get("a") != ledger.active
-        )
 
     def _apply_record(self, report: Output, delivery: Delivery) -> Iterator[GuaranteeViolation]:
         _, action, tag, seen, wall_s = report.fields

@@ -184,8 +184,12 @@ class _Run:
             self._end_input()
 
     def _end_input(self) -> None:
+        kafka, plan = self._simulation.kafka, self._ledger.plan
         if self._plan.idle_after_s is None:
-            inputs.append_sentinels(self._simulation.kafka, self._ledger.plan)
+            inputs.append_sentinels(kafka, plan)
+        elif self._plan.may_add_ttl:
+            # An application that begins to use event time has no watermark before its next record.
+            inputs.append_sentinels(kafka, plan, ahead_ms=0)
 
     def _is_expected_exit(self, ended: WorkerExit) -> bool:
         if self._losses.accept_exit(ended):
