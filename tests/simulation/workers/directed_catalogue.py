@@ -6,6 +6,7 @@ from simulation.workers.directed_sink_loss import SINK_LOSS_SCENARIOS
 from simulation.workers.directed_slow_readers import SLOW_READER_SCENARIOS
 from simulation.workers.directed_standbys import STANDBY_SCENARIOS
 from simulation.workers.directed_subscriptions import SUBSCRIPTION_SCENARIOS
+from simulation.workers.directed_waits import WAIT_SCENARIOS
 
 SCENARIOS = {
     **directed.SCENARIOS,
@@ -14,4 +15,5 @@ SCENARIOS = {
     **BATCH_SCENARIOS,
     **SUBSCRIPTION_SCENARIOS,
     **SLOW_READER_SCENARIOS,
+    **WAIT_SCENARIOS,
 }

@@ -44,6 +44,7 @@ class OrderPlan:
         tables: The tables that cause a merge if they are shared.
         grace_ms: Maps each order-sensitive table to its grace period.
         origins: Maps each repartition topic to its sources.
+        waits: Maps the input topics of agents with ``after=`` to the topics that the tables follow.
         sortable: The internal topics of ``group_by`` and ``deduplicate``.
         deduplicated: Maps the topics that ``deduplicate`` reads or writes to its agent.
         unique_topics: The results of ``deduplicate``, which must merge as their sources would.
@@ -56,6 +57,7 @@ class OrderPlan:
     tables: Collection[str]
     grace_ms: Mapping[str, int]
     origins: Mapping[str, Collection[str]]
+    waits: Mapping[str, Collection[str]]
     sortable: frozenset[str]
     deduplicated: Mapping[str, str]
     unique_topics: frozenset[str]
@@ -110,6 +112,20 @@ class OrderPlan:
         return found
 
     @cached_property
+    def _peers(self) -> Mapping[str, set[str]]:
+        return {topic: {each.topic for each in inputs} for topic, inputs in self.merges.items()}
+
+    @cached_property
+    def mutual_waits(self) -> frozenset[tuple[str, str]]:
+        """The pairs of a topic and a followed topic in `waits` whose changes may wait for it."""
+        return frozenset(
+            (topic, followed)
+            for topic, awaited in self.waits.items()
+            for followed in awaited
+            if topic in find_transitive_closure({followed}, self._peers, self.waits)
+        )
+
+    @cached_property
     def _sensitive_topics(self) -> Mapping[str, int]:
         """Maps the topics whose order matters by default to the disorder that they tolerate."""
         ordered = [name for name, order in self.agents.items() if order is not RecordOrder.ARRIVAL]
@@ -141,6 +157,16 @@ class OrderPlan:
         chains = {each: self.origins.get(each, ()) for each in self.sortable}
         return self.sortable & find_transitive_closure(wanted, chains)
 
+    @cached_property
+    def _awaited_by_own_sources(self) -> frozenset[str]:
+        """The sorted topics that one of their sources may wait for, through any other topics."""
+        sorts = {each: self.origins.get(each, ()) for each in self.sorted_topics}
+        return frozenset(
+            topic
+            for topic, sources in sorts.items()
+            if topic in find_transitive_closure(sources, sorts, self._peers, self.waits)
+        )
+
     def is_in_time_order(self, topic: str) -> bool:
         """Return whether a topic's records are as well ordered as the application's input."""
         if topic in self.sorted_topics:
@@ -169,10 +195,13 @@ class OrderPlan:
     def can_wait_for_sources(self, topic: str) -> bool:
         """Return whether a merge may wait for records that have yet to be forwarded to ``topic``.
 
-        If a source is merged with another topic, the waits could form a cycle.
+        The waits could form a cycle if a source is merged with another topic, or if it waits for a
+        table (``after=``) whose changes wait for the merge.
         """
+        if topic not in self.sorted_topics or topic in self._awaited_by_own_sources:
+            return False
         sources = find_transitive_closure(self.origins.get(topic, ()), self.origins)
-        return topic in self.sorted_topics and all(
+        return all(
             each.topic == source for source in sources for each in self.merges.get(source, ())
         )
 

@@ -8,8 +8,10 @@ waiting record arrived. An older end offset would not do: the worker may have be
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Collection, Mapping
 from functools import partial
+from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final
 
 from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
@@ -207,15 +209,35 @@ class MergedInputs:
             return 0
         return merged.find_stop(run, 0, len(run)) if self._intake.isolation.is_needed else len(run)
 
-    def has_record_waiting(self, partition: Partition, agent: str, other_topic: str) -> bool:
-        """Return whether ``agent`` has a record of ``partition`` that is merged with the topic."""
+    def count_records_before_table(self, run: RecordRun, partition: Partition, agent: str) -> int:
+        """Return how many records must not wait for a table, since it may be waiting for them.
+
+        ``agent`` fills the table from ``partition``. If that is merged with the run's topic, the
+        merge decides. If it waits through other topics, the records that are older than its next
+        change go first. Each wait is then for an older record, so the waits cannot form a cycle.
+        """
         merged = self.find_input(partition)
-        return (
+        if (
             merged is not None
             and any(each.owner == agent for each in merged.cursors)
-            and any(peer.partition.topic == other_topic for peer, _ in merged.peers)
-            and bool(merged.find_next() or self._intake.inputs[partition].queue)
-        )
+            and any(peer.partition.topic == run.topic for peer, _ in merged.peers)
+        ):
+            return len(run) if merged.find_next() or self._intake.inputs[partition].queue else 0
+        if (run.topic, partition.topic) not in self._graph.order.mutual_waits:
+            return 0
+        next_ms = self._find_next_change_ms(partition, agent)
+        return bisect_left([*accumulate(self._get_times(run), max)], next_ms)
+
+    def _find_next_change_ms(self, partition: Partition, agent: str) -> float:
+        queue = self._intake.inputs[partition].queue
+        for cursor in [each for each in self._intake.get_cursors(partition) if each.owner == agent]:
+            position = cursor.get_position(partition) or 0
+            runs = [e.run for e in cursor.list_unfinished_batches() if e.partition == partition]
+            runs += [queue[0].run] if queue and not queue[0].lacking else []
+            for run in sorted(runs, key=lambda each: each.offsets[0]):
+                if (index := bisect_left(run.offsets, position)) < len(run):
+                    return self._get_times(run)[index]
+        return -math.inf
 
     def find_peer_time_ms(self, partition: Partition) -> int:
         """Return an event time that another input of the merge has passed after its load, or 0."""

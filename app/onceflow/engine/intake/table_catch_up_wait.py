@@ -75,8 +75,8 @@ class TableWaitTracker:
         """
         self.waits: dict[str, TableWaitRule] = {}
         self.process_ms: Callable[[], int] = _monotonic_ms
-        self.is_left_to_merge: Callable[[Partition, str, str], bool] = lambda *_: False
-        """Whether a table's next change has arrived, so that a merge with the topic decides."""
+        self.count_exempt: Callable[[RecordRun, Partition, str], int] = lambda *_: 0
+        """How many records of a run need not wait for a table, because of a merge."""
         self._context = context
         self._progress = progress
         self._cursors = cursors
@@ -174,17 +174,29 @@ class TableWaitTracker:
         wait = self.waits.get(run.topic)
         if wait is None:
             return len(run)
-        tables = [
-            self._get_table_progress(Partition(topic, run.number), agent, arrival.monotonic_s)
+        followers = [
+            (Partition(topic, run.number), agent)
             for topic, agents in wait.materializers.items()
             if self._context.upgrade.should_consume_topic(topic)  # else a standby copies the table
             for agent in agents
-            if not self.is_left_to_merge(Partition(topic, run.number), agent, run.topic)
         ]
-        count = count_deliverable_records(run.event_times, tables, has_waited=False)
+        tables = [
+            (exempt, self._get_table_progress(partition, agent, arrival.monotonic_s))
+            for partition, agent in followers
+            if (exempt := self.count_exempt(run, partition, agent)) < len(run)
+        ]
+
+        def count_records(*, has_waited: bool) -> int:
+            counts = [
+                max(exempt, count_deliverable_records(run.event_times, [at], has_waited=has_waited))
+                for exempt, at in tables
+            ]
+            return min(counts, default=len(run))
+
+        count = count_records(has_waited=False)
         if count == len(run) or self.process_ms() - arrival.process_ms < wait.wait_ms:
             return count
-        late = count_deliverable_records(run.event_times, tables, has_waited=True) - count
+        late = count_records(has_waited=True) - count
         if late and wait.wait_ms:
             self._report_timeout(run.topic, wait, late)
         return count + late

@@ -343,7 +343,7 @@ class EngineComponents:
     def _connect_record_order(self) -> None:
         """Connect the merges and sorters with the lower layers that depend on them."""
         intake, writer, watermarks = self.intake, self.sender.sort_keys, self.tasks.watermarks
-        intake.waits.is_left_to_merge = intake.merged.has_record_waiting
+        intake.waits.count_exempt = intake.merged.count_records_before_table
         writer.topics = self.graph.sorted
         writer.get_watermark_ms = watermarks.get_highest_time_ms
         writer.get_limits_ms = lambda: self.context.get_order_limits_ms()  # noqa: PLW0108

@@ -7,6 +7,7 @@ ones that occur at run time, and shares them with the other workers.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
@@ -357,6 +358,15 @@ class DataflowGraph:
     def sortable_sources(self) -> set[str]:
         return {source for each in self.sortable for source in self.origins.get(each, ())}
 
+    def _map_awaited_topics(self) -> dict[str, set[str]]:
+        """Map the input topics of agents with ``after=`` to the topics that those tables follow."""
+        tables, found = self._state.list_tables(), defaultdict[str, set[str]](set)
+        for agent in self._agents.values():
+            for table in [each for each in tables if any(each is e for e in agent.after)]:
+                for topic in get_topic_names(agent.channel):
+                    found[topic] |= table.materialized_topics
+        return {**found}
+
     def _build_order_plan(self, flow: Dataflow) -> OrderPlan:
         local = [each for each in self._state.list_tables() if not each.is_global]
         tables = [each for each in local if each.is_merged_if_shared]
@@ -369,6 +379,7 @@ class DataflowGraph:
             tables=[each.name for each in tables],
             grace_ms={e.name: e.callback_delay_ms for e in tables if e.is_order_sensitive},
             origins={topic: frozenset(sources) for topic, sources in self.origins.items()},
+            waits=self._map_awaited_topics(),
             sortable=frozenset(self.sortable),
             deduplicated={
                 topic: name
