@@ -428,7 +428,9 @@ class Settings(BaseModel):
     written with the latest registered schema, and a missing schema is an error.
     """
 
-    compatibility: Literal["auto", "0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.2.0", "0.3.0"] = "auto"
+    compatibility: Literal[
+        "auto", "0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.2.0", "0.3.0", "0.4.0"
+    ] = "auto"
     """The onceflow release whose behaviour the application keeps where releases differ, for
     example in whether validators run when a table entry is read. "auto" keeps the behaviour that
     the application has had so far. For a new application, and in tests, it means this release.

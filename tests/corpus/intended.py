@@ -157,7 +157,7 @@ INTENDED = [
         )
         for aspects, comparisons in (
             ("sqlite:count shop-dead-letter:count", (OUTPUT,)),
-            ("sqlite:count", (UPGRADE, DOWNGRADE, ROLLBACK)),
+            ("sqlite:count", (UPGRADE,)),
         )
     ),
     Difference(
@@ -194,7 +194,7 @@ INTENDED = [
         for aspects, comparisons in (
             ("results:count shop-dead-letter:count shop-weights-changelog:count", (OUTPUT,)),
             ("results:value shop-weights-changelog:value table-weights:value", (UPGRADE,)),
-            ("table-weights:count", (OUTPUT, DOWNGRADE, ROLLBACK)),
+            ("table-weights:count", (OUTPUT,)),
         )
     ),
     Difference(
@@ -218,18 +218,12 @@ INTENDED = [
                 "results:count shop-counts-changelog:count shop-dead-letter:count",
                 (OUTPUT,),
             ),
-            (_KEYS_AND_TEXTS, "table-counts:value", (*Comparison,)),
-            (_KEYS_AND_TEXTS, _OTHER_COUNTS, (UPGRADE, DOWNGRADE, ROLLBACK)),
-            (_NEVER_COUNTED, "table-counts:count", (OUTPUT, DOWNGRADE, ROLLBACK)),
+            (_KEYS_AND_TEXTS, "table-counts:value", (OUTPUT, UPGRADE)),
+            (_KEYS_AND_TEXTS, _OTHER_COUNTS, (UPGRADE,)),
+            (_NEVER_COUNTED, "table-counts:count", (OUTPUT,)),
             (_NEVER_COUNTED[:1], f"{_OTHER_COUNTS} table-counts:value", (UPGRADE,)),
             (_NEVER_COUNTED[1:], f"{_OTHER_COUNTS} table-counts:count", (UPGRADE,)),
         )
-    ),
-    Difference(
-        "Stored keys lacked the private fields of attrs classes, so different keys merged.",
-        ("0.2.0",),
-        {"count_by_ambiguous_key.private-field": _OTHER_COUNTS},
-        (DOWNGRADE,),
     ),
     Difference(
         "deduplicate() dropped a record that was far older than another with its id, because it "
