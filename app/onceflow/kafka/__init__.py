@@ -10,4 +10,5 @@ Code outside this package never sees a KafkaException. The main modules are:
   ``committed_offsets`` reads committed offsets and their metadata.
 - Support: ``configuration``, ``errors``, ``authentication_state``, ``oauth_tokens`` and
   ``consumer_lag_stats``. ``blocking_call_thread`` keeps blocking calls off the event loop.
+  ``client_protocols`` declares what the engine uses of the producer and the poll thread.
 """

@@ -34,7 +34,6 @@ from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.sink_row_codec import DisplayRowCodec
 from onceflow.errors import ConfigError, OnceflowError, ParticipantUnavailable
 from onceflow.ids import Partition
-from onceflow.kafka.poll_thread import PollThread
 from onceflow.observe.diagnostics import Diagnostic
 from onceflow.testing.idle_partitions import backdate_idle_partitions
 from onceflow.testing.memory_clients import (
@@ -196,7 +195,7 @@ class TopologyDriver:
         runtime.tune_process = lambda: None  # the process belongs to the test
         runtime.context.exit_with_error = self._on_worker_exit
         poll = MemoryConsumer(self._log, runtime.intake, runtime.membership)
-        runtime.intake.poll = cast("PollThread", poll)
+        runtime.intake.poll = poll
         runtime.intake.progress.is_at_end = poll.is_at_end
         runtime.intake.progress.has_ended_since = lambda partition, _: poll.is_at_end(partition)
         runtime.intake.waits.process_ms = lambda: self._log.ahead_ms

@@ -29,12 +29,13 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from onceflow.engine.clients.client_factories import ClientFactories
-from onceflow.errors import NameRefused, TopologyError
+from onceflow.errors import NameRefused, OnceflowError, TopologyError, TransactionAborted
 from onceflow.ids import Partition
 from onceflow.kafka.admin import ABSENT, ConsumerGroupInfo, LogStartAndEndOffsets, TopicDescription
 from onceflow.kafka.backpressure import BackpressureState, InFlightRecordTracker
 from onceflow.kafka.blocking_call_thread import call_reporting_errors
 from onceflow.kafka.changelog_reader import LOG_END, LOG_START
+from onceflow.kafka.client_protocols import DeliveryCallback, TxnProducerProtocol
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
 from onceflow.kafka.configuration import ClientConfig, ClientHooks
 from onceflow.kafka.group_membership import PartitionAssignment
@@ -242,7 +243,7 @@ def create_client_factories(log: MemoryLog) -> ClientFactories:
 
     def create_transactional_producer(
         config: ClientConfig, transactional_id: str, timeout_ms: int, hooks: ClientHooks
-    ) -> Any:
+    ) -> TxnProducerProtocol:
         del config, transactional_id, timeout_ms, hooks
         return MemoryTransactionalProducer(log)
 
@@ -424,11 +425,14 @@ class MemoryTransactionalProducer:
     def __init__(self, log: MemoryLog) -> None:
         self._log = log
         self._entries: list[PendingRecord] = []
-        self._reports: dict[int, Callable[[object, _DeliveryReport], None]] = {}
+        self._reports: dict[int, DeliveryCallback] = {}
         self._offsets: dict[Partition, OffsetAndMetadata] = {}
 
     def begin(self) -> None:
         """Begin an empty transaction."""
+        self._clear()
+
+    def _clear(self) -> None:
         self._entries, self._reports, self._offsets = [], {}, {}
 
     def produce(
@@ -439,7 +443,7 @@ class MemoryTransactionalProducer:
         partition: int | None = None,
         timestamp_ms: int | None = None,
         headers: Headers | None = None,
-        on_delivery: Callable[[object, _DeliveryReport], None] | None = None,
+        on_delivery: DeliveryCallback | None = None,
     ) -> None:
         """Add a record to the open transaction.
 
@@ -447,9 +451,13 @@ class MemoryTransactionalProducer:
             TypeError: the key or value is neither bytes nor a string, as with the real client.
         """
         key, value = _to_bytes(key), _to_bytes(value)
+        record = PendingRecord(topic, key, value, partition, timestamp_ms, headers)
+        self._add_record(record, on_delivery)
+
+    def _add_record(self, record: PendingRecord, on_delivery: DeliveryCallback | None) -> None:
         if on_delivery is not None:
             self._reports[len(self._entries)] = on_delivery
-        self._entries.append(PendingRecord(topic, key, value, partition, timestamp_ms, headers))
+        self._entries.append(record)
 
     def produce_many(
         self,
@@ -464,9 +472,8 @@ class MemoryTransactionalProducer:
         times_ms = [-1] * len(keys) if timestamps_ms is None else timestamps_ms
         listed = headers or [None] * len(keys)
         for key, value, at_ms, own in zip(keys, values, times_ms, listed, strict=True):
-            self._entries.append(
-                PendingRecord(topic, key, value, partition, at_ms if at_ms >= 0 else None, own)
-            )
+            record = PendingRecord(topic, key, value, partition, at_ms if at_ms >= 0 else None, own)
+            self._add_record(record, None)
         return len(keys)
 
     def savepoint(self) -> Callable[[], bool]:
@@ -509,18 +516,22 @@ class MemoryTransactionalProducer:
         locations = self._log.add(self._entries, self._offsets)
         for index, report in self._reports.items():
             report(None, _DeliveryReport(locations[index]))
-        self.begin()
+        self._clear()
         return _COMMITTED
 
     def abort_transaction(self, timeout_s: float) -> TxnEndResult:
         """Discard the transaction's records and offsets."""
         del timeout_s
-        self.begin()
+        self._clear()
         return _ABORTED
+
+    def diagnose_failure(self) -> OnceflowError:
+        """Return a general error, because no broker could report a cause."""
+        return TransactionAborted("the in-memory transaction accepts no more records")
 
     def destroy(self) -> None:
         """Discard the open transaction."""
-        self.begin()
+        self._clear()
 
 
 class MemoryProducer:
@@ -646,7 +657,7 @@ class MemoryConsumer:
         self.flight = InFlightRecordTracker(
             settings.in_flight_records, int(settings.in_flight_bytes)
         )
-        self.is_outdated: object = None
+        self.is_outdated: Callable[[frozenset[Partition]], bool] | None = None
         """Unused, because there is no consumer group whose assignment could be outdated."""
         self._run_records_max = settings.run_records
         self._log = log
@@ -719,7 +730,7 @@ class MemoryConsumer:
     def request_room(self) -> None:
         """Do nothing: a partition without records in flight is always read."""
 
-    def watch_positions(self, topics: object, on_positions: object) -> None:
+    def watch_positions(self, topics: object, report: object) -> None:
         """Do nothing: the log has no transaction markers, so its records show every position."""
 
     def is_current(self, run: RecordRun) -> bool:
@@ -735,11 +746,19 @@ class MemoryConsumer:
         self.flight.count_finished_records(partition, records, size_bytes)
         self._schedule_record_delivery()
 
+    def post_after_records(self, call: Callable[..., object], argument: object) -> None:
+        """Schedule ``call(argument)``. All records that were read are already delivered."""
+        self._loop.call_soon(call, argument)
+
+    def rejoin(self, why: str) -> None:
+        """Do nothing: there is no consumer group that could have dropped this consumer."""
+
     async def leave_group(self) -> None:
         """Do nothing: ``stop`` already releases all partitions."""
 
-    async def stop(self, _bound_s: float) -> None:
+    async def stop(self, timeout_s: float) -> None:
         """Stop delivering, and revoke all partitions."""
+        del timeout_s
         self._started.clear()
         if self.owned:
             await self._membership.on_revoked(self.owned)

@@ -13,6 +13,7 @@ from onceflow.ids import Partition
 from onceflow.kafka.admin import ConsumerGroupInfo, KafkaAdmin, describe_group, prefetch_metadata
 from onceflow.kafka.blocking_admin_requests import SharedAdminClient
 from onceflow.kafka.changelog_reader import ReaderPool, fetch_next_timestamps
+from onceflow.kafka.client_protocols import TxnProducerProtocol
 from onceflow.kafka.committed_offsets import CommittedOffsetReader
 from onceflow.kafka.configuration import ClientConfig, ClientHooks
 from onceflow.kafka.hanging_transactions import BlockedPartitionsReport, find_blocked_partitions
@@ -38,7 +39,7 @@ class ClientFactories(NamedTuple):
 
     admin: Callable[[ClientConfig], KafkaAdmin]
     plain: Callable[[ClientConfig], NonTransactionalProducer]
-    transactional: Callable[[ClientConfig, str, int, ClientHooks], TransactionalProducer]
+    transactional: Callable[[ClientConfig, str, int, ClientHooks], TxnProducerProtocol]
     offsets: Callable[[ClientConfig], CommittedOffsetReader]
     readers: Callable[[ClientConfig, SharedAdminClient], ReaderPool]
     next_timestamps: Callable[

@@ -34,6 +34,7 @@ from onceflow.ids import Incarnation, Offset, Partition
 from onceflow.kafka.blocking_admin_requests import LogStartAndEndOffsets
 from onceflow.kafka.blocking_call_thread import BlockingCallThread, CallTimedOut
 from onceflow.kafka.changelog_reader import ChangelogReader, ReaderPool
+from onceflow.kafka.client_protocols import TxnProducerProtocol
 from onceflow.kafka.committed_offsets import (
     CommittedOffsetReader,
     CoordinatorProbePartition,
@@ -43,7 +44,6 @@ from onceflow.kafka.committed_offsets import (
 from onceflow.kafka.configuration import ClientConfig, ClientHooks
 from onceflow.kafka.errors import get_local_broker_hint
 from onceflow.kafka.idempotent_producer import NonTransactionalProducer
-from onceflow.kafka.producer import TransactionalProducer
 from onceflow.limits import (
     BATCH_BYTES,
     FENCE_S_MAX,
@@ -148,12 +148,12 @@ class KafkaClients(AdminClientProvider):
         ]
         self.choose_witness: Callable[[], Awaitable[CoordinatorProbePartition]]
         self.transaction_thread: BlockingCallThread
-        self.transaction = cast("TransactionalProducer", None)  # until `start` has created it
+        self.transaction = cast("TxnProducerProtocol", None)  # until `start` has created it
         self._context = context
         self.batch_bytes = int(self.config.options.get("batch.size", BATCH_BYTES))
-        self._txn_producers: list[TransactionalProducer] = []
+        self._txn_producers: list[TxnProducerProtocol] = []
         self._batch_bytes_of: dict[object, int] = {}
-        self._unusable_producer: TransactionalProducer | None = None
+        self._unusable_producer: TxnProducerProtocol | None = None
         self._stuck: list[BlockingCallThread] = []
         self.retry_until_s = -math.inf
         self._producer_index = 0
@@ -250,7 +250,7 @@ class KafkaClients(AdminClientProvider):
             self._starting = None
 
     async def _start_producers(self) -> None:
-        created: dict[int, TransactionalProducer] = {}
+        created: dict[int, TxnProducerProtocol] = {}
         until_s = env.monotonic() + START_S_MAX
 
         async def create(number: int) -> None:
@@ -274,7 +274,7 @@ class KafkaClients(AdminClientProvider):
         )
         log.warning(LogEvent.KAFKA_UNREACHABLE, error=waits)
 
-    async def _create_producer(self, number: int) -> TransactionalProducer:
+    async def _create_producer(self, number: int) -> TxnProducerProtocol:
         transactional_id = transactional_ids(self._context.app.conf.id, self._context.incarnation)[
             number
         ]
@@ -305,7 +305,7 @@ class KafkaClients(AdminClientProvider):
         self._batch_bytes_of[producer] = batch_bytes
         return producer
 
-    async def _destroy_producer(self, producer: TransactionalProducer) -> None:
+    async def _destroy_producer(self, producer: TxnProducerProtocol) -> None:
         """Destroy a producer, on the thread that runs the producer's blocking calls.
 
         If that thread is stuck in an earlier call, it is replaced first. It is also replaced if it

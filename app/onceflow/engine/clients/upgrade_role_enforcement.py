@@ -32,7 +32,7 @@ from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.idempotent_producer import DeliveryReport
 
 if TYPE_CHECKING:
-    from onceflow.kafka.producer import TransactionalProducer
+    from onceflow.kafka.client_protocols import TxnProducerProtocol
     from onceflow.kafka.records import RecordRun
 
 _ROLE = Partition("role ", 0)
@@ -431,7 +431,7 @@ class ShadowProducer:
     """
 
     def __init__(
-        self, producer: TransactionalProducer, own: Collection[str], upgrade: UpgradeState
+        self, producer: TxnProducerProtocol, own: Collection[str], upgrade: UpgradeState
     ) -> None:
         self.wrapped = producer
         self._own = own
@@ -474,14 +474,14 @@ class ShadowPlainProducer:
 
 
 def wrap_for_shadow_mode(
-    producer: TransactionalProducer, own: Collection[str], upgrade: UpgradeState
-) -> TransactionalProducer:
+    producer: TxnProducerProtocol, own: Collection[str], upgrade: UpgradeState
+) -> TxnProducerProtocol:
     """Wrap a producer so that it suppresses the output of a version in shadow mode.
 
     ``own`` holds the version's internal topics. Records to other topics are dropped, unless
     the topic has become internal since (see `UpgradeState.is_private_topic`).
     """
-    return cast("TransactionalProducer", ShadowProducer(producer, own, upgrade))
+    return cast("TxnProducerProtocol", ShadowProducer(producer, own, upgrade))
 
 
 def unwrap_producer(producer: object) -> object:

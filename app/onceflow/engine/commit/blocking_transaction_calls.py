@@ -46,8 +46,9 @@ from onceflow.errors import (
 )
 from onceflow.ids import CommitEpoch, Partition
 from onceflow.kafka.blocking_call_thread import CallTimedOut
+from onceflow.kafka.client_protocols import TxnProducerProtocol
 from onceflow.kafka.committed_offsets import OffsetReadConsistency, OffsetsPending
-from onceflow.kafka.producer import ProducerFull, TransactionalProducer, TxnEndOutcome, TxnEndResult
+from onceflow.kafka.producer import ProducerFull, TxnEndOutcome, TxnEndResult
 from onceflow.limits import COMMIT_S_MAX, FLUSH_S_MAX, SEND_OFFSETS_S_MAX
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -85,7 +86,7 @@ class KafkaCommitCallState:
     """
 
     commit_epoch: CommitEpoch
-    transaction: TransactionalProducer
+    transaction: TxnProducerProtocol
     unsent: ev.EpochEvent | None = None
     rejection: OnceflowError | None = None
 
@@ -257,7 +258,7 @@ class KafkaTransactionRunner:
         return None
 
     def _produce_metadata(
-        self, transaction: TransactionalProducer, effect: fx.CommitTransaction
+        self, transaction: TxnProducerProtocol, effect: fx.CommitTransaction
     ) -> None:
         """Add onceflow's own bookkeeping records to the transaction, if any are due.
 

@@ -15,7 +15,8 @@ from onceflow.engine.commit.blocking_transaction_calls import abort_transaction
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError, SerializationError
 from onceflow.kafka.blocking_call_thread import CallTimedOut
-from onceflow.kafka.producer import TransactionalProducer, TxnEndOutcome, TxnEndResult
+from onceflow.kafka.client_protocols import TxnProducerProtocol
+from onceflow.kafka.producer import TxnEndOutcome, TxnEndResult
 from onceflow.limits import COMMIT_S_MAX, FLUSH_S_MAX, REFUSED_BACKOFF_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -94,7 +95,7 @@ class UnassignedSendCommitter:
         self._not_before_s = env.monotonic() + REFUSED_BACKOFF_S
         asyncio.get_running_loop().call_later(REFUSED_BACKOFF_S, self.inbox.awake.set)
 
-    def _flush_and_commit(self, transaction: TransactionalProducer) -> TxnEndResult | None:
+    def _flush_and_commit(self, transaction: TxnProducerProtocol) -> TxnEndResult | None:
         """Flush the pending sends, commit the transaction, and return the commit's result.
 
         Return None without committing if the flush fails, or if the application has ended.

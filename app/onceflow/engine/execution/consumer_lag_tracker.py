@@ -23,7 +23,7 @@ from onceflow.observe import metric_definitions
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.commit_event_queue import CommitEventInbox
-    from onceflow.kafka.poll_thread import PollThread
+    from onceflow.kafka.client_protocols import PollThreadProtocol
 
 
 class ReadProgress:
@@ -43,7 +43,7 @@ class ReadProgress:
         context: WorkerContext,
         inbox: CommitEventInbox,
         inputs: InputPartitions,
-        poll_thread: Callable[[], PollThread | None],
+        poll_thread: Callable[[], PollThreadProtocol | None],
     ) -> None:
         """Create the tracker. ``poll_thread`` returns the current poll thread, or None."""
         self.inputs = inputs

@@ -33,7 +33,7 @@ from onceflow.kafka.errors import ProducerFull, classify_error, get_error_class
 from onceflow.limits import WATCHED_EPOCHS
 
 if TYPE_CHECKING:
-    from onceflow.kafka.producer import TransactionalProducer
+    from onceflow.kafka.client_protocols import TxnProducerProtocol
 
 
 class RejectedSend(NamedTuple):
@@ -67,7 +67,7 @@ class RejectedSendTracker:
     def start_tracking(self) -> None:
         self.epochs_left = WATCHED_EPOCHS
 
-    def wrap_transaction(self, transaction: TransactionalProducer) -> Any:
+    def wrap_transaction(self, transaction: TxnProducerProtocol) -> Any:
         """Return the producer through which a new transaction sends its records.
 
         Normally this is ``transaction`` itself. After a broker has rejected a send, the next few
@@ -142,7 +142,7 @@ class RejectedSendTracker:
 class _DeliveryReportingProducer:
     """Wraps the transactional producer, and requests a delivery report for every send."""
 
-    def __init__(self, transaction: TransactionalProducer, tracker: RejectedSendTracker) -> None:
+    def __init__(self, transaction: TxnProducerProtocol, tracker: RejectedSendTracker) -> None:
         self._transaction = transaction
         self._tracker = tracker
         self.poll, self.savepoint = transaction.poll, transaction.savepoint

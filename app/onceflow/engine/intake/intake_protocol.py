@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from onceflow.engine.failures.poison_pill_search import PoisonPillIsolator
     from onceflow.engine.intake.table_catch_up_wait import TableWaitTracker
     from onceflow.ids import Partition
-    from onceflow.kafka.poll_thread import PollThread
+    from onceflow.kafka.client_protocols import PollThreadProtocol
     from onceflow.kafka.records import RecordRun
 
 
@@ -31,12 +31,12 @@ class InputQueues(Protocol):
     inbox: CommitEventInbox
     inputs: InputPartitions
     isolation: PoisonPillIsolator
-    poll: PollThread | None
+    poll: PollThreadProtocol | None
     waits: TableWaitTracker
 
     def get_cursors(self, partition: Partition) -> list[SubscriptionCursor]: ...
 
-    def accept_run(self, run: RecordRun, poll: PollThread) -> None: ...
+    def accept_run(self, run: RecordRun, poll: PollThreadProtocol) -> None: ...
 
     def deliver_queued(self, at: InputPartition) -> None: ...
 

@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from onceflow.engine.intake.sorted_inputs import SortedInputs
     from onceflow.engine.intake.topic_registry import TopicRegistry
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
-    from onceflow.kafka.poll_thread import PollThread
+    from onceflow.kafka.client_protocols import PollThreadProtocol
 
 
 _TABLE_CHECK_S: Final = 0.02
@@ -196,7 +196,7 @@ class RecordIntake(EpochListener):
         self.paused = frozenset[str]()
         self.suspended: set[Partition] = set()
         self.records = self.size_bytes = 0
-        self.poll: PollThread | None = None
+        self.poll: PollThreadProtocol | None = None
         self._began_s: dict[int, float] = {}
         self._read_s: dict[str, float] = {}
         """Maps each topic to the monotonic time at which its agents last finished a slice.
@@ -246,7 +246,7 @@ class RecordIntake(EpochListener):
                 poll.mark_finished(run.partition, len(run), run.size_bytes)
                 self.sorted.release_soon(run.partition)
 
-    def accept_run(self, run: RecordRun, poll: PollThread) -> None:
+    def accept_run(self, run: RecordRun, poll: PollThreadProtocol) -> None:
         """Queue records that were polled or sorted."""
         run.arrived_s = env.monotonic()
         at = self.inputs.add_run(run)
@@ -320,7 +320,7 @@ class RecordIntake(EpochListener):
         self._disorder.check(run, self.merged)
         self.calls.add_run(run)
 
-    def _needs_backpressure(self, at: InputPartition, poll: PollThread) -> bool:
+    def _needs_backpressure(self, at: InputPartition, poll: PollThreadProtocol) -> bool:
         """Return whether to pause fetching a partition, because too many records are queued.
 
         A partition is paused only if its records may have to wait a long time, for example for
@@ -366,7 +366,7 @@ class RecordIntake(EpochListener):
             [each for at in self.get_waiting_partitions(*_LONG_HOLDS) for each in at.queue]
         )
 
-    def _pause_fetching(self, at: InputPartition, poll: PollThread) -> None:
+    def _pause_fetching(self, at: InputPartition, poll: PollThreadProtocol) -> None:
         """Pause fetching a partition if it has more than its fair share of the queued records.
 
         All partitions share one queue limit, so a partition whose records must wait could starve
@@ -675,7 +675,7 @@ class RecordIntake(EpochListener):
             for partition in offsets.keys() & self.inputs.keys():
                 self.inputs[partition].unfinished.truncate(offsets[partition])
                 self.inputs[partition].fetched_to = 0
-            started = cast("PollThread", poll).start_at(self.sorted.rewind(offsets))
+            started = cast("PollThreadProtocol", poll).start_at(self.sorted.rewind(offsets))
             self.inbox.spawn(self._wait_for_seek(started))
 
     def suspend_fetching(self, offsets: Mapping[Partition, Offset]) -> None:

@@ -53,7 +53,7 @@ from onceflow.state.restore import StoreKeyLayout
 
 if TYPE_CHECKING:
     from onceflow.engine.event_time.task_watermarks import TaskWatermarks
-    from onceflow.kafka.producer import TransactionalProducer
+    from onceflow.kafka.client_protocols import TxnProducerProtocol
 
 
 class _TableBackedCodec(Codec):
@@ -102,7 +102,7 @@ A table stores a ``str`` key in quotes, and a key of the other two types without
 class JoinResultProducer:
     """Produces and counts the records that a join emits in one epoch."""
 
-    def __init__(self, transaction: TransactionalProducer, state: StoredTable) -> None:
+    def __init__(self, transaction: TxnProducerProtocol, state: StoredTable) -> None:
         self._results = OversizedResultHandler(state.context, state.sender, state)
         self.produced: Counter[str] = Counter()
         self.pairs = self.unmatched = 0
@@ -317,7 +317,7 @@ class TableJoin(ABC):
         await self.left.sender.topic_creator.require_topics(names)
 
     async def emit(
-        self, transaction: TransactionalProducer, watermarks: TaskWatermarks
+        self, transaction: TxnProducerProtocol, watermarks: TaskWatermarks
     ) -> Counter[str]:
         """Emit the results of this epoch's changes. Return the number of records sent per topic."""
         out = JoinResultProducer(transaction, self.state)

@@ -29,8 +29,8 @@ from onceflow.limits import PENDING_SENDS_MAX
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.record_delivery_pausing import EpochAbortFlag
+    from onceflow.kafka.client_protocols import TxnProducerProtocol
     from onceflow.kafka.idempotent_producer import NonTransactionalProducer
-    from onceflow.kafka.producer import TransactionalProducer
 
 
 SendResultT = TypeVar("SendResultT")
@@ -115,7 +115,7 @@ class PendingSend:
     rejection: SerializationError | None = None
     rejection_count: int = 0
 
-    def produce(self, transaction: TransactionalProducer) -> None:
+    def produce(self, transaction: TxnProducerProtocol) -> None:
         """Produce this record in the given transaction.
 
         Raises:

@@ -87,8 +87,8 @@ from onceflow.limits import PENDING_SENDS_MAX, TIMESTAMP_AHEAD_MAX_MS
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.topic_creation import TopicCreator
+    from onceflow.kafka.client_protocols import TxnProducerProtocol
     from onceflow.kafka.idempotent_producer import NonTransactionalProducer
-    from onceflow.kafka.producer import TransactionalProducer
 
 _ENCODED_TYPES: Final = frozenset({bytes, bytearray, str})
 
@@ -156,7 +156,7 @@ class OutputRecordSender(EpochListener):
             topic_creator.safe_age_ms,
         )
         self.sort_keys = SortKeyWriter()
-        self.transaction: TransactionalProducer | None = None
+        self.transaction: TxnProducerProtocol | None = None
         self.waiting: deque[PendingSend] = deque()
         self.queue_full_s = float("-inf")
         """The monotonic time at which a send last waited for space in the producer's queue."""
@@ -440,7 +440,7 @@ class OutputRecordSender(EpochListener):
 
     def _check_send_and_get_producer(
         self, record: RecordEvent, topic: str, savepoint_of: Callable[[Any], Savepoint] | None
-    ) -> TransactionalProducer:
+    ) -> TxnProducerProtocol:
         """Check that an agent may send for ``record``, and return the transactional producer.
 
         If ``record`` fails later, the send must be undone. ``record.has_effects`` is set to True
@@ -510,7 +510,7 @@ class OutputRecordSender(EpochListener):
             )
         self.timestamps.warn_if_near_retention(topic, -ahead_ms)
 
-    def _wait_for_queue_space(self, transaction: TransactionalProducer) -> None:
+    def _wait_for_queue_space(self, transaction: TxnProducerProtocol) -> None:
         """Block for up to 5 s until the producer's queue has space, so that no send is dropped."""
         if transaction.queued <= _QUEUED_RECORDS_MAX:
             # The queue has reached its byte limit or a configured one, so its length says nothing.
@@ -616,7 +616,7 @@ class OutputRecordSender(EpochListener):
         link_message_future(sent, message)
         return sent
 
-    def attach_transaction(self, transaction: TransactionalProducer) -> None:
+    def attach_transaction(self, transaction: TxnProducerProtocol) -> None:
         """Route further sends into a new transaction, and produce the sends that were waiting."""
         self.transaction = transaction
         self.is_pending_rejected = False
@@ -651,7 +651,7 @@ class OutputRecordSender(EpochListener):
 
     def produce(
         self,
-        transaction: TransactionalProducer,
+        transaction: TxnProducerProtocol,
         topic: str,
         value: bytes | None,
         key: bytes | None,
@@ -795,7 +795,7 @@ class OutputRecordSender(EpochListener):
         return produced.items()
 
 
-def _take_savepoint(transaction: TransactionalProducer) -> Savepoint:
+def _take_savepoint(transaction: TxnProducerProtocol) -> Savepoint:
     return Savepoint(transaction.savepoint())
 
 

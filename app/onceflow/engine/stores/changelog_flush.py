@@ -20,7 +20,7 @@ from onceflow.state.task_store import TableChanges
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.output_timestamp_policy import OutputTimestampPolicy
-    from onceflow.kafka.producer import TransactionalProducer
+    from onceflow.kafka.client_protocols import TxnProducerProtocol
 
 
 class PartitionRowChanges:
@@ -125,7 +125,7 @@ class EpochStoreChanges:
 
 
 async def produce_epoch_changelogs(
-    sources: Iterable[EpochChangeSource], transaction: TransactionalProducer
+    sources: Iterable[EpochChangeSource], transaction: TxnProducerProtocol
 ) -> EpochStoreChanges:
     """Produce the changelog records of all changed tables in the open transaction.
 
@@ -157,7 +157,7 @@ async def _produce_changelog(
     where: tuple[str, int],
     rows: PartitionRowChanges,
     sealed: EpochStoreChanges,
-    transaction: TransactionalProducer,
+    transaction: TxnProducerProtocol,
 ) -> None:
     last = len(rows) - 1
     keys, values = rows.changelog_keys, rows.get_changelog_values()
@@ -180,7 +180,7 @@ async def _produce_changelog(
 
 
 async def produce_record_with_retry(
-    transaction: TransactionalProducer,
+    transaction: TxnProducerProtocol,
     topic: str,
     value: bytes | None,
     key: bytes | None,
@@ -203,7 +203,7 @@ async def produce_record_with_retry(
 
 
 async def produce_records_with_retry(
-    transaction: TransactionalProducer,
+    transaction: TxnProducerProtocol,
     topic: str,
     number: int | None,
     keys: Sequence[bytes],
@@ -227,7 +227,7 @@ async def produce_records_with_retry(
 
 
 async def produce_timestamped_results(
-    transaction: TransactionalProducer,
+    transaction: TxnProducerProtocol,
     rules: OutputTimestampPolicy,
     topic: str,
     number: int | None,

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.output.sender import OutputRecordSender
     from onceflow.engine.stores.changelog_flush import EpochChangeSource
-    from onceflow.kafka.producer import TransactionalProducer
+    from onceflow.kafka.client_protocols import TxnProducerProtocol
     from onceflow.kafka.records import Headers
 
 log = EventLogger(__name__)
@@ -66,7 +66,7 @@ class OversizedResultHandler:
 
     async def produce_results(
         self,
-        transaction: TransactionalProducer,
+        transaction: TxnProducerProtocol,
         topic: str,
         number: int | None,
         keys: Sequence[bytes],
@@ -87,7 +87,7 @@ class OversizedResultHandler:
 
     async def divert(
         self,
-        transaction: TransactionalProducer,
+        transaction: TxnProducerProtocol,
         key: bytes,
         value: bytes | None,
         error: RecordTooLarge,
@@ -105,7 +105,7 @@ class OversizedResultHandler:
         self.sender.commit_callbacks.append(partial(self._report, action, reason))
 
     async def _produce_dead_letters(
-        self, transaction: TransactionalProducer, key: bytes, value: bytes | None, reason: str
+        self, transaction: TxnProducerProtocol, key: bytes, value: bytes | None, reason: str
     ) -> None:
         topic = self.context.dead_letter_topic
         # The value gets half of the limit, which leaves room for the key and the error.

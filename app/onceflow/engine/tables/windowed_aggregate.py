@@ -69,7 +69,7 @@ from onceflow.state.task_store import TaskStore
 
 if TYPE_CHECKING:
     from onceflow.engine.event_time.task_watermarks import TaskWatermarks
-    from onceflow.kafka.producer import TransactionalProducer
+    from onceflow.kafka.client_protocols import TxnProducerProtocol
 
 
 @dataclass(frozen=True)
@@ -426,9 +426,7 @@ class WindowedAggregate(LookupMixin):
         is_waiting = self.follows_clock and any(p.expiry.backlog for p in self.parts.values())
         return bool(self._touched) or is_waiting
 
-    async def emit(
-        self, transaction: TransactionalProducer, clocks: TaskWatermarks
-    ) -> Counter[str]:
+    async def emit(self, transaction: TxnProducerProtocol, clocks: TaskWatermarks) -> Counter[str]:
         """Aggregate the transaction's records, close windows, and produce the output records.
 
         Returns:

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
         CopiedChangelogRecords,
         UpgradeTableCopier,
     )
-    from onceflow.kafka.producer import TransactionalProducer
+    from onceflow.kafka.client_protocols import TxnProducerProtocol
 
 
 @dataclass(eq=False)
@@ -277,7 +277,7 @@ class StandbyEpochListener(EpochListener):
             self._encoded = plan, build_standby_plan_record(plan)
         return [self._encoded[1], *self._upgrade.lineage.build_records()]
 
-    async def seal(self, transaction: TransactionalProducer) -> list[CopiedChangelogRecords]:
+    async def seal(self, transaction: TxnProducerProtocol) -> list[CopiedChangelogRecords]:
         """Before a commit, write the standby version's copy progress to the transaction.
 
         In a blue/green upgrade, the standby copies some tables from the active version. This

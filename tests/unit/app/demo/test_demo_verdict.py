@@ -11,6 +11,7 @@ from typing import get_args
 import pytest
 from typer.testing import CliRunner
 
+from harness.kafka.fake_clients import ScriptedProducer
 from onceflow.cli import demo as command
 from onceflow.decisions.commit.offset_metadata_codec import (
     CommitMarker,
@@ -324,12 +325,11 @@ async def test_a_paced_publication_keeps_its_rate(monkeypatch):
 def test_the_early_output_fault_emits_one_report_in_shadow_mode(monkeypatch):
     monkeypatch.setattr(ShadowProducer, "produce", ShadowProducer.produce)
     fault_injection.emit_in_shadow_mode()
-    sent = []
-    producer = SimpleNamespace(produce=lambda topic, *_: sent.append(topic))
+    producer = ScriptedProducer()
     silent = ShadowProducer(producer, (), UpgradeState(()))
     for topic in (WINDOWS, REPORTS, REPORTS):
         silent.produce(topic, b"key", b"value")
-    assert sent == [REPORTS]
+    assert producer.history == [REPORTS]
 
 
 def test_the_forgotten_windows_fault_closes_a_day_of_windows_again(monkeypatch):

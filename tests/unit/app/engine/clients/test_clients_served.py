@@ -3,26 +3,10 @@
 from __future__ import annotations
 
 import onceflow
+from harness.kafka.fake_clients import StatisticsProducer
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.testing import TopologyDriver
 from onceflow.testing.memory_clients import MemoryTransactionalProducer, create_client_factories
-
-
-class Reporting(MemoryTransactionalProducer):
-    """A producer in memory that reports its state each time it is served, as librdkafka does."""
-
-    def __init__(self, log, hooks):
-        super().__init__(log)
-        self.hooks = hooks
-        self.is_destroyed = False
-
-    def poll(self):
-        assert not self.is_destroyed, "a destroyed producer is served"
-        self.hooks.on_statistics('{"type": "producer", "eos": {"producer_epoch": 7}}')
-        return 0
-
-    def destroy(self):
-        self.is_destroyed = True
 
 
 def reporting(log, made):
@@ -30,7 +14,7 @@ def reporting(log, made):
 
     def transactional(config, transactional_id, timeout_ms, hooks):
         del config, transactional_id, timeout_ms
-        made.append(Reporting(log, hooks))
+        made.append(StatisticsProducer(log, hooks))
         return made[-1]
 
     return create_client_factories(log)._replace(transactional=transactional)

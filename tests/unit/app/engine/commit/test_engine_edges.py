@@ -16,6 +16,7 @@ from faust.web.exceptions import WebError
 import onceflow
 from harness.awaiting import until
 from harness.driver.table_driver import SOURCE, make_app
+from harness.kafka.fake_clients import ScriptedProducer
 from onceflow.decisions.commit import state_machine_effects as fx
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.adapter.view_router import KeyOwnerUnknown
@@ -124,28 +125,9 @@ async def test_a_stop_waits_for_a_record_up_to_the_processing_timeout(tmp_path):
 # -- dead letters --
 
 
-class Full:
-    """A producer whose queue is full for some calls."""
-
-    queued = 0
-
-    def __init__(self, refusals):
-        self.refusals = refusals
-        self.produced = []
-
-    def flush(self, timeout_s):
-        pass
-
-    def produce(self, topic, value, key=None, *_):
-        if self.refusals:
-            self.refusals -= 1
-            raise ProducerFull("full")
-        self.produced.append((topic, value, key))
-
-
 def dead_letter(refusals):
     runtime = worker()
-    runtime.clients.transaction = Full(refusals)
+    runtime.clients.transaction = ScriptedProducer(produce_errors=[ProducerFull("full")] * refusals)
     posted = []
     runtime.inbox.post = posted.append
     run = RecordRun(P0, [5], [b"k"], [b"v"], [0], None, 2, 0)
@@ -158,7 +140,8 @@ def dead_letter(refusals):
 
 def test_a_dead_letter_waits_for_space_in_the_producer_queue():
     runtime, posted = dead_letter(refusals=1)
-    assert runtime.clients.transaction.produced == [("tables-dead-letter", b"v", b"k")]
+    [letter] = runtime.clients.transaction.records
+    assert (letter.topic, letter.value, letter.key) == ("tables-dead-letter", b"v", b"k")
     assert posted == []
 
 

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from harness.driver.table_driver import TableDriver, make_app
+from harness.kafka.fake_clients import BlockedPollThread, ScriptedProducer
 from onceflow.decisions.commit import state_machine_effects as fx
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.epoch_states import EpochState
@@ -20,31 +21,13 @@ from onceflow.errors import OutsideRecord, TransactionAborted
 from onceflow.ids import Incarnation, Offset, Partition
 from onceflow.kafka.errors import ProducerFull
 from onceflow.kafka.group_membership import PartitionAssignment
+from onceflow.testing.memory_clients import MemoryLog
 
 P0, P1 = Partition("in", 0), Partition("in", 1)
 
 
-class Transaction:
-    """A transactional producer that notes, or refuses with an error for some calls."""
-
-    def __init__(self, *refusals):
-        self.produced = []
-        self.refusals = list(refusals)
-
-    def produce(self, topic, value, *_args, on_delivery=None, **_options):
-        error = self.refusals.pop(0) if self.refusals else None
-        if error is not None:
-            raise error
-        self.produced.append((topic, value))
-        if on_delivery is not None:
-            on_delivery(None, SimpleNamespace(offset=lambda: 41))
-
-    def produce_many(self, topic, _number, _keys, values, _timestamps_ms):
-        self.produced += [(topic, value) for value in values]
-        return len(values)
-
-    def poll(self):
-        return 0
+def produced(transaction):
+    return [(record.topic, record.value) for record in transaction.records]
 
 
 def worker():
@@ -60,29 +43,29 @@ async def test_a_send_from_outside_does_not_join_a_transaction_that_may_become_a
     sends.
     """
     runtime = worker()
-    transaction = Transaction()
+    transaction = ScriptedProducer()
     runtime.sender.attach_transaction(transaction)
     runtime.epochs._report_in_flight_records_done()
     sent = runtime.sender.send("out", None, b"tick")
-    assert transaction.produced == []
+    assert produced(transaction) == []
     runtime.sender.attach_transaction(transaction)
-    assert transaction.produced == [("out", b"tick")]
+    assert produced(transaction) == [("out", b"tick")]
     runtime.sender.on_commit()
     await sent
 
 
 async def test_a_broken_transaction_ends_and_its_send_is_repeated_in_the_next():
     runtime = worker()
-    broken = Transaction(TransactionAborted("it must be aborted"))
+    broken = ScriptedProducer(produce_errors=[TransactionAborted("it must be aborted")])
     runtime.sender.attach_transaction(broken)
     sent = runtime.sender.send("out", None, b"tick")
     assert runtime.sender.has_effects, "the epoch has to end, although nothing is in it"
     runtime.sender.on_abort()
-    transaction = Transaction()
+    transaction = ScriptedProducer()
     runtime.sender.attach_transaction(transaction)
     runtime.sender.on_commit()
     await sent
-    assert transaction.produced == [("out", b"tick")]
+    assert produced(transaction) == [("out", b"tick")]
 
 
 async def test_a_queue_that_is_full_at_the_last_changelog_record_is_waited_for():
@@ -90,9 +73,13 @@ async def test_a_queue_that_is_full_at_the_last_changelog_record_is_waited_for()
     rows.store_keys = rows.changelog_keys = [b"a", b"b"]
     rows.values = [b"1", b"2"]
     source = SimpleNamespace(name="t", changelog_topic_name="log", seal=lambda: {0: rows})
-    transaction = Transaction(ProducerFull("full"), ProducerFull("full"))
+    log = MemoryLog()
+    log.create("log", 1, {})
+    log.set_start_offsets({Partition("log", 0): 40})
+    transaction = ScriptedProducer(log, produce_errors=[ProducerFull("full")] * 2)
     sealed = await produce_epoch_changelogs([source], transaction)
-    assert transaction.produced == [("log", b"1"), ("log", b"2")]
+    assert produced(transaction) == [("log", b"1"), ("log", b"2")]
+    transaction.commit_transaction(0)
     assert sealed.positions == {("t", 0): 42}
 
 
@@ -182,29 +169,19 @@ def test_partitions_lost_before_their_revoke_was_handled_may_be_assigned_again()
 
 async def test_a_rewind_does_not_wait_for_a_poll_thread_that_waits_for_a_revoke():
     runtime = worker()
-    answer = asyncio.get_running_loop().create_future()
-    asked = []
-
-    async def answered():
-        return await answer
-
-    def start_at(offsets):
-        asked.append(offsets)
-        return answered()
-
-    runtime.intake.poll = SimpleNamespace(start_at=start_at, started_partitions=frozenset())
+    poll = runtime.intake.poll = BlockedPollThread(runtime)
     machine = runtime.inbox.machine
     machine.handle = lambda _event: [fx.RewindConsumer({P0: Offset(7)})]
     await runtime.epochs._handle_event(ev.StopRequested())
-    assert asked == [{P0: Offset(7)}]
-    answer.set_result(1)
+    assert poll.seeks == [{P0: Offset(7)}]
+    poll.unblocked.set()
     await asyncio.sleep(0)
 
 
 async def test_a_task_that_outlives_its_record_sends_nothing():
     """Whether the record's object is still in memory must not affect the outcome of the send."""
     runtime = worker()
-    runtime.sender.attach_transaction(Transaction())
+    runtime.sender.attach_transaction(ScriptedProducer())
     finished = asyncio.Event()
 
     async def late():

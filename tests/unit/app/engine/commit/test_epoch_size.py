@@ -7,17 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from harness.driver.table_driver import SOURCE, TableDriver, make_app
+from harness.kafka.fake_clients import ScriptedProducer
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
 
 MIB = 1024 * 1024
-
-
-class Producer:
-    def produce(self, *_args, **_options):
-        pass
 
 
 @pytest.fixture
@@ -33,7 +29,7 @@ def world(tmp_path):
     runtime.intake.inbox = SimpleNamespace(is_open=True, post=posted.append)
     runtime.sender.in_worker = True
     runtime.sender.existing.add("out")
-    runtime.sender.attach_transaction(Producer())
+    runtime.sender.attach_transaction(ScriptedProducer())
     return SimpleNamespace(
         driver=driver, string_indexes=texts, runtime=runtime, posted=posted, work=work
     )

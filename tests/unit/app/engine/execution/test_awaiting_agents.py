@@ -239,7 +239,7 @@ def reject_once(monkeypatch, topic, error):
 
     monkeypatch.setattr(MemoryTransactionalProducer, "produce", produce_or_reject)
     monkeypatch.setattr(
-        MemoryTransactionalProducer, "diagnose_failure", lambda _: error("rejected"), raising=False
+        MemoryTransactionalProducer, "diagnose_failure", lambda _: error("rejected")
     )
     monkeypatch.setattr(sender, "_QUEUE_POLLS_MAX", 1)
 

@@ -2,109 +2,63 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 from confluent_kafka import KafkaError
 
 import onceflow
+from harness.kafka.fake_clients import (
+    AlreadyFailedProducer,
+    EarlyRejectingProducer,
+    LocallyRejectingProducer,
+    RejectingProducer,
+)
 from onceflow.engine.failures import txn_error_attribution
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.errors import ConfigError, SerializationError, TransactionAborted
+from onceflow.errors import ConfigError, SerializationError
 from onceflow.kafka.cluster_inspection import TopicInspectionResult
-from onceflow.kafka.errors import classify_error
-from onceflow.kafka.producer import TxnEndOutcome, TxnEndResult
 from onceflow.testing import TopologyDriver
 from onceflow.testing.driver import WorkerFailed
-from onceflow.testing.memory_clients import MemoryTransactionalProducer, create_client_factories
+from onceflow.testing.memory_clients import create_client_factories
 
 WORDS = ["one", "two", "three", "large", "five", "six", "seven"]
 
 
-class Refusing(MemoryTransactionalProducer):
-    """Refuses batches as a broker does: one record too many spoils all that stand beside it."""
-
-    code = KafkaError.MSG_SIZE_TOO_LARGE
-
-    def __init__(self, log):
-        super().__init__(log)
-        self.error = None
-
-    def flush(self, timeout_s):
-        bad = {e.topic for e in self._entries if self.refuses(e)}
-        for index, entry in enumerate(self._entries):
-            if entry.topic in bad and index in self._reports:
-                self._reports[index](KafkaError(self.code), None)
-        if bad:
-            reason = f"ProduceRequest for {min(bad)} [0] with 7 message(s) failed"
-            error = KafkaError(self.code, reason, False, False, True)
-            self.error = classify_error(error, "transaction")
-
-    def refuses(self, entry):
-        return len(entry.value or b"") > 100 and not entry.topic.endswith(("in", "positions"))
-
-    def diagnose_failure(self):
-        return self.error
-
-    def commit_transaction(self, timeout_s):
-        if self.error is not None:
-            return TxnEndResult(TxnEndOutcome.ABORTABLE, False, 0.0, self.error)
-        return super().commit_transaction(timeout_s)
-
-    def abort_transaction(self, timeout_s):
-        self.error = None
-        return super().abort_transaction(timeout_s)
+def is_large_output(entry):
+    return len(entry.value or b"") > 100 and not entry.topic.endswith(("in", "positions"))
 
 
-class Sparing(Refusing):
-    """Takes dead letters with coordinates alone."""
-
-    def refuses(self, entry):
-        return (entry.topic.endswith("dead-letter") and entry.value is not None) or (
-            super().refuses(entry)
-        )
+def is_large_copy(entry):
+    return entry.topic == "copies" and is_large_output(entry)
 
 
-class Closed(Refusing):
-    """Takes no dead letters at all."""
-
-    def refuses(self, entry):
-        return entry.topic.endswith("dead-letter") or super().refuses(entry)
+def is_large_or_dead_letter(entry):
+    return entry.topic.endswith("dead-letter") or is_large_output(entry)
 
 
-class Quick(Refusing):
-    """Refuses while the epoch is still open, after which its transaction takes nothing more."""
-
-    def produce(self, *record, **options):
-        if self.error is not None:
-            raise TransactionAborted("the transaction takes nothing more")
-        super().produce(*record, **options)
-        self.flush(0)
+def is_large_or_dead_letter_with_content(entry):
+    return entry.value is not None and is_large_or_dead_letter(entry)
 
 
-class Small(Refusing):
-    """The client itself refuses large records, as librdkafka does above ``message.max.bytes``."""
-
-    def produce(self, topic, value, *rest, **options):
-        if len(value or b"") > 100 and not topic.endswith("positions"):
-            error = KafkaError(KafkaError.MSG_SIZE_TOO_LARGE)
-            raise classify_error(error, f"produce to {topic}")
-        super().produce(topic, value, *rest, **options)
-
-    def produce_many(self, topic, partition, keys, values, _timestamps_ms=None):
-        for key, value in zip(keys, values, strict=True):
-            self.produce(topic, value, key, partition)
-        return len(keys)
+def first_record_of(topic):
+    """Return a predicate that is true only once, for the first record of a topic."""
+    seen = itertools.count()
+    return lambda entry: entry.topic == topic and next(seen) == 0
 
 
-class Forbidding(Refusing):
-    """Takes nothing for a topic that we may not write to."""
-
-    code = KafkaError.TOPIC_AUTHORIZATION_FAILED
-
-
-async def refuse(driver, app, kind=Refusing):
+async def refuse(
+    driver,
+    app,
+    kind=RejectingProducer,
+    is_rejected=is_large_output,
+    code=KafkaError.MSG_SIZE_TOO_LARGE,
+):
     """Let both producers of a driven app be of a kind."""
     plain, clients = create_client_factories(driver._log), get_runtime(app).clients
-    clients.factories = plain._replace(transactional=lambda *_: kind(driver._log))
+    clients.factories = plain._replace(
+        transactional=lambda *_: kind(driver._log, is_rejected, code)
+    )
     for _ in range(2):
         clients.alternate_producer()
         await clients.replace_producer()
@@ -159,7 +113,9 @@ def values(driver, topic):
     return [record.value.decode().strip('"') for record in driver.outputs(topic)]
 
 
-@pytest.mark.parametrize("kind", [Refusing, Small])
+@pytest.mark.parametrize(
+    "kind", [RejectingProducer, LocallyRejectingProducer], ids=["Refusing", "Small"]
+)
 @pytest.mark.parametrize("large_rows", [False, True], ids=["send", "changelog"])
 async def test_the_culprit_is_found_and_dead_lettered_only_for_its_agent(
     tmp_path, large_rows, kind
@@ -187,7 +143,7 @@ async def test_the_first_record_of_a_partition_is_dead_lettered_like_any_other(t
             await app.topic("copies", value_type=str).send(value=word * 100)
 
     async with TopologyDriver(app, tmp_path) as driver:
-        await refuse(driver, app, Quick)
+        await refuse(driver, app, EarlyRejectingProducer)
         await driver.feed("in", "large")
         await driver.settle()
         [letter] = driver.outputs("first-dead-letter")
@@ -228,27 +184,12 @@ async def test_the_stop_policy_stops_the_worker_and_names_the_record(tmp_path):
 async def test_a_rejected_dead_letter_is_resent_without_its_content(tmp_path):
     app = shop(on_error="dead_letter")
     async with TopologyDriver(app, tmp_path) as driver:
-        await refuse(driver, app, Sparing)
+        await refuse(driver, app, is_rejected=is_large_or_dead_letter_with_content)
         await driver.feed("in", "large")
         await driver.settle()
         [letter] = driver.outputs("shop-dead-letter")
         assert letter.value is None
         assert dict(letter.headers)["onceflow-offset"] == b"0"
-
-
-class Spoilt(Refusing):
-    """Refuses what a timer sends just before the first dead letter."""
-
-    timers = 1
-
-    def produce(self, topic, *record, **options):
-        if topic.endswith("dead-letter") and Spoilt.timers:
-            Spoilt.timers -= 1
-            self.error = classify_error(
-                KafkaError(self.code, "", False, False, True), "transaction"
-            )
-            raise TransactionAborted("the transaction takes nothing more")
-        super().produce(topic, *record, **options)
 
 
 async def test_a_dead_letter_waits_for_the_next_epoch_if_this_transaction_is_broken(tmp_path):
@@ -260,7 +201,7 @@ async def test_a_dead_letter_waits_for_the_next_epoch_if_this_transaction_is_bro
             raise ValueError(word)
 
     async with TopologyDriver(app, tmp_path) as driver:
-        await refuse(driver, app, Spoilt)
+        await refuse(driver, app, AlreadyFailedProducer, first_record_of("late-dead-letter"))
         await driver.feed("in", "bad")
         await driver.settle()
         assert values(driver, "late-dead-letter") == ["bad"]
@@ -270,7 +211,7 @@ async def test_a_dead_letter_waits_for_the_next_epoch_if_this_transaction_is_bro
 async def test_a_topic_that_accepts_no_dead_letter_stops_the_worker(tmp_path):
     app = shop(on_error="dead_letter")
     async with TopologyDriver(app, tmp_path) as driver:
-        await refuse(driver, app, Closed)
+        await refuse(driver, app, is_rejected=is_large_or_dead_letter)
         await driver.feed("in", "large")
         with pytest.raises(WorkerFailed, match="shop-dead-letter rejects every record"):
             await driver.settle()
@@ -287,7 +228,7 @@ async def test_a_missing_acl_stops_the_worker_and_is_reported(tmp_path, monkeypa
 
     monkeypatch.setattr(txn_error_attribution, "examine_topics", examined)
     async with TopologyDriver(app, tmp_path) as driver:
-        await refuse(driver, app, Forbidding)
+        await refuse(driver, app, code=KafkaError.TOPIC_AUTHORIZATION_FAILED)
         await driver.feed("in", "large")
         with pytest.raises(WorkerFailed, match="WRITE ACL is missing for: copies") as failed:
             await driver.settle()
@@ -327,24 +268,10 @@ async def test_sends_from_timers_do_not_hide_the_culprit(tmp_path, monkeypatch):
         assert letter.value == b'"large"'
 
 
-class Crowded(Refusing):
-    """Refuses whole batches of records that it takes in smaller ones."""
-
-    flushes = 0
-
-    def flush(self, timeout_s):
-        Crowded.flushes += 1
-        super().flush(timeout_s)
-
-    def refuses(self, entry):
-        return entry.topic == "copies" and Crowded.flushes == 1
-
-
 async def test_records_rejected_together_are_resent_in_batches_that_fit(tmp_path):
     app = shop(on_error="stop")
     async with TopologyDriver(app, tmp_path) as driver:
-        await refuse(driver, app, Crowded)
-        Crowded.flushes = 0
+        await refuse(driver, app, is_rejected=first_record_of("copies"))
         driver._log._configs["copies"]["max.message.bytes"] = "50000"
         await driver.feed("in", "one")
         sent = get_runtime(app).sender.send("copies", None, b"tick")
@@ -354,13 +281,11 @@ async def test_records_rejected_together_are_resent_in_batches_that_fit(tmp_path
         assert get_runtime(app).clients.batch_bytes < 50_000
 
 
-@pytest.mark.parametrize("kind", [Refusing, Quick])
+@pytest.mark.parametrize(
+    "kind", [RejectingProducer, EarlyRejectingProducer], ids=["Refusing", "Quick"]
+)
 @pytest.mark.parametrize("timers", [0, 3])
 async def test_only_the_culprits_among_many_records_are_dead_lettered(tmp_path, kind, timers):
-    class OfCopies(kind):
-        def refuses(self, entry):
-            return entry.topic == "copies" and super().refuses(entry)
-
     app = onceflow.App("many", topic_partitions=3, on_error="dead_letter", retry_backoff_ms=1)
     copies = app.topic("copies", value_type=str)
 
@@ -371,7 +296,7 @@ async def test_only_the_culprits_among_many_records_are_dead_lettered(tmp_path, 
 
     words = [f"{'large' if n in {3, 4, 17, 29} else 'small'}{n}" for n in range(30)]
     async with TopologyDriver(app, tmp_path) as driver:
-        await refuse(driver, app, OfCopies)
+        await refuse(driver, app, kind, is_large_copy)
         await driver.feed_many("in", [(f"k{n % 5}", word) for n, word in enumerate(words)])
         sender = get_runtime(app).sender
         sent = [sender.send("copies", None, b"x" * 200) for _ in range(timers)]

@@ -8,23 +8,15 @@ import faust
 import pytest
 
 import onceflow
+from harness.kafka.fake_clients import SmallQueueProducer
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.output.sender import OutputRecordSender
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import SerializationError
 from onceflow.testing import TopologyDriver
-from onceflow.testing.memory_clients import MemoryTransactionalProducer
 
 TEXTS = [b"bytes", None, b""]
 PLAIN = [*TEXTS, "text", 7, 1.5, {"a": [1]}, ["b"]]
-
-
-class Narrow(MemoryTransactionalProducer):
-    """Its queue has room for three records; then something has to be sent first."""
-
-    def produce_many(self, topic, partition, keys, values, timestamps_ms=None, _headers=None):
-        times_ms = timestamps_ms and timestamps_ms[:3]
-        return super().produce_many(topic, partition, keys[:3], values[:3], times_ms)
 
 
 def drawn(seed, entries, count=50):
@@ -145,7 +137,7 @@ async def test_a_full_queue_accepts_a_batch_in_parts(tmp_path):
     app = copier(copy, value_serializer="raw")
     async with TopologyDriver(app, tmp_path) as driver:
         clients = get_runtime(app).clients
-        clients.transaction.__class__ = Narrow
+        clients.transaction.__class__ = SmallQueueProducer
         await driver.feed_many("in", [(None, b"%d" % number) for number in range(10)])
         await driver.settle()
         assert [each.value for each in driver.outputs("out")] == [b"%d" % n for n in range(10)]

@@ -8,6 +8,7 @@ import types
 
 import pytest
 
+from harness.kafka.fake_clients import ScriptedProducer
 from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate, SubscriptionCursor
 from onceflow.engine.execution.record_event import (
     CurrentRecordWeakRef,
@@ -29,31 +30,9 @@ from onceflow.errors import (
 from onceflow.ids import AttemptId, Partition
 from onceflow.kafka.errors import ProducerFull
 from onceflow.kafka.record_size import RecordSizeLimits
+from onceflow.kafka.records import RecordRun
 from onceflow.limits import PENDING_SENDS_MAX
-
-
-class Transaction:
-    """A producer that keeps what it was given, and reports deliveries when told."""
-
-    def __init__(self):
-        self.records, self.refusing, self.queued = [], None, 0
-
-    def produce(self, topic, value, key, partition, timestamp_ms, headers, on_delivery=None):
-        if self.refusing is not None:
-            raise self.refusing
-        self.records.append((topic, value, headers, on_delivery))
-
-    def poll(self):
-        self.refusing = None
-
-    def flush(self, timeout_s):
-        self.poll()
-
-    def deliver(self):
-        for offset, (*_, on_delivery) in enumerate(self.records):
-            if on_delivery is not None:
-                message = types.SimpleNamespace(partition=lambda: 3, offset=lambda n=offset: n)
-                on_delivery(None, message)
+from onceflow.testing.memory_clients import MemoryLog
 
 
 class Declarations:
@@ -100,14 +79,7 @@ def sender():
 @pytest.fixture
 def record(sender):
     """The record that is being processed while the test runs."""
-    run = types.SimpleNamespace(
-        partition=Partition("in", 0),
-        number=0,
-        offsets=[5],
-        values=[b"1"],
-        keys=[None],
-        headers=None,
-    )
+    run = RecordRun(Partition("in", 0), [5], [None], [b"1"], [0], None, 1, 0)
     channel = types.SimpleNamespace(
         cursor=SubscriptionCursor(sender.gate, lambda batch: None), output_topics=set()
     )
@@ -118,42 +90,44 @@ def record(sender):
 
 
 async def test_a_send_for_a_record_joins_the_epoch_immediately(sender, record):
-    transaction = Transaction()
+    transaction = ScriptedProducer()
     sender.attach_transaction(transaction)
     sent = sender.send("out", b"k", b"v")
     assert isinstance(sent, AcceptedSendResult)
     assert (await sent).offset == -1
-    assert [row[:2] for row in transaction.records] == [("out", b"v")]
+    assert [(row.topic, row.value) for row in transaction.records] == [("out", b"v")]
     assert sender.has_effects
 
 
 async def test_a_send_for_a_finished_record_is_rejected(sender, record):
-    sender.attach_transaction(Transaction())
+    sender.attach_transaction(ScriptedProducer())
     record.live = False
     with pytest.raises(OutsideRecord, match="finished"):
         sender.send("out", None, b"v")
 
 
 async def test_a_send_of_an_aborted_attempt_is_dropped(sender, record):
-    sender.attach_transaction(Transaction())
+    sender.attach_transaction(ScriptedProducer())
     sender.gate.attempt_id = AttemptId(1, 2)
     with pytest.raises(StaleAttempt):
         sender.send("out", None, b"v")
 
 
 async def test_a_full_queue_is_waited_for(sender, record):
-    transaction = Transaction()
+    transaction = ScriptedProducer()
     sender.attach_transaction(transaction)
-    transaction.refusing = ProducerFull("full")
+    transaction.is_full = True
     sender.send("out", None, b"v")
     assert len(transaction.records) == 1
 
 
 async def test_a_pending_send_resolves_after_the_commit_with_its_partition_and_offset(sender):
-    sent = sender.send("out", None, b"v")
-    transaction = Transaction()
+    log = MemoryLog()
+    log.create("out", 4, {})
+    sent = sender.send("out", b"f", b"v")  # The key hashes to partition 3.
+    transaction = ScriptedProducer(log)
     sender.attach_transaction(transaction)
-    transaction.deliver()
+    transaction.commit_transaction(0)
     sender.detach_transaction()
     assert not sent.done()
     sender.on_commit()
@@ -163,19 +137,19 @@ async def test_a_pending_send_resolves_after_the_commit_with_its_partition_and_o
 
 async def test_pending_sends_are_repeated_in_order_after_an_abort(sender):
     first = [sender.send("out", None, b"%d" % n) for n in range(3)]
-    lost, kept = Transaction(), Transaction()
+    lost, kept = ScriptedProducer(), ScriptedProducer()
     sender.attach_transaction(lost)
     sender.on_abort()
     later = sender.send("out", None, b"3")
     sender.attach_transaction(kept)
-    assert [row[1] for row in kept.records] == [b"0", b"1", b"2", b"3"]
+    assert [row.value for row in kept.records] == [b"0", b"1", b"2", b"3"]
     sender.on_commit()
     assert all(future.done() for future in [*first, later])
 
 
 async def test_pending_sends_of_unknown_outcome_fail_with_advice(sender):
     sent = sender.send("out", None, b"v")
-    sender.attach_transaction(Transaction())
+    sender.attach_transaction(ScriptedProducer())
     sender.fail_in_doubt_sends()
     with pytest.raises(OutcomeUnknown, match="Check the topic"):
         await sent
@@ -183,14 +157,12 @@ async def test_pending_sends_of_unknown_outcome_fail_with_advice(sender):
 
 async def test_a_pending_send_that_is_too_large_fails_alone(sender):
     too_large = sender.send("out", None, b"v")
-    transaction = Transaction()
-    transaction.refusing = SerializationError("too large")
+    transaction = ScriptedProducer(produce_errors=[SerializationError("too large")])
     sender.attach_transaction(transaction)
     with pytest.raises(SerializationError):
         await too_large
-    transaction.refusing = None
     sender.send("out", None, b"fits")
-    assert [row[1] for row in transaction.records] == [b"fits"]
+    assert [row.value for row in transaction.records] == [b"fits"]
 
 
 async def test_pending_sends_are_bounded(sender):
@@ -224,7 +196,7 @@ async def test_sends_block_while_many_are_waiting_for_a_commit(sender, monkeypat
     sending = asyncio.create_task(send_without_end(sender))
     await turns(100)
     assert len(sender.waiting) == 500
-    transaction = Transaction()
+    transaction = ScriptedProducer()
     sender.attach_transaction(transaction)
     await turns(100)
     assert len(transaction.records) > 2_000
@@ -251,7 +223,7 @@ async def test_without_a_worker_a_send_is_produced_immediately(sender):
 async def test_at_least_once_bypasses_the_transaction(sender, record, monkeypatch):
     record.channel.app = sender
     monkeypatch.setattr("onceflow.engine.output.sender.get_sender", lambda app: app)
-    transaction = Transaction()
+    transaction = ScriptedProducer()
     sender.attach_transaction(transaction)
     await sender.send("out", None, b"v", delivery="at_least_once")
     assert not transaction.records
@@ -274,28 +246,28 @@ async def test_an_unknown_delivery_is_rejected(sender):
     ],
 )
 async def test_headers_are_taken_in_all_forms(sender, record, given, expected):
-    transaction = Transaction()
+    transaction = ScriptedProducer()
     sender.attach_transaction(transaction)
     sender.send("out", None, b"v", headers=given)
-    assert transaction.records[0][2] == expected
+    assert transaction.records[0].headers == expected
 
 
 async def test_a_header_that_kafka_cannot_accept_fails_its_record(sender, record):
-    sender.attach_transaction(Transaction())
+    sender.attach_transaction(ScriptedProducer())
     with pytest.raises(SerializationError, match="'n' of a record for out has the type int"):
         sender.send("out", None, b"v", headers={"n": 1})
 
 
 @pytest.mark.parametrize("headers", [{"city": "tea \ud83c"}, [("\ud83c", b"tea")]])
 async def test_headers_with_a_lone_surrogate_are_rejected(sender, record, headers):
-    sender.attach_transaction(Transaction())
+    sender.attach_transaction(ScriptedProducer())
     with pytest.raises(SerializationError, match="of a record for out cannot be encoded as UTF-8"):
         sender.send("out", None, b"v", headers=headers)
     assert not sender.has_effects
 
 
 async def test_a_timestamp_beyond_the_topics_limit_is_rejected(sender, record):
-    sender.attach_transaction(Transaction())
+    sender.attach_transaction(ScriptedProducer())
     ahead = time.time() + 2 * 3600
     with pytest.raises(SerializationError, match=r"message\.timestamp\.after"):
         sender.send("out", None, b"v", timestamp=ahead)
@@ -303,7 +275,7 @@ async def test_a_timestamp_beyond_the_topics_limit_is_rejected(sender, record):
 
 
 async def test_a_timestamp_older_than_the_topic_allows_is_rejected(sender, record):
-    sender.attach_transaction(Transaction())
+    sender.attach_transaction(ScriptedProducer())
     yesterday = time.time() - 86_400
     with pytest.raises(SerializationError, match=r"message\.timestamp\.before"):
         sender.send("fresh", None, b"v", timestamp=yesterday)
@@ -311,7 +283,7 @@ async def test_a_timestamp_older_than_the_topic_allows_is_rejected(sender, recor
 
 
 async def test_a_compacted_topic_rejects_a_record_without_a_key(sender, record):
-    sender.attach_transaction(Transaction())
+    sender.attach_transaction(ScriptedProducer())
     with pytest.raises(SerializationError, match="has no key"):
         sender.send("latest", None, b"v")
     sender.send("latest", b"k", b"v")
@@ -321,7 +293,7 @@ async def test_a_compacted_topic_rejects_a_record_without_a_key(sender, record):
 async def test_a_rejected_send_for_a_channel_value_stops_the_worker_unless_others_are_suspect(
     sender, is_alone
 ):
-    sender.attach_transaction(Transaction())
+    sender.attach_transaction(ScriptedProducer())
     sender.send("out", None, b"v")
     [entry] = sender.in_epoch
     entry.abort_flag, entry.rejection = sender.gate.abort_flag, SerializationError("too large")
@@ -333,7 +305,7 @@ async def test_a_rejected_send_for_a_channel_value_stops_the_worker_unless_other
 
 async def test_topic_limits_are_fetched_again_after_a_rejection(sender, record):
     """Fixing the topic does not require restarting the workers."""
-    sender.attach_transaction(Transaction())
+    sender.attach_transaction(ScriptedProducer())
     sender.existing |= {"latest", "fresh"}
     for topic, options in (("latest", {}), ("fresh", {"timestamp": 1.0})):
         with pytest.raises(SerializationError):
@@ -343,7 +315,7 @@ async def test_topic_limits_are_fetched_again_after_a_rejection(sender, record):
 
 
 async def test_an_unknown_topic_is_looked_up(sender, record):
-    sender.attach_transaction(Transaction())
+    sender.attach_transaction(ScriptedProducer())
     sender.send("out", None, b"v")
     sender.send("elsewhere", None, b"v")
     assert sender.topic_creator.asked == ["elsewhere"]
@@ -352,7 +324,7 @@ async def test_an_unknown_topic_is_looked_up(sender, record):
 async def test_a_topic_that_may_not_be_created_fails_one_send_and_is_then_checked_again(
     sender, record
 ):
-    sender.attach_transaction(Transaction())
+    sender.attach_transaction(ScriptedProducer())
     with pytest.raises(TopologyError):
         sender.send("gone", None, b"v")
     sender.send("gone", None, b"v")
@@ -360,11 +332,11 @@ async def test_a_topic_that_may_not_be_created_fails_one_send_and_is_then_checke
 
 
 async def test_listeners_may_add_headers(sender, record):
-    transaction = Transaction()
+    transaction = ScriptedProducer()
     sender.attach_transaction(transaction)
     sender.announce = lambda headers, **_: headers.append(("traced", b"1"))
     sender.send("out", None, b"v", headers={"a": b"1"})
-    assert transaction.records[0][2] == [("a", b"1"), ("traced", b"1")]
+    assert transaction.records[0].headers == [("a", b"1"), ("traced", b"1")]
 
 
 async def given_up(sent):
@@ -377,20 +349,20 @@ async def given_up(sent):
 async def test_a_send_that_its_caller_cancelled_is_withdrawn(sender):
     sent = [sender.send("out", None, b"%d" % n) for n in range(3)]
     await given_up(sent[1])
-    transaction = Transaction()
+    transaction = ScriptedProducer()
     sender.attach_transaction(transaction)
-    assert [row[1] for row in transaction.records] == [b"0", b"2"]
+    assert [row.value for row in transaction.records] == [b"0", b"2"]
 
 
 async def test_a_cancelled_send_stays_in_its_transaction_but_is_not_repeated(sender):
     sent = [sender.send("out", None, b"%d" % n) for n in range(2)]
-    first, second = Transaction(), Transaction()
+    first, second = ScriptedProducer(), ScriptedProducer()
     sender.attach_transaction(first)
     await given_up(sent[0])
     assert len(sender.in_epoch) == 2
     sender.on_abort()
     sender.attach_transaction(second)
-    assert [row[1] for row in second.records] == [b"1"]
+    assert [row.value for row in second.records] == [b"1"]
 
 
 async def test_send_backpressure_still_applies_after_an_abort(sender, monkeypatch):
@@ -416,7 +388,7 @@ async def test_a_stopped_application_rejects_new_and_pending_sends(sender):
 
 async def test_a_send_whose_commit_is_in_flight_at_shutdown_has_an_unknown_outcome(sender):
     sent = sender.send("out", None, b"v")
-    sender.attach_transaction(Transaction())
+    sender.attach_transaction(ScriptedProducer())
     sender.detach_transaction()
     sender.shut_down(ApplicationEnded("it has ended"))
     with pytest.raises(OutcomeUnknown):

@@ -11,6 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 import onceflow
 from harness.awaiting import until
 from harness.driver.table_driver import make_app
+from harness.kafka.fake_clients import ScriptedProducer
 from onceflow.decisions.commit import state_machine_effects as fx
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.commit import sends_without_assignment
@@ -159,22 +160,9 @@ def test_a_broken_invariant_is_logged_and_counted(caplog):
 # -- ends of transactions --
 
 
-class Ending:
-    """A transactional producer whose commit or flush ends in one way."""
-
-    def __init__(self, outcome, error=None, flush_error=None):
-        self.result = TxnEndResult(outcome, outcome is not TxnEndOutcome.COMMITTED, 1.5, error)
-        self.flush_error = flush_error
-
-    def begin(self):
-        pass
-
-    def flush(self, _timeout_s):
-        if self.flush_error is not None:
-            raise self.flush_error
-
-    def commit_transaction(self, _timeout_s):
-        return self.result
+def ending_with(outcome, error):
+    """Return a producer whose commit fails after 1.5 s."""
+    return ScriptedProducer(commit_result=TxnEndResult(outcome, True, 1.5, error))
 
 
 async def replace_no_actors():
@@ -201,7 +189,7 @@ def outcome(app, name):
 
 
 def test_a_lost_commit_response_is_logged(caplog):
-    _, epochs = worker(Ending(TxnEndOutcome.UNKNOWN, OutcomeUnknown("timed out")))
+    _, epochs = worker(ending_with(TxnEndOutcome.UNKNOWN, OutcomeUnknown("timed out")))
     ended = decide(epochs)
     assert ended.outcome is ev.CommitOutcome.UNKNOWN
     [line] = lines(caplog, LogEvent.OUTCOME_UNKNOWN)
@@ -209,7 +197,7 @@ def test_a_lost_commit_response_is_logged(caplog):
 
 
 async def test_a_fenced_commit_is_logged_and_counted_once_it_is_dropped(caplog):
-    app, epochs = worker(Ending(TxnEndOutcome.FENCED, Fenced("another one")))
+    app, epochs = worker(ending_with(TxnEndOutcome.FENCED, Fenced("another one")))
     decide(epochs)
     assert lines(caplog, LogEvent.FENCED)[0]["error"] == "another one"
     assert outcome(app, "fenced") == 0, "the markers may still prove that it was committed"
@@ -220,7 +208,7 @@ async def test_a_fenced_commit_is_logged_and_counted_once_it_is_dropped(caplog):
 
 
 async def test_a_fenced_claim_is_counted_although_it_drops_no_attempt():
-    app, epochs = worker(Ending(TxnEndOutcome.COMMITTED, flush_error=Fenced("another one")))
+    app, epochs = worker(ScriptedProducer(flush_errors=[Fenced("another one")]))
     failed = decide(epochs)
     assert failed.kind is ev.SendFailureKind.FATAL
     await epochs.transactions.begin(fx.BeginTransaction(CommitEpoch(8)))
@@ -228,7 +216,7 @@ async def test_a_fenced_claim_is_counted_although_it_drops_no_attempt():
 
 
 async def test_an_aborted_attempt_is_counted_once():
-    app, epochs = worker(SimpleNamespace())
+    app, epochs = worker(ScriptedProducer())
     result = TxnEndResult(TxnEndOutcome.ABORTED, is_producer_unusable=False, elapsed_s=0.1)
 
     async def run(*_args, **_options):
@@ -236,7 +224,6 @@ async def test_an_aborted_attempt_is_counted_once():
         return result
 
     get_runtime(app).clients.transaction_thread = SimpleNamespace(run=run)
-    get_runtime(app).clients.transaction = SimpleNamespace(abort_transaction=None)
     await epochs._drop_attempt(fx.DiscardUncommittedWork(epochs.machine.attempt_id))
     await epochs.transactions.abort(fx.AbortTransaction(CommitEpoch(1)))
     assert outcome(app, "aborted") == 1
@@ -249,28 +236,15 @@ async def test_sends_without_partitions_back_off_after_a_failure_and_then_succee
     caplog, monkeypatch
 ):
     monkeypatch.setattr(sends_without_assignment, "REFUSED_BACKOFF_S", 3_600.0)
-    endings = [OutcomeUnknown("no answer"), None]
-    produced = []
-
-    class Producer:
-        def begin(self):
-            produced.append("begin")
-
-        def produce(self, topic, *_args):
-            produced.append(topic)
-
-        def flush(self, _timeout_s):
-            error = endings.pop(0)
-            if error is not None:
-                raise error
-
-        def commit_transaction(self, _timeout_s):
-            return TxnEndResult(TxnEndOutcome.COMMITTED, is_producer_unusable=False, elapsed_s=0.0)
-
-        def abort_transaction(self, _timeout_s):
-            return TxnEndResult(TxnEndOutcome.ABORTED, is_producer_unusable=True, elapsed_s=0.0)
-
-    app, epochs = worker(Producer())
+    producer = ScriptedProducer(
+        flush_errors=[OutcomeUnknown("no answer")],
+        commit_result=TxnEndResult(
+            TxnEndOutcome.COMMITTED, is_producer_unusable=False, elapsed_s=0
+        ),
+        abort_result=TxnEndResult(TxnEndOutcome.ABORTED, is_producer_unusable=True, elapsed_s=0),
+    )
+    produced = producer.history
+    app, epochs = worker(producer)
     runtime = get_runtime(app)
 
     async def run(call, *args, timeout_s):

@@ -9,6 +9,7 @@ import pytest
 
 import onceflow
 from harness.awaiting import until
+from harness.kafka.fake_clients import ScriptedProducer
 from onceflow.decisions.upgrade.cutover import (
     STANDALONE_ROLE,
     UpgradeRole,
@@ -125,11 +126,10 @@ async def test_an_old_version_leaves_the_input_that_no_agent_has_begun(tmp_path)
 
 def test_a_shadow_epoch_sends_to_topics_that_are_recognized_as_internal_only_later():
     """They are looked up after the claim, when the next transaction has begun."""
-    sent, succession = [], UpgradeState(())
-    behind = SimpleNamespace(produce=lambda topic, value: sent.append(topic))
+    behind, succession = ScriptedProducer(), UpgradeState(())
     producer = wrap_for_shadow_mode(behind, {"counts-changelog"}, succession)
     for own in ((), ("purchases",)):
         succession.private_topics = frozenset(own)
         for topic in ("counts-changelog", "purchases", "totals"):
-            producer.produce(topic, b"")
-    assert sent == ["counts-changelog", "counts-changelog", "purchases"]
+            producer.produce(topic, b"", None)
+    assert behind.history == ["counts-changelog", "counts-changelog", "purchases"]
