@@ -8,7 +8,9 @@ import msgspec
 import pytest
 
 from harness.tiers import revision
+from onceflow.simulation.scheduler import START_WALL_S
 from simulation.workers import coverage, mutations
+from simulation.workers.model import Agent, Error, Failure, Plan, Record, Source, Step, Style
 from simulation.workers.shrink import Shrinker
 from simulation.workers.sweep import (
     OUTAGE_TARGET,
@@ -59,6 +61,19 @@ def test_plans_that_once_failed_give_exact_results():
 def test_the_new_seeds_of_this_commit_give_exact_results():
     first = int(revision()[:7], 16)
     check_passed(run_seeds(range(first, first + NEW_SEEDS)))
+
+
+def test_exact_results_fail_if_they_exceed_the_time_bound():
+    records = tuple(Record(f"a{n}", "a", "k0", "k0", int(START_WALL_S) * 1000, 0) for n in range(2))
+    failures = tuple(Failure(each.id, "send", Error.OS_ERROR, 3) for each in records)
+    agent = Agent("g0", Source.A, Style.PLAIN, (Step.SEND,), failures=failures)
+    request = {"seed": 0, "plan": msgspec.to_builtins(Plan(0, (agent,), records, settings={}))}
+    [prompt] = run_requests([request])
+    [delayed] = run_requests([request], **mutations.subprocess_options("backoff-in-seconds"))
+    assert prompt.problems == []
+    [(kind, detail)] = delayed.problems
+    assert kind == "results too late"  # Only a run that passes all other checks reports this.
+    assert "the bound is 16.4 s = retries 1.4 + margin 15.0" in detail
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,8 @@
 
 A seed draws a program and a sequence of records. It produces that sequence four times, for separate
 accounts: as a backlog before the first start, live, during an outage of one worker, and during an
-outage of all. Each time, every output must be what a model gives that takes one record at a time.
+outage of all. Each time, every output must be what a model gives that takes one record at a time,
+and must be committed within a `time_bound`.
 """
 
 from __future__ import annotations
@@ -22,10 +23,13 @@ from simulation.workers.capacities import override_capacities
 from simulation.workers.outage_program import STEP_MS, Event, draw_design
 from simulation.workers.refactoring import has_task
 from simulation.workers.run import print_events
+from simulation.workers.time_bound import Terms, check_in_time, failover_terms
 from simulation.workers.upgrader import SESSION_S
 
 RECORDS = 16
 RECOVERY_S = 90
+QUIET_SOURCE_S = 1
+"""How long a sorted topic waits for a source without newer records (record-order.md)."""
 FAULTS = (FaultKind.KILL, FaultKind.STOP, FaultKind.ABORTABLE_ERROR, FaultKind.UNKNOWN_COMMIT)
 
 
@@ -36,6 +40,8 @@ class Run:
     simulation: Simulation
     seed: int
     order: str | None
+    has_had_fault: bool = False
+    """Whether any phase has had a fault, whose open transaction can outlast that phase."""
 
     def run(self) -> None:
         simulation, rng = self.simulation, Random(self.seed)
@@ -77,7 +83,12 @@ class Run:
         if down and rng.random() < 0.15:
             fault = Fault(rng.choice(FAULTS), rng.uniform(0, 1.5), rng.randrange(2), 0.2, None)
             inject_faults(simulation, [fault])
-        self.check_results(name)
+            self.has_had_fault = True
+        self.has_had_fault |= name in ("one", "all")
+        terms = failover_terms({}, SESSION_S) if self.has_had_fault else {}
+        routes = self.design.routes.values()
+        sorts = max(("deduplicate" in each) + ("group_by" in each) for each in routes)
+        self.check_results(name, terms | {"quiet sources": sorts * QUIET_SOURCE_S})
 
     def append(self, rng: Random, phase: str, number: int, at_ms: int) -> None:
         design = self.design
@@ -98,8 +109,8 @@ class Run:
     def read_results(self) -> Counter:
         return Counter(tuple(json.loads(e.value)) for e in self.simulation.kafka.records("out"))
 
-    def check_results(self, phase: str) -> None:
-        expected = self.design.expect(self.events)
+    def check_results(self, phase: str, terms: Terms) -> None:
+        expected, begin_s = self.design.expect(self.events), self.simulation.scheduler.now
         self.simulation.wait_until(
             lambda: len(self.simulation.kafka.records("out")) >= expected.total(), RECOVERY_S
         )
@@ -109,6 +120,10 @@ class Run:
                 "wrong result" if surplus else "no progress",
                 f"{phase}, {self.design}: missing {missing[:3]}, surplus {surplus[:3]}",
             )
+            return
+        elapsed_s = self.simulation.scheduler.now - begin_s
+        for problem in check_in_time(terms, elapsed_s, f"{phase}, {self.design}"):
+            self.simulation.report_problem(*problem)
 
 
 def run_request(request: dict) -> dict:

@@ -22,7 +22,7 @@ from onceflow.sinks.outbox import BatchPolicy
 from simulation.workers import inputs, oracle, oracle_state, oracle_ttl
 from simulation.workers.actions import Operator, QueryClient
 from simulation.workers.capacities import override_capacities
-from simulation.workers.external_sends import ExternalSender
+from simulation.workers.external_sends import ExternalSender, is_up
 from simulation.workers.features import features_of
 from simulation.workers.lake import SimulatedLake
 from simulation.workers.ledger import Ledger
@@ -37,14 +37,15 @@ from simulation.workers.protocol import ProtocolChecker, check_open_tasks
 from simulation.workers.sink_loss import SinkLossOracle
 from simulation.workers.sorted_order import Releases, observe_releases
 from simulation.workers.store_invariants import StoreChecker
+from simulation.workers.time_bound import check_in_time, idle_lag_s, plan_terms
 from simulation.workers.upgrader import SESSION_S, Upgrader
 from simulation.workers.versions import app_id, internal_topics
 
 FIRST_ASSIGNMENT_S = 20
 RECOVERY_S = 4
 PROGRESS_S = 150
-"""How long after the last fault all work must be done. Expired sessions and transactions, and
-repeated processing timeouts, take most of it."""
+"""How long after the last fault a run waits, to tell lost results from those that only miss their
+`time_bound`. It also limits the plans whose bound is longer."""
 SILENCE_S = 80
 """After so long without input or a commit, wrong results are final: all sessions have expired,
 and the workers have scanned the sinks for orphaned transactions."""
@@ -108,7 +109,7 @@ class _Run:
             thread.join()
         if plan.restart_s:
             self._restart([each for each in plan.records if each.at_s >= restart_s])
-        is_finished = plan.is_bounded and self._operator.run_until_end()
+        is_finished = plan.is_bounded and self._run_until_end()
         # A bounded run closes all windows, but leaves the entries of sliding and TTL tables.
         has_ttl = plan.ttl_tables or plan.deduplication
         is_finished = is_finished and Step.SLIDING not in plan.steps and not has_ttl
@@ -163,6 +164,15 @@ class _Run:
             inject_faults(simulation, [replace(e, at_s=e.at_s / 8) for e in self._plan.faults[:3]])
         if restart is Restart.RESCALE:  # The sentinels must not overtake forwarded records.
             simulation.wait_until(lambda: not self._lag(), PROGRESS_S)
+
+    def _run_until_end(self) -> bool:
+        # The worker may still be down after the last fault.
+        self._simulation.wait_until(lambda: all(map(is_up, self._simulation.workers)), PROGRESS_S)
+        begin_s = self._simulation.scheduler.now
+        if is_finished := self._operator.run_until_end():
+            elapsed_s = self._ledger.last_commit_s - begin_s
+            self._report(self._check_in_time(elapsed_s, "the last commit of the bounded run"))
+        return is_finished
 
     def _feed(self, records: list[Record]) -> None:
         simulation = self._simulation
@@ -262,18 +272,18 @@ class _Run:
                 )
 
     def _await_results(self) -> None:
-        """Wait until the workers are idle and everything is right, or report what is not."""
+        """Wait until the workers are idle and everything is right; report what is wrong or late."""
         simulation, ledger = self._simulation, self._ledger
-        begin_s = simulation.scheduler.now
-        deadline_s = begin_s + PROGRESS_S
-        if self._plan.idle_after_s:  # An idle watermark starts at its partition's last record.
-            times_s = [each.time_ms / 1000 for each in self._plan.records]
-            deadline_s += max(times_s, default=0) - min(times_s, default=0)
+        begin_s = fault_ended_s = simulation.scheduler.now
+        deadline_s = begin_s + PROGRESS_S + idle_lag_s(self._plan)
         problems: list[GuaranteeViolation] = []
+        late: list[GuaranteeViolation] = []
         wait_s = QUIET_S
         while not simulation.problems and simulation.scheduler.now < deadline_s:
-            commits = ledger.commits
+            commits, starts = ledger.commits, [each.starts for each in simulation.workers]
             simulation.sleep(wait_s)
+            if starts != [each.starts for each in simulation.workers]:
+                fault_ended_s = simulation.scheduler.now  # An exit lasts until the restart.
             if self._losses.has_stopped:
                 self._losses.check_report()
                 return
@@ -283,14 +293,22 @@ class _Run:
             elif is_quiet or self._plan.idle_after_s:
                 problems = list(self._check_results())
                 if not problems:
-                    return
+                    break
                 if simulation.scheduler.now > max(begin_s, ledger.last_commit_s) + SILENCE_S:
                     break
             else:
                 problems = [GuaranteeViolation("endless commits", self._waiting())]
+            # A transaction in doubt is no result. If its rows are missing, they are listed too.
+            if pending := [e for e in problems if not e.kind.endswith("transaction in doubt")]:
+                elapsed_s = simulation.scheduler.now - fault_ended_s
+                late = [*self._check_in_time(elapsed_s, ": ".join(pending[0]))] or late
             wait_s = min(2.0, wait_s * 1.3) if is_quiet else QUIET_S
         if not simulation.problems:
-            self._report(problems)
+            self._report(problems or late)
+
+    def _check_in_time(self, elapsed_s: float, pending: str) -> Iterator[GuaranteeViolation]:
+        terms = plan_terms(self._plan, self._simulation.kafka.network.session_s_max)
+        return check_in_time(terms, elapsed_s, pending)
 
     def _lag(self) -> int:
         kafka, version = self._simulation.kafka, self._ledger.active.number

@@ -1,4 +1,4 @@
-"""Broken variants of the commit protocol. Each omits one rule that exactly-once depends on."""
+"""Broken variants of the commit protocol. Each breaks exactly-once, or delays the results."""
 
 from __future__ import annotations
 
@@ -265,4 +265,16 @@ _SINKS = (
     ),
 )
 
-MUTATIONS = (*_TRANSACTIONS, *_SINKS)
+_DELAYS = (
+    Mutation(
+        "backoff-in-seconds",
+        "retry_backoff_ms is taken for seconds. All results are right, but late.",
+        Edit(
+            "engine.failures.failure_options",
+            "backoff_s=backoff_ms / 1000,",
+            "backoff_s=backoff_ms,",
+        ),
+    ),
+)
+
+MUTATIONS = (*_TRANSACTIONS, *_SINKS, *_DELAYS)
