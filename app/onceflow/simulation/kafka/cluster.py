@@ -20,8 +20,9 @@ from onceflow.simulation.kafka.admin import AdminClient
 from onceflow.simulation.kafka.broker import Broker
 from onceflow.simulation.kafka.client_base import SimulatedClientCore
 from onceflow.simulation.kafka.consumer import Consumer
+from onceflow.simulation.kafka.group_offsets import GroupOffsets
 from onceflow.simulation.kafka.network import Network
-from onceflow.simulation.kafka.partition_log import Record, StoredRecord
+from onceflow.simulation.kafka.partition_log import PartitionLog, Record, StoredRecord
 from onceflow.simulation.kafka.producer import AutoClosingProducerProxy, Producer
 from onceflow.simulation.kafka.transaction_coordinator import CommittedTransaction
 from onceflow.simulation.scheduler import Scheduler
@@ -144,6 +145,11 @@ class Cluster:
         for owner, producer in self._producers:
             if owner is process:
                 producer.fail_transaction()
+
+    def set_marker_delays(self, *, topics_s: float, offsets_s: float) -> None:
+        """Write transaction markers to topics and to groups' offsets after fixed delays."""
+        delays_s = {PartitionLog: topics_s, GroupOffsets: offsets_s}
+        self._broker.transactions.fixed_marker_delays_s.update(delays_s)
 
     def has_open_transactions(self) -> bool:
         """Return whether any transaction is open, or its markers are still being written."""

@@ -182,6 +182,9 @@ class _LongPollFetchRequest:
         if self._client.broker.network.random.random() < _SHORT_FETCH_PROBABILITY:
             size_bytes = _SHORT_FETCH_BYTES
         records, offset = log.read(offset, size_bytes, is_read_committed=self._is_read_committed)
+        limit = self._client.broker.network.fetch_records_max.get(log.partition.topic)
+        if limit is not None and len(records) > limit:
+            records, offset = records[:limit], records[limit].offset
         kind = TIMESTAMP_LOG_APPEND_TIME if log.topic.has_append_time else TIMESTAMP_CREATE_TIME
         return _PartitionFetchResult(records, kind, offset, ends)
 

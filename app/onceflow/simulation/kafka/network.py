@@ -64,6 +64,7 @@ class Network:
         loss: The probability that a request or its response is lost.
         broker_started_s: The time at which the broker last started, or None while it is stopped.
         session_s_max: An upper limit on the session timeout of all consumer group members.
+        fetch_records_max: For each throttled topic, how many records a fetch returns per partition.
         on_request: Callbacks that run when a request is sent. They receive the sending process and
             the request's API name.
     """
@@ -77,6 +78,7 @@ class Network:
         self.random = scheduler.get_random("kafka.network")
         self.connections: dict[Connection, None] = {}
         self.session_s_max = float("inf")
+        self.fetch_records_max: dict[str, int] = {}
         self.on_request: list[Callable[[SimulatedProcess, str], None]] = []
         self._isolated: list[SimulatedProcess] = []
         self._fates: dict[tuple[SimulatedProcess, str], list[Fate]] = {}

@@ -82,6 +82,7 @@ class TransactionCoordinator:
 
     def __init__(self, scheduler: Scheduler) -> None:
         self.on_commit: list[Callable[[CommittedTransaction], None]] = []
+        self.fixed_marker_delays_s: dict[type[PartitionLog | GroupOffsets], float] = {}
         self.producer_ids = count(1)
         self._scheduler = scheduler
         self._random = scheduler.get_random("kafka.transactions")
@@ -205,6 +206,7 @@ class TransactionCoordinator:
         writes, transaction.writes = transaction.writes, []
         for participant in transaction.participants:
             delay_s = self._random.choice(_CONTROL_RECORD_DELAYS_S)
+            delay_s = self.fixed_marker_delays_s.get(type(participant), delay_s)
             self._scheduler.call_later(delay_s, _write_control_record, transaction, participant)
         records = [record for _, stored in writes for record in stored]
         if not is_commit:

@@ -1,0 +1,123 @@
+"""The cells that fail today, by the fault of the engine that makes them fail.
+
+The list is strict. A listed cell must show the first symptom of each of its faults, and may show
+their other symptoms, but no further one. Remove a fault when you fix it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+
+class Fault(NamedTuple):
+    reason: str
+    cells: dict[str, tuple[str, ...]]
+    """The symptoms in each cell."""
+
+
+REORDERED = "warning records_reordered"
+STALE_LOOKUP = ("wrong enriched", "missing enriched", REORDERED)
+HISTORY_GONE = (
+    "dead letter",
+    "missing booked",
+    "warning record_dead_lettered",
+    "warning record_failed",
+)
+NO_TICKETS = ("missing labels", "missing counts", "late labels", "late counts")
+LIVELOCK = ("repeated call", "warning epoch_aborted", "warning stands_still", *NO_TICKETS)
+FENCED = ("warning fenced", "warning epoch_aborted")
+
+KNOWN_FAULTS = (
+    Fault(
+        "Lookups wait neither for the sources of a rekeyed table, nor for a global table's load",
+        {
+            "orders-large_reference_data": STALE_LOOKUP,
+            "orders-two_hour_outage": STALE_LOOKUP,
+            "orders-dependency_down": STALE_LOOKUP,
+        },
+    ),
+    Fault(
+        "Behind send(), a record cancels a timer that was due before it",
+        {
+            "devices-week_of_history": ("missing alarms",),
+            "devices-large_reference_data": ("missing alarms",),
+            "devices-two_hour_outage": ("missing alarms",),
+        },
+    ),
+    Fault(
+        "The row of a timer overwrites a newer row of an agent",
+        {
+            "devices-week_of_history": ("stale database",),
+            "devices-two_hour_outage": ("stale database",),
+        },
+    ),
+    Fault(
+        "A merge does not wait for the pairs of a join",
+        {
+            "payments-week_of_history": ("wrong overdue", REORDERED),
+            "payments-silent_partition": (REORDERED, "wrong overdue"),
+            "payments-two_hour_outage": ("wrong overdue", REORDERED),
+            "payments-dependency_down": ("wrong overdue", REORDERED),
+        },
+    ),
+    Fault(
+        "A versioned table drops history that its readers have yet to reach",
+        {"payments-week_of_history": HISTORY_GONE, "payments-two_hour_outage": HISTORY_GONE},
+    ),
+    Fault(
+        "A watermark falls behind, because the age of a record is taken for its producer's delay",
+        {
+            "devices-silent_partition": ("missing alarms", "missing database"),
+            "payments-silent_partition": ("missing overdue",),
+            "payments-late_record": ("missing overdue",),
+            "payments-dependency_down": ("late overdue",),
+            "clicks-silent_partition": ("missing views", "missing visits"),
+            "clicks-late_record": ("missing views", "missing visits"),
+        },
+    ),
+    Fault(
+        "A slow agent must catch up with a fast one within one timeout, so commits abort",
+        {
+            "tickets-week_of_history": LIVELOCK,
+            "tickets-two_hour_outage": LIVELOCK,
+            "tickets-slow_dependency": LIVELOCK,
+        },
+    ),
+    Fault(
+        "A retry stalls for good if another agent of its topic is merged with a table",
+        {"tickets-dependency_down": NO_TICKETS},
+    ),
+    Fault(
+        "An agent that waits for its service holds back the other agents of its topic",
+        {"tickets-dependency_down": ("late counts",)},
+    ),
+    Fault(
+        "A new owner fences a healthy worker whose release is committed, but not visible yet",
+        {
+            "orders-added_worker": FENCED,
+            "devices-added_worker": FENCED,
+            "payments-added_worker": FENCED,
+            "clicks-added_worker": FENCED,
+            "tickets-added_worker": FENCED,
+        },
+    ),
+)
+
+
+def list_reasons(cell: str) -> list[str]:
+    return [fault.reason for fault in KNOWN_FAULTS if cell in fault.cells]
+
+
+def find_surprises(cell: str, symptoms: Collection[str]) -> list[str]:
+    """Return how a cell's symptoms differ from the list."""
+    known = {fault.reason: fault.cells[cell] for fault in KNOWN_FAULTS if cell in fault.cells}
+    explained = {symptom for each in known.values() for symptom in each}
+    return [
+        *(f"Unexpected: {each}" for each in symptoms if each not in explained),
+        *(
+            f"No longer seen, so update known_faults.py: {reason}"
+            for reason, (first, *_) in known.items()
+            if first not in symptoms
+        ),
+    ]

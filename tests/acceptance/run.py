@@ -1,0 +1,129 @@
+"""The steps from which conditions are written, on a simulated or a real deployment."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterable, Sequence
+from itertools import count
+from operator import attrgetter
+
+from acceptance.model import Downtime, Record
+from acceptance.verdict import SLACK_S, find_symptoms, schedule
+
+DAY_S = 86_400
+PARTITIONS = 4
+KEYS = tuple(map(str, range(2000)))
+
+TABLE_CONFIG = {"cleanup.policy": "compact", "min.compaction.lag.ms": str(9 * DAY_S * 1000)}
+"""Topics of reference data keep all versions that the oldest input can look up."""
+
+
+def now_s() -> int:
+    """Return the next whole second, so that timestamps are exact in milliseconds."""
+    return math.ceil(time.time())
+
+
+class Run:
+    """One application under one condition. The simulation makes the module ``time`` virtual."""
+
+    def __init__(self, application, deployment) -> None:
+        self.application = application
+        self.deployment = deployment
+        self.downtimes: list[Downtime] = []
+        self.true_warnings: set[str] = set()
+        self._written: list[Record] = []
+        self._planned: list[Record] = []
+        self._numbers = count()
+        self._has_loaded_tables = False
+
+    def set_up(
+        self, *, partitions: int = PARTITIONS, workers: int = 2, reference_rows: int = 200
+    ) -> None:
+        """Create the topics and their reference data, whose most used rows come last."""
+        time_s = now_s() - 8 * DAY_S
+        for number in reversed(range(reference_rows)):
+            self._planned += self.application.reference(str(number), time_s)
+        tables, inputs = {each.topic for each in self._planned}, self.application.INPUTS
+        for topic in (*inputs, *self.application.OUTPUTS):
+            config = TABLE_CONFIG if topic in tables else {}
+            self.deployment.create_topic(topic, inputs.get(topic) or partitions, config)
+        self.deployment.install(partitions, workers)
+        self.wait(0)
+
+    def plan(self, times: Iterable[float], keys: Sequence[str] = KEYS) -> None:
+        """Plan a business event for each time. The next wait writes the records of past times."""
+        for time_s in times:
+            number = next(self._numbers)
+            self._planned += self.application.traffic(number, keys, time_s)
+            # An initial load may or may not include an update, so an oracle could not judge it.
+            if self._has_loaded_tables and hasattr(self.application, "updates"):
+                self._planned += self.application.updates(number, keys, time_s)
+
+    def plan_live(self, duration_s: int, keys: Sequence[str] = KEYS) -> None:
+        self.plan(range(now_s(), now_s() + duration_s, self.application.INTERVAL_S), keys)
+
+    def plan_bulk_insert(self, time_s: float) -> None:
+        """Plan so many new rows of reference data that later changes take many commits to reach."""
+        for number in range(self.deployment.prepare_long_load()):
+            self._planned += self.application.reference(f"new-{number}", time_s)
+
+    def plan_late_record(self, delay_s: float, keys: Sequence[str]) -> None:
+        record, *_ = self.application.traffic(next(self._numbers), keys, now_s() - delay_s)
+        self._planned.append(record._replace(delay_s=delay_s))
+
+    def wait(self, duration_s: float) -> None:
+        """Let time pass, and write the planned records at their times."""
+        end_s = time.time() + duration_s
+        planned = sorted(self._planned, key=attrgetter("written_s"))
+        due = [each for each in planned if each.written_s <= end_s]
+        self._planned = planned[len(due) :]
+        for record in due:
+            self.deployment.sleep_until(record.written_s)
+            self.deployment.write(record)
+        self._written += due
+        self.deployment.flush()
+        self.deployment.sleep_until(end_s)
+
+    def start(self, workers: Sequence = ()) -> None:
+        """Start the application for the first time, by default on all workers."""
+        self.wait(0)
+        self.downtimes.append(Downtime(-math.inf, time.time()))
+        for worker in workers or self.deployment.workers:
+            self.deployment.start(worker)
+
+    def start_and_load(self, workers: Sequence = ()) -> None:
+        """Start the application, and let it load its tables before traffic begins."""
+        self.start(workers)
+        self.wait(SLACK_S)
+        self._has_loaded_tables = True
+
+    def restart(self, workers: Sequence, down_s: float) -> None:
+        """Send SIGTERM, and start the workers ``down_s`` after their exit."""
+        stopped_s = time.time()
+        for worker in workers:
+            self.deployment.stop(worker)
+        while any(map(self.deployment.is_running, workers)):
+            assert time.time() < stopped_s + 45, (
+                "a worker has outlasted the recommended stop timeout"
+            )
+            self.wait(0.5)
+        self.wait(down_s)
+        self.downtimes.append(Downtime(stopped_s, time.time()))
+        for worker in workers:
+            self.deployment.start(worker)
+
+    def finish(self) -> dict[str, list[str]]:
+        """Write the remaining input, wait until all results should be there, and judge them."""
+        while self._planned:
+            self.wait(1)
+        expected = self.application.expect(self._written)
+        expected = schedule(expected, self.downtimes, self.deployment.call_s)
+        deadline_s = max(time.time(), *(each.due_s for each in expected)) + SLACK_S
+        self.deployment.sleep_until(deadline_s)
+        while True:
+            symptoms = find_symptoms(expected, self.deployment.observe(), self.true_warnings)
+            is_complete = not any(each.startswith("missing") for each in symptoms)
+            if is_complete or time.time() >= deadline_s + self.deployment.PATIENCE_S:
+                return symptoms
+            self.wait(5)
