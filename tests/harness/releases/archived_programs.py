@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from collections import Counter
 from contextlib import contextmanager
@@ -32,7 +33,9 @@ class Archive:
 
     def start(self, words, data="store", **environ):
         """Start a command whose application has the folder ``data`` as its data directory."""
+        paths = str(self.programs), os.environ.get("PYTHONPATH")
         environ |= {
+            "PYTHONPATH": os.pathsep.join(filter(None, paths)),
             "WORDS": words,
             "BROKER": f"onceflow://{self.bootstrap}",
             "PLACE": str(self.directory),
@@ -40,8 +43,9 @@ class Archive:
             "ONCEFLOW_HTTP": "off",
             "APP_WEB_ENABLED": "false",
         }
+        # Sinks can have stored paths that are relative to the archive.
         self.processes.append(
-            CommandLine(data, self.directory, environ, program="", place=self.programs)
+            CommandLine(data, self.directory, environ, program="", place=self.directory)
         )
         return self.processes[-1]
 
@@ -91,7 +95,9 @@ def open_archive(release, directory, state_source):
     """Start the archive's broker. ``state_source`` is "stores", or "changelogs" to delete them."""
     unpack(release, directory)
     if state_source == "changelogs":
-        for folder in (directory / "store", *directory.glob("keep-*")):
+        folders = [each for name in ("store", "keep-*", "data/*") for each in directory.glob(name)]
+        assert folders, f"the archive of {release} has no data directories"
+        for folder in folders:
             shutil.rmtree(folder)
     with archived_kafka(directory) as kafka:
         opened = Archive(release, directory, kafka.bootstrap)
