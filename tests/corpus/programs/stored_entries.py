@@ -183,3 +183,22 @@ def followed_entries(app, kind):
         record("rates", "ann", {"vat": "0.19"}, 2),
         record("orders", "ann", 2, 3),
     ]
+
+
+@dataclasses.dataclass
+class AttributesOnly:
+    __dict_style_access__ = False
+    cents: int = 0
+
+
+@program("0.3.0")
+def entries_without_dict_methods(app):
+    totals = app.Table("totals", value_type=AttributesOnly, default=AttributesOnly)
+
+    @app.agent(json_topic(app, "orders"), sink=[json_topic(app, "results")])
+    async def add(stream):
+        async for user, order in stream.items():
+            totals[user] = AttributesOnly(totals[user].cents + order["cents"])
+            yield [totals[user].cents, hasattr(totals[user], "__getitem__")]
+
+    return orders()
