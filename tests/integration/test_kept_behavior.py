@@ -13,7 +13,9 @@ import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from harness.releases.checkouts import REPOSITORY, python_path, unpack_release
+from harness.releases.versions import COMMITS
 from harness.workers.app_workers import Program
+from onceflow.decisions.compatibility import CURRENT_RELEASE
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -102,9 +104,10 @@ class Shop:
     def results(self, suffix=""):
         return [each[1:] for each in self._topics.read(self._name.upper() + suffix)]
 
-    def check(self):
+    def check(self, release=None):
         """Return the release and the kept behaviours that ``onceflow check`` shows."""
-        findings = json.loads(self.command("check", "--no-probe", "-o", "json").stdout)["findings"]
+        ended = self.command("check", "--no-probe", "-o", "json", release=release)
+        findings = json.loads(ended.stdout)["findings"]
         own = [each for each in findings if each["check"] == "compatibility"]
         assert {each["level"] for each in own} == {"ok"}
         return [each["subject"] for each in own]
@@ -117,7 +120,7 @@ def shop(tmp_path, kafka, unique):
 
 @pytest.mark.parametrize(
     "releases",
-    [["0.1.3"], ["0.2.0"], ["0.1.3", "0.2.0"], ["0.1.3", "0.2.0", "0.1.3"]],
+    [["0.1.3"], ["0.2.0"], ["0.3.0"], ["0.1.3", "0.2.0"], ["0.1.3", "0.2.0", "0.1.3"]],
     ids=",".join,
 )
 def test_results_stay_those_of_the_last_release_through_upgrade_and_rollback(shop, releases):
@@ -130,7 +133,17 @@ def test_results_stay_those_of_the_last_release_through_upgrade_and_rollback(sho
         assert "ONCEFLOW_COMPATIBILITY" not in shop.log
 
 
-@pytest.mark.parametrize("release", ["0.1.1", "0.1.2", "0.1.3", "0.2.0"])
+def test_an_application_that_began_on_this_version_can_go_back_to_the_last_release(shop):
+    """The last release finds a stored release that it does not know, and must leave it there."""
+    *_, last = COMMITS
+    expected = shop.process()
+    for release in (last, None):
+        assert shop.process(release) == expected
+        assert "ONCEFLOW_COMPATIBILITY" not in shop.log
+        assert shop.check(release) == [CURRENT_RELEASE]
+
+
+@pytest.mark.parametrize("release", ["0.1.1", "0.1.2", "0.1.3", "0.2.0", "0.3.0"])
 def test_a_stateless_application_is_recognized(shop, release):
     shop.environ["HAS_STATE"] = ""
     shop.run_worker(release)

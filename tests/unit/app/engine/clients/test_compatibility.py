@@ -86,6 +86,9 @@ def shop(tmp_path_factory):
         ([V013, V012], "0.1.2", {CONVERTED}),
         ([V020, PLAIN_KEYS], "0.2.0", set()),
         ([V013, V020, QUOTED_KEYS], "0.2.0", {CONVERTED, QUOTED}),
+        ([PLAIN_KEYS, record("compatibility release", "0.3.0")], "0.3.0", set()),
+        # After a rollback, the stored release can be newer than the installed one.
+        ([PLAIN_KEYS, record("compatibility release", "99.0.0")], "99.0.0", set()),
         ([V020, QUOTED_KEYS, V013], "0.1.3", {CONVERTED, QUOTED}),
     ],
 )
