@@ -36,8 +36,8 @@ SEEDS ?=
 export PATH := $(PATH):$(HOME)/.cache/onceflow/programs/bin
 PREREQUISITES = PYTHONPATH=tests $(BIN)/python -m harness.programs.prerequisites
 
-.PHONY: help setup develop programs long-programs maven lint check test-fast test long run faults sim \
-	nexmark bench counts bench-consensus docs reference clean
+.PHONY: help setup develop programs long-programs maven lint check test-fast test test-rest test-all \
+	acceptance suite-split long run faults sim nexmark bench counts bench-consensus docs reference clean
 
 help: ## show this help
 	@awk 'BEGIN { FS = ":.*## " } /^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' \
@@ -105,8 +105,20 @@ check: lint ## like lint, plus the type checker
 test-fast: $(DEVELOPING) ## run lint and the core tests in under two minutes, without servers; ARGS=DIRECTORY adds tests
 	$(BIN)/python tests/side_by_side.py --checks --fast $(ARGS)
 
-test: programs $(DEVELOPING) ## run the checks and the regular test suite; lists the slowest tests, then the totals
+test: programs $(DEVELOPING) ## run the checks and the main tests; lists the slowest tests, then the totals
+	$(BIN)/python tests/side_by_side.py --checks --suite=main $(ARGS)
+
+test-rest: programs $(DEVELOPING) ## run what test-all adds to test: the extended tests and the acceptance suite
+	$(BIN)/python tests/side_by_side.py --suite=extended --suite=acceptance $(ARGS)
+
+test-all: programs $(DEVELOPING) ## run the checks and all tests that CI runs
 	$(BIN)/python tests/side_by_side.py --checks $(ARGS)
+
+acceptance: $(DEVELOPING) ## simulate five applications under everyday conditions; ARGS=--help for options
+	PYTHONPATH=tests $(BIN)/python -m acceptance $(ARGS)
+
+suite-split: programs $(DEVELOPING) ## measure the line coverage of make test; ARGS=--choose then selects its tests again
+	PYTHONPATH=tests $(BIN)/python -m suite_split $(ARGS)
 
 # What passed on the same files is not run again, so that a run that was ended goes on.
 long: long-programs $(DEVELOPING) ## run the long tests; results are appended to .cache/long.jsonl

@@ -1,14 +1,13 @@
 """Runs the tests in parallel pytest processes, and the static checks next to them.
 
-``make test`` runs the regular suite, ``make test-fast`` a part of it that needs no servers, and
-``make long`` all other tests. The output ends with the slowest tests, the CPU time and, on the last
-line, the totals. The exit code is 0 only if some tests ran and none failed.
+Other options, such as ``--suite``, are passed to pytest. The output ends with the slowest tests,
+the CPU time and, on the last line, the totals. The exit code is 0 only if some tests ran and none
+failed.
 """
 
 from __future__ import annotations
 
 import argparse
-import ctypes
 import os
 import re
 import resource
@@ -22,6 +21,7 @@ from collections import Counter
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from harness.orphans import adopt_orphans
 from harness.tiers import QUICK, REAL, Tier
 
 MEMORY_DISK = Path("/dev/shm")
@@ -50,13 +50,10 @@ processing. It leaves out their tests that need a server or are marked long."""
 NICE = ["nice", "-n", "4"]
 MAKE = [*NICE, "make", "--no-print-directory"]
 
-PR_SET_CHILD_SUBREAPER = 36
-"""From Linux's <sys/prctl.h>."""
-
 ORPHANS_S = 3
 """How long to wait for the processes that exit after pytest, so that their CPU time is counted."""
 
-COUNTED = ("passed", "failed", "skipped", "error", "errors")
+COUNTED = ("passed", "failed", "skipped", "xfailed", "error", "errors")
 FAILURE_LINE = re.compile(r"^(FAILED|ERROR) \S+::")
 CLOSING_LINE = re.compile(r"^=* ?(?=\d+ \w+)[^=]* in \d[\d.]*s\b.*$")
 DURATIONS_HEADING = re.compile(r"^=+ slowest (\d+ )?durations =+$")
@@ -138,16 +135,6 @@ class Run:
         return self.process.wait()
 
 
-def adopt_orphans() -> None:
-    """Become the parent of orphaned descendants, on Linux.
-
-    The CPU time of a process is added to the parent that reaps it. Workers and servers that outlive
-    their parents would otherwise be missing from the total.
-    """
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-
-
 def wait_for_all(runs: list[Run]) -> list[int]:
     """Reap children, adopted ones included, until all runs have ended; returns their exit codes."""
     running = {run.process.pid: run.process for run in runs}
@@ -185,7 +172,7 @@ def verdict(codes: list[int], counts: Counter[str]) -> int:
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     suite = parser.add_mutually_exclusive_group()
-    suite.add_argument("--long", action="store_true", help="the tests that make test leaves out")
+    suite.add_argument("--long", action="store_true", help="the tests of make long")
     suite.add_argument("--fast", action="store_true", help="the tests of make test-fast")
     parser.add_argument("--checks", action="store_true", help="run make check beside the tests")
     parser.add_argument("--slowest", type=int, default=15, help="how many slow tests to list")
@@ -218,7 +205,8 @@ def main(arguments: list[str]) -> int:
         print(f"pytest ended with {' and '.join(map(str, codes))}; the lines above say why")
     for failure in [line for run in runs for line in run.failures]:
         print(failure)
-    print(f"{counts['passed']} passed, {failed} failed, {counts['skipped']} skipped")
+    expected = f", {counts['xfailed']} xfailed" if counts["xfailed"] else ""
+    print(f"{counts['passed']} passed, {failed} failed, {counts['skipped']} skipped{expected}")
     return code
 
 

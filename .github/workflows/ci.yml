@@ -1,4 +1,4 @@
-# `make test` for every change, and `make long` every night or on request.
+# `make test` and `make test-rest` for every change, and `make long` every night or on request.
 name: CI
 
 on:

@@ -17,7 +17,7 @@ class Fault(NamedTuple):
 
 
 REORDERED = "warning records_reordered"
-STALE_LOOKUP = ("wrong enriched", "missing enriched", REORDERED)
+STALE_LOOKUP = ("wrong enriched", "missing enriched", "warning table_wait_over", REORDERED)
 HISTORY_GONE = (
     "dead letter",
     "missing booked",
@@ -109,8 +109,8 @@ def list_reasons(cell: str) -> list[str]:
     return [fault.reason for fault in KNOWN_FAULTS if cell in fault.cells]
 
 
-def find_surprises(cell: str, symptoms: Collection[str]) -> list[str]:
-    """Return how a cell's symptoms differ from the list."""
+def find_surprises(cell: str, symptoms: Collection[str], *, is_timed: bool = True) -> list[str]:
+    """Return how a cell's symptoms differ from the list. Only a timed run shows late results."""
     known = {fault.reason: fault.cells[cell] for fault in KNOWN_FAULTS if cell in fault.cells}
     explained = {symptom for each in known.values() for symptom in each}
     return [
@@ -118,6 +118,6 @@ def find_surprises(cell: str, symptoms: Collection[str]) -> list[str]:
         *(
             f"No longer seen, so update known_faults.py: {reason}"
             for reason, (first, *_) in known.items()
-            if first not in symptoms
+            if first not in symptoms and (is_timed or not first.startswith("late"))
         ),
     ]

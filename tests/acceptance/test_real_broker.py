@@ -38,6 +38,6 @@ def test_an_application_gives_the_right_results(cell, postgres_place, tmp_path):
     print(describe(symptoms))
     # On a real broker, any rebalance can meet the race behind this known fault.
     by_chance = FENCED if FENCED[0] in symptoms else ()
-    assert find_surprises(cell, symptoms.keys() - by_chance) == []
+    assert find_surprises(cell, symptoms.keys() - by_chance, is_timed=False) == []
     if symptoms:
         pytest.xfail("; ".join(list_reasons(cell)))

@@ -1,4 +1,4 @@
-"""Selects tests: ``--tier`` those of one process, ``--long`` those that CI leaves out.
+"""Selects tests: by process with ``--tier``, and by suite with ``--suite`` or ``--long``.
 
 Without these options everything that is named runs, as it does for a single test. Random runs of
 fault tests have their seed in their names, so that ``--results`` distinguishes runs with different
@@ -19,6 +19,8 @@ from enum import StrEnum
 from pathlib import Path
 
 import pytest
+
+from harness.suites import Suite, may_have_tests, suite_of
 
 REPOSITORY = Path(__file__).parents[2]
 
@@ -50,7 +52,10 @@ REAL = (Tier.REAL_1, Tier.REAL_2)
 def pytest_addoption(parser):
     group = parser.getgroup("tiers")
     group.addoption("--tier", choices=[*Tier], help="only tests of one process")
-    group.addoption("--long", action="store_true", help="only tests that make test leaves out")
+    group.addoption(
+        "--suite", type=Suite, choices=[*Suite], action="append", help="only tests of these suites"
+    )
+    group.addoption("--long", action="store_true", help="only the tests of make long")
     group.addoption(
         "--results",
         type=Path,
@@ -109,10 +114,14 @@ def assign_tier(name: str, tiers) -> Tier:
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Import no file of which another process runs all tests: importing takes half a minute."""
+    """Import no file of which this process runs no test: importing takes half a minute."""
     tier = None if config.getoption("long") else config.getoption("tier")
     if tier is None or collection_path.is_dir():
         return None
+    if suites := config.getoption("suite"):
+        file = collection_path.relative_to(REPOSITORY).as_posix()
+        if not any(may_have_tests(file, each) for each in suites):
+            return True
     quick, real = tiers_of(collection_path)
     has_servers = not WITH_SERVERS.isdisjoint(collection_path.parents)
     return None if tier == quick or (tier == real and has_servers) else True
@@ -122,6 +131,10 @@ def pytest_ignore_collect(collection_path, config):
 def pytest_collection_modifyitems(config, items):
     if config.getoption("fault_matrix") == "single":
         deselect_unwanted(config, items, lambda item: item.get_closest_marker("double") is None)
+    if suites := config.getoption("suite"):
+        deselect_unwanted(
+            config, items, lambda item: runs_in_regular(item) and suite_of(item.nodeid) in suites
+        )
     tier, is_long = config.getoption("tier"), config.getoption("long")
     if tier is None and not is_long:
         return

@@ -55,7 +55,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     add("--instructions", action="store_true", help="also count these; needs valgrind")
     add("--functions", type=int, default=0, metavar="N", help="list the N most called functions")
     add("--checkout", type=Path, default=TESTS.parent, help="count another checkout's engine")
-    add("--record", action="store_true", help="make these counts the limits of `make test`")
+    add("--record", action="store_true", help="make these counts the limits of `make test-all`")
     options = parser.parse_args(arguments)
     if options.instructions and not shutil.which("valgrind"):
         parser.error("--instructions needs valgrind (Debian: apt-get install valgrind)")
