@@ -10,7 +10,7 @@ from pathlib import Path
 EXTENDED_FILE = Path(__file__).parents[1] / "extended.txt"
 HEADER = "# The files, functions and cases that `make test` leaves out; see `make suite-split`."
 
-ACCEPTANCE_FILE = "tests/acceptance/test_simulated.py"
+ACCEPTANCE_FILE = "tests/acceptance/test_cells.py"
 
 
 class Suite(StrEnum):
