@@ -129,7 +129,9 @@ DIFFERENCES: Final[Mapping[KeptBehavior, Difference]] = {
         "0.1.0", "0.2.0", "new repartition topics of stream.group_by() lack the application id"
     ),
     KeptBehavior.ARRIVAL_ORDER: Difference(
-        "0.1.0", "0.2.0", 'repartition topics are sorted only for agents with order="time"'
+        "0.1.0",
+        "0.2.0",
+        'inputs are merged and repartition topics sorted only for agents with order="time"',
     ),
 }
 
