@@ -81,7 +81,7 @@ class SimulationReport:
 
     Attributes:
         findings: One `Finding` per mistake.
-        notes: Observations that are not mistakes, and limits of what was checked.
+        notes: Warnings of possible mistakes, other observations, and limits of what was checked.
         seeds: The number of seeds that were run.
         records: The number of input records.
         faults: How often each kind of fault was injected.

@@ -17,7 +17,6 @@ import msgspec
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError
-from onceflow.observe.log_events import LogEvent
 from onceflow.operate.records.input_line_reader import read_line_batches
 from onceflow.operate.simulation.difference_diagnosis import (
     FindingWithAffectedOutputs,
@@ -285,7 +284,11 @@ class _SeedOutcomeCollector:
         differing = self._differences.keys() - explained
         expected = {each for each in differing if self._is_expected_to_differ(each, backlog)}
         if unexplained := sorted(differing - expected):
-            findings.append(self._build_unexplained_finding(unexplained))
+            finding = self._build_unexplained_finding(unexplained)
+            if self._reference.is_order_independent:
+                findings.append(finding)
+            else:  # The cause may be a timing that the runs without faults did not have.
+                self._add_suspicion(finding, findings, notes)
         if names := sorted(expected):
             seeds = {seed for each in names for seed in self._differences[each]}
             notes.append(
@@ -324,20 +327,25 @@ class _SeedOutcomeCollector:
         for each in reference.diagnostics:
             summary = f"{each.selector}: {each.message}."
             finding = Finding(FindingKind.DIAGNOSTIC, summary, f"{each.fix}.", each.code)
-            may_be_right = each.name == LogEvent.TABLE_ROWS_ELSEWHERE and not reference.is_strict
-            if may_be_right or not each.is_error_if_strict:
-                notes.append(str(finding))
+            if each.is_error_if_strict:
+                self._add_suspicion(finding, findings, notes)
             else:
-                findings.append(finding)
+                notes.append(str(finding))
         if topics := reference.failed_topics:
-            findings.append(
-                Finding(
-                    FindingKind.NOTHING_PROCESSED,
-                    f"Every record of {', '.join(topics)} failed or was not read.",
-                    "Fix the error or the input, so that the simulation reaches your code. "
-                    "'onceflow try' shows what happens to each record.",
-                )
+            finding = Finding(
+                FindingKind.NOTHING_PROCESSED,
+                f"Every record of {', '.join(topics)} failed or was not read.",
+                "Fix the error or the input, so that the simulation reaches your code. "
+                "'onceflow try' shows what happens to each record.",
             )
+            self._add_suspicion(finding, findings, notes)
+
+    def _add_suspicion(self, finding: Finding, findings: list[Finding], notes: list[str]) -> None:
+        """Add something that a correct program can cause too: as a finding only in strict mode."""
+        if self._reference.is_strict:
+            findings.append(finding)
+        else:
+            notes.append(f"{finding}\n  This warning is a finding with ONCEFLOW_STRICT=1.")
 
     def _attach_first_seed_to_finding(self, explanation: FindingWithAffectedOutputs) -> Finding:
         seeds = [s for each in explanation.destinations for s in self._differences.get(each, ())]
