@@ -257,9 +257,9 @@ JOIN_CHECK_TIMEOUT_S = 2.0
 """Timeout for checking that a broker is reachable. That normally takes milliseconds."""
 
 SET_UP_S_MAX = 15.0
-"""How long a worker waits for its agents to open their further topics before it joins the group.
+"""How long a worker waits for its agents to open their further topics.
 
-The wait must end, because such an agent may itself wait for something that needs partitions.
+The wait must end, because such an agent may itself wait for something that the worker holds back.
 """
 
 START_S_MAX = 90.0

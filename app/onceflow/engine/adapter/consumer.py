@@ -39,7 +39,7 @@ from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.group_membership import PartitionAssignment
-from onceflow.limits import OUTAGE_AT_STOP_S, SET_UP_S_MAX, STOP_IN_OUTAGE_S
+from onceflow.limits import OUTAGE_AT_STOP_S, STOP_IN_OUTAGE_S
 from onceflow.observe.health import HeartbeatSource
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -49,8 +49,6 @@ if TYPE_CHECKING:
     from onceflow.engine.adapter.topic import Topic
 
 log = EventLogger(__name__)
-
-_SET_UP_POLL_S = 0.01
 
 _NO_SEEK = (
     "Seeking is not supported: input offsets are committed together with state and output, so "
@@ -464,7 +462,10 @@ class Conductor(FaustConductor):
         if not (app.client_only or app.producer_only):
             await app.agents.wait_until_agents_started()
             await app.tables.wait_until_tables_registered()
-            await self._wait_for_further_topics()
+            runtime = get_runtime(app)
+            await runtime.set_up.wait_before_joining()
+            if runtime.context.awaited_agents:
+                self.add_future(runtime.set_up.wait_after_joining())
         changed = self._subscription_changed = asyncio.Event()
         while not self.should_stop:
             changed.clear()
@@ -474,26 +475,6 @@ class Conductor(FaustConductor):
             await self.sleep(self._resubscribe_sleep_lock_seconds)
             while app.rebalancing and not self.should_stop:
                 await self.sleep(self._resubscribe_sleep_lock_seconds)
-
-    async def _wait_for_further_topics(self) -> None:
-        """Wait for agents that await something before a ``group_by`` or ``topic.stream()``.
-
-        A task that runs without all its topics has wrong watermarks, and a later stream misses
-        records.
-        """
-        starting = get_runtime(self.app).context.starting_agents
-        deadline_s = env.monotonic() + SET_UP_S_MAX
-        while starting and not self.app.should_stop:
-            if env.monotonic() > deadline_s:
-                log.warning(
-                    LogEvent.AGENT_STARTS_LATE,
-                    agents=sorted(starting),
-                    meaning=f"these agents have not started to read within {SET_UP_S_MAX:.0f} s, "
-                    "so the worker joins the group without the further topics that they may open",
-                    action="load data before the worker starts, or at the agent's first record",
-                )
-                return
-            await asyncio.sleep(_SET_UP_POLL_S)
 
     async def _update_indices(self) -> Iterable[str]:
         """Rebuild Faust's index of subscribed topics, and return the topics to subscribe to."""
@@ -517,6 +498,8 @@ class Conductor(FaustConductor):
             return
         is_late = topic not in self._topics
         super().add(topic)
+        if (agent := current_agent()) is not None:
+            get_runtime(self.app).context.awaited_agents.get(agent.name, set()).update(topic.topics)
         if is_late and topic.active_partitions is None:
             self._add_late_reader(cast("Topic", topic))
 
@@ -547,6 +530,8 @@ class Conductor(FaustConductor):
         runtime, reader = get_runtime(self.app), current_agent()
         agent = "" if reader is None else reader.name
         deliveries = runtime.intake.progress.deliveries[topic]
+        if not deliveries and agent in runtime.context.awaited_agents:
+            return
         # An abandoned stream is often closed only after its successor has been opened.
         is_overlapping = any(each.owner == agent for each in others)
         if not is_overlapping and self._deliveries_at_end.get((agent, topic)) != deliveries:

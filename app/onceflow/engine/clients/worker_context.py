@@ -185,6 +185,8 @@ class WorkerContext:
             records. Until they start, it is unknown which topics they feed.
         starting_agents: The agents that have not started to read yet, and whose code may still
             subscribe to further topics.
+        awaited_agents: The agents whose set-up continues after the worker has joined the group,
+            each with the topics that it has opened. Emptied when the tasks have those topics.
         joined_topics: The topics that were added to a task while the task was already
             running. The name has nothing to do with stream joins.
         placement_checked: The topics for which the worker has checked that records are
@@ -232,7 +234,7 @@ class WorkerContext:
         self.declaration_checks: list[Callable[[], None]] = []
         """Functions that report diagnostics at startup, when the settings and logs are ready."""
         self.transient_errors = TransientErrorTracker()
-        self.health = WorkerHealth()
+        self.health = WorkerHealth(compatibility=self.compatibility)
         self.status_board = WorkerStatusTracker(self.health)
         self.status_board.get_diagnostics = lambda: self.diagnostics.found
         self.partition_counts: dict[str, int] = {}
@@ -243,6 +245,7 @@ class WorkerContext:
         self.has_shared_topic_names: bool | None = None
         self.pending_repartitions: set[str] = set()
         self.starting_agents: set[str] = set()
+        self.awaited_agents: dict[str, set[str]] = {}
         self.joined_topics: set[str] = set()
         self.placement_checked: set[str] = set()
         self.described: dict[str, TopicT] = {}

@@ -402,7 +402,8 @@ class TaskWatermarks(EpochListener):
             task = self._find_task(partition)
             if task is not None:
                 task.has_marked_due |= start.watermark is not None and start.watermark.has_due_left
-                if task.is_running:
+                awaited = self._context.awaited_agents.values()
+                if task.is_running and not any(partition.topic in each for each in awaited):
                     self._context.joined_topics.add(partition.topic)
                 restored = replace(
                     InputWatermark.from_takeover(at_ms, age_ms, delay_ms), base_ms=base_ms

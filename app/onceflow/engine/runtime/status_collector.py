@@ -364,8 +364,9 @@ class StatusCollector(EpochListener):
             names = ", ".join([f"{each.topic}[{each.number}]" for each in awaited])
             why = f"waiting for a table materialized from {names}"
         elif at.held_by is DeliveryWaitReason.PAUSED:
-            names = ", ".join(sorted(self._runtime.intake.paused))
-            return PartitionState.HELD, f"paused by 'onceflow agent pause': {names}"
+            names = ", ".join(sorted(self._runtime.set_up.paused_by_operator))
+            why = f"paused by 'onceflow agent pause': {names}"
+            return PartitionState.HELD, why if names else "waiting for the set-up of an agent"
         elif at.held_by is DeliveryWaitReason.SCHEMAS:
             why = "its next record is waiting for its schema from the Schema Registry"
         elif at.held_by is DeliveryWaitReason.CALLS:

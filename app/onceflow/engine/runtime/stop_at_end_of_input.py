@@ -248,7 +248,7 @@ class BoundedRunDriver:
                 partitions = self.context.subscribed_partitions
                 if topics is not None:
                     partitions = frozenset([each for each in partitions if each.topic in topics])
-                if partitions:
+                if partitions and not self.context.awaited_agents:
                     return await self.clients.admin.fetch_end_offsets(partitions)
             except OnceflowError as error:
                 self.context.transient_errors.record_or_raise(error)

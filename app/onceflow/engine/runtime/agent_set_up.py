@@ -1,0 +1,139 @@
+"""Waits for agents that await something before they open further topics, as with ``group_by``.
+
+A task that runs without all its topics has wrong watermarks, and a later stream misses records. So
+a worker normally joins the group after the agents' set-up. But a set-up may itself wait for
+partitions, an ``@app.task`` or another agent. The worker then joins first, and holds back only the
+topics that those agents may open, and the watermarks of the tables that they feed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from faust.types import TopicT
+
+from onceflow.decisions.commit.copartition import find_missing_partitions
+from onceflow.engine.runtime.await_inspection import AwaitInspector
+from onceflow.engine.topology.agent_inspection import get_topic_names
+from onceflow.engine.topology.code_hints import find_names, find_reachable_objects
+from onceflow.environment import env
+from onceflow.limits import SET_UP_S_MAX
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.commit.group_membership import GroupMembership
+    from onceflow.engine.intake.record_intake import RecordIntake
+
+log = EventLogger(__name__)
+
+_POLL_S: Final = 0.01
+
+_BLOCKED_POLLS_MAX: Final = 25
+"""How often all set-ups must be seen to wait for other code. A short wait saves a rebalance."""
+
+
+@dataclass(eq=False)
+class AgentSetUpWaiter:
+    """Decides when a starting worker joins its group, and maintains ``context.awaited_agents``.
+
+    Fields:
+        paused_by_operator: The agents that ``onceflow agent pause`` has paused.
+    """
+
+    context: WorkerContext
+    intake: RecordIntake
+    membership: GroupMembership
+
+    def __post_init__(self) -> None:
+        self.paused_by_operator = frozenset[str]()
+        self._blocked_polls = 0
+        self._inspectors: dict[str, AwaitInspector] = {}
+        self._held_readers: dict[str, set[str]] = {}
+        """For each awaited agent, the other agents that read a topic that it may open."""
+
+    def set_paused_agents(self, agents: frozenset[str]) -> None:
+        """Pause these agents, in addition to those that wait for a set-up."""
+        self.paused_by_operator = agents
+        self.intake.set_paused_agents(agents.union(*self._held_readers.values()))
+
+    async def wait_before_joining(self) -> None:
+        """Wait until the agents have started to read, or seem to need a running worker for that."""
+        starting = self.context.starting_agents
+        if await self._wait_until(lambda: not starting or self._count_blocked_poll()):
+            self.context.awaited_agents = {name: set() for name in starting}
+            self._held_readers = {name: self._find_other_readers(name) for name in starting}
+            self.set_paused_agents(self.paused_by_operator)
+        self._inspectors.clear()
+
+    async def wait_after_joining(self) -> None:
+        """Wait until the awaited agents read, and their topics have joined the tasks."""
+        # A restore does not count towards the timeout, because no @app.task runs during it.
+        while self.membership.is_takeover_pending:  # noqa: ASYNC110 - it has no event
+            await asyncio.sleep(_POLL_S)
+        if await self._wait_until(self._release_readers):
+            await self._wait_until(self._has_opened_topics)
+        self.context.awaited_agents.clear()
+        self._held_readers.clear()
+        self.set_paused_agents(self.paused_by_operator)
+
+    async def _wait_until(self, is_done: Callable[[], bool]) -> bool:
+        """Return False, and report the agents that do not read yet, if the wait times out."""
+        deadline_s = env.monotonic() + SET_UP_S_MAX
+        while not (is_done() or self.context.app.should_stop):
+            if env.monotonic() > deadline_s:
+                if late := sorted(self.context.starting_agents):
+                    log.warning(
+                        LogEvent.AGENT_STARTS_LATE,
+                        agents=late,
+                        meaning=f"these agents have not started to read within {SET_UP_S_MAX:.0f} "
+                        "s, so the worker continues without the further topics that they may open",
+                        action="load data before the worker starts, or at the agent's first record",
+                    )
+                return False
+            await asyncio.sleep(_POLL_S)
+        return True
+
+    def _count_blocked_poll(self) -> bool:
+        """Inspect the set-ups, and return whether they have waited for other code long enough."""
+        self._blocked_polls += all(map(self._is_blocked, sorted(self.context.starting_agents)))
+        return self._blocked_polls >= _BLOCKED_POLLS_MAX
+
+    def _is_blocked(self, name: str) -> bool:
+        agent: Any = self.context.app.agents[name]
+        package = str(getattr(agent.fun, "__module__", "")).partition(".")[0]
+        inspector = self._inspectors.setdefault(name, AwaitInspector(package))
+        actors = agent.get_live_actors()
+        return bool(actors) and all(
+            inspector.is_waiting_for_others(each.actor_task, each.it) for each in actors
+        )
+
+    def _find_other_readers(self, name: str) -> set[str]:
+        agents: Any = self.context.app.agents
+        names, others = find_names(agents[name].fun), {*agents} - {name}
+        if "stream" not in names:
+            return set()
+        if "topic" in names:  # app.topic(...).stream() can open any topic.
+            return others
+        named = find_reachable_objects(agents[name].fun, ())
+        topics = {topic for each in named if isinstance(each, TopicT) for topic in each.topics}
+        return {each for each in others if topics & {*get_topic_names(agents[each].channel)}}
+
+    def _release_readers(self) -> bool:
+        """Resume the agents that waited for a finished set-up. Return whether all have finished."""
+        for name in sorted(self._held_readers.keys() - self.context.starting_agents):
+            del self._held_readers[name]
+            self.set_paused_agents(self.paused_by_operator)
+        return not self._held_readers
+
+    def _has_opened_topics(self) -> bool:
+        counts, membership = self.context.partition_counts, self.membership
+        return (
+            all(topics <= counts.keys() for topics in self.context.awaited_agents.values())
+            and not membership.is_takeover_pending
+            and not find_missing_partitions(membership.assigned, counts)
+        )
