@@ -176,6 +176,8 @@ def commits_keep_failing(shop):
     disturb(shop.worker.process, "EndTxn", Fate.REQUEST_LOST)
     shop.send()
     assert shop.simulation.wait_until(lambda: not shop.is_ready(), 60)
+    warnings = shop.worker.runtime.context.health.active().document["warnings"]
+    assert [each["reason"] for each in warnings] == ["stands_still"]
     disturb(shop.worker.process, "EndTxn", None)
     shop.await_output(60)
     assert shop.simulation.wait_until(shop.is_ready, 5)

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
+from onceflow.decisions.compatibility import Compatibility, KeptBehavior
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES, UpgradeRole, UpgradeStage
 from onceflow.environment import env
 from onceflow.ids import TaskId
@@ -176,6 +177,7 @@ class _ReportedHealth:
     last_commit_s: float | None = None
     fatal: str | None = None
     stands: str = ""
+    failing_commits: str = ""
     disconnected: str = ""
     warm_up: str = ""
     outbox_stalls: dict[str, str] = field(default_factory=dict[str, str])
@@ -207,9 +209,11 @@ class WorkerHealth:
         poll_timeout_s: float = POLL_TIMEOUT_S,
         loop_timeout_s: float = LOOP_TIMEOUT_S,
         clock: Callable[[], float] | None = None,
+        compatibility: Compatibility | None = None,
     ) -> None:
         """Create the health data, and start the liveness timeouts from the current time."""
         self._clock = clock = clock or env.monotonic
+        self._compatibility = compatibility or Compatibility()
         self._timeouts_s = {
             HeartbeatSource.POLL: poll_timeout_s,
             HeartbeatSource.LOOP: loop_timeout_s,
@@ -285,6 +289,11 @@ class WorkerHealth:
         with self._lock:
             self._facts.stands = redact_text(why)
 
+    def set_failing_commits(self, why: str) -> None:
+        """Record why the worker only aborts transactions; "" if it does not."""
+        with self._lock:
+            self._facts.failing_commits = redact_text(why)
+
     def set_outbox_stall(self, sink: str, why: str) -> None:
         """Record why an outbox sink makes no progress; "" if it does."""
         with self._lock:
@@ -337,19 +346,22 @@ class WorkerHealth:
         Only a task with pending work can count as stalled. A worker without tasks is ready. During
         a blue/green upgrade, a worker of the inactive version can also be ready.
         """
-        return self._build_readiness_verdict(self._get_unready_reasons)
+        is_kept = KeptBehavior.READY_DURING_OUTPUT_OUTAGE in self._compatibility.kept
+        return self._build_readiness_verdict(self._get_unready_reasons, needs_output=not is_kept)
 
     def active(self) -> HealthVerdict:
         """Check that the worker is ready, and that its application version is the active one.
 
-        In a blue/green upgrade, the active version is the one that emits output.
+        In a blue/green upgrade, the active version is the one that emits output. An outage of an
+        output is only a warning: it affects all workers, so a load balancer would have none left.
         """
         return self._build_readiness_verdict(
-            lambda at_s: self._get_unready_reasons(at_s) + self._get_inactive_reasons()
+            lambda at_s: self._get_unready_reasons(at_s) + self._get_inactive_reasons(),
+            needs_output=False,
         )
 
     def _build_readiness_verdict(
-        self, find_reasons: Callable[[float], list[dict[str, str]]]
+        self, find_reasons: Callable[[float], list[dict[str, str]]], *, needs_output: bool
     ) -> HealthVerdict:
         at_s, failure = self._clock(), self.authentication_failure()
         warnings = (
@@ -363,6 +375,8 @@ class WorkerHealth:
                 or self._get_missed_heartbeat_reasons() + find_reasons(at_s)
             )
             facts = self._facts
+            if facts.fatal is None:
+                (reasons if needs_output else warnings).extend(self._get_output_problems())
             document: dict[str, object] = {
                 "status": "ready" if not reasons else "not_ready",
                 "worker": facts.worker_state.value,
@@ -420,6 +434,14 @@ class WorkerHealth:
         why = f"its role is {ROLE_NAMES[role.stage]}, so its output is discarded"
         return [_build_health_reason_entry("version", HealthReason.NOT_ACTIVE, why)]
 
+    def _get_output_problems(self) -> list[dict[str, str]]:
+        """Describe failing commits and stalled outboxes; the caller holds the lock."""
+        facts = self._facts
+        found = [("worker", HealthReason.STALLED, "" if facts.stands else facts.failing_commits)]
+        for sink, why in facts.outbox_stalls.items():
+            found.append((f"sink {sink}", HealthReason.OUTBOX_STALLED, why))
+        return [_build_health_reason_entry(what, reason, why) for what, reason, why in found if why]
+
     def _get_unready_reasons(self, at_s: float) -> list[dict[str, str]]:
         """Collect the reasons why the worker is not ready; the caller holds the lock."""
         facts = self._facts
@@ -438,11 +460,6 @@ class WorkerHealth:
             )
         if facts.stands:
             reasons.append(_build_health_reason_entry("worker", HealthReason.STALLED, facts.stands))
-        reasons += [
-            _build_health_reason_entry(f"sink {sink}", HealthReason.OUTBOX_STALLED, why)
-            for sink, why in facts.outbox_stalls.items()
-            if why
-        ]
         if facts.warm_up:
             reasons.append(
                 _build_health_reason_entry("worker", HealthReason.WARMING_UP, facts.warm_up)

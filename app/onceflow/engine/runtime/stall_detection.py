@@ -82,9 +82,9 @@ class WorkerStallMonitor:
         timeout_s = compute_stall_timeout_s(settings.record_bound_s, settings.retries_max)
         waiting = self._collect_waiting_work()
         stall = self._detector.check_for_stall(now_s, waiting, timeout_s)
-        failing = self._describe_failing_commits(now_s, waiting)
+        self.context.health.set_failing_commits(self._describe_failing_commits(now_s, waiting))
         why = "" if stall is None else self._describe_stall(stall)
-        self.context.health.set_stall_reason(why or failing or self.intake.schemas.wait_reason)
+        self.context.health.set_stall_reason(why or self.intake.schemas.wait_reason)
         self.context.metrics.update(
             metric_definitions.STALL_SECONDS, 0.0 if stall is None else stall.stalled_s
         )

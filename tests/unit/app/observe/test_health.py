@@ -7,6 +7,7 @@ import threading
 
 import pytest
 
+from onceflow.decisions.compatibility import Compatibility
 from onceflow.errors import Fenced
 from onceflow.ids import TaskId
 from onceflow.observe.health import HeartbeatSource, TaskState, WorkerHealth, WorkerState
@@ -165,3 +166,16 @@ def test_concurrent_updates_and_probes_are_thread_safe() -> None:
     while any(thread.is_alive() for thread in threads):
         health.check_readiness()
     assert health.check_liveness().ok
+
+
+@pytest.mark.parametrize(("release", "is_ready"), [("0.2.0", True), ("0.3.0", False)])
+def test_an_outage_of_the_output_does_not_fail_the_load_balancer_check(clock, release, is_ready):
+    health = WorkerHealth(clock=clock, compatibility=Compatibility(release))
+    health.set_assigned_tasks([])
+    health.set_outbox_stall("db", "locked")
+    health.set_failing_commits("aborted")
+    for verdict, is_ok in [(health.active(), True), (health.check_readiness(), is_ready)]:
+        listed = [each["reason"] for each in verdict.document["warnings" if is_ok else "reasons"]]
+        assert (verdict.ok, listed) == (is_ok, ["stands_still", "outbox_stalled"])
+    health.set_stall_reason("no progress")
+    assert reasons(health.active().document) == ["stands_still"]
