@@ -26,6 +26,8 @@ from typing import Any, Final, NamedTuple, cast
 from faust.agents.models import ReqRepRequest
 from faust.exceptions import Skip
 
+from onceflow.decisions.compatibility import KeptBehavior
+from onceflow.decisions.error_policy import UNLIMITED_RETRIES
 from onceflow.engine.adapter.repartition import build_key_function
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.clients.topic_creation import (
@@ -37,6 +39,7 @@ from onceflow.engine.clients.topic_creation import (
 from onceflow.engine.clients.worker_context import get_compatibility
 from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
 from onceflow.engine.execution.record_event import RecordEvent, current_record
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.key_codecs import KEY_HEADER
 from onceflow.engine.stores.table_base import parse_duration_ms, resolve_late_topic
 from onceflow.engine.tables.deduplication_table import (
@@ -48,6 +51,7 @@ from onceflow.engine.tables.deduplication_table import (
 from onceflow.engine.topology.agent_inspection import DeduplicateCall
 from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 from onceflow.errors import ConfigError, SerializationError
+from onceflow.ids import OnRetriesExhausted
 from onceflow.kafka.errors import ProducerFull
 from onceflow.serialization.tables.ambiguous_keys import (
     AmbiguousKeyWarnings,
@@ -201,7 +205,8 @@ def deduplicate_stream(stream: Any, options: DeduplicateOptions) -> Any:
     get_id = None if options.key is None else build_key_function(options.key, "deduplicate")
     if get_id is not None and stream.is_paired:
         get_id = partial(_get_id_from_pair, get_id)
-    steps = _DeduplicationSteps(table, interval, get_id, AmbiguousKeyWarnings(table=table.name))
+    warnings = AmbiguousKeyWarnings(table=table.name)
+    steps = _DeduplicationSteps(table, interval, get_id, warnings, agent.name)
     if table.topics is None:
         stream.add_processor(steps.check_in_place)
         stream.pin_processors()
@@ -311,12 +316,14 @@ class _DeduplicationSteps:
     Fields:
         get_id: The function that extracts the deduplication id from a record's value. None if the
             record key is the id.
+        agent: The agent that has called ``Stream.deduplicate``; None for ``App.deduplicate``.
     """
 
     table: DeduplicationTable
     interval: DeduplicationInterval
     get_id: Callable[[Any], Any] | None
     warnings: AmbiguousKeyWarnings
+    agent: str | None = None
 
     async def _encode_id(self, get_id: Any, value: Any) -> bytes:
         """Extract the deduplication id from ``value``, and encode it as canonical JSON.
@@ -336,6 +343,21 @@ class _DeduplicationSteps:
             found = get_full_key_structure(found)
         return encode_canonical_key(found)
 
+    def _may_bypass_check(self, event: RecordEvent) -> bool:
+        """Return whether a record is a tombstone that passes unless ``key=`` gives it an id."""
+        if not _is_tombstone(event):
+            return False
+        kept = get_compatibility(self.table.app).kept
+        if self.agent is None or KeptBehavior.TOMBSTONES_DEDUPLICATED not in kept:
+            return True
+        if self.get_id is None and event.batch.run.keys[event.index] is not None:
+            return False
+        # A missing id was a failure. Only a program that skips failures can have intended that.
+        options = get_runtime(self.table.app).failures.policy.options[self.agent]
+        return options.action is not OnRetriesExhausted.SKIP or (
+            options.retries_max == UNLIMITED_RETRIES
+        )
+
     async def _encode_tombstone_id(self, value: Any) -> bytes | None:
         """Return the id that ``key=`` gives a tombstone, or None if it gives none."""
         with suppress(AttributeError, TypeError, SerializationError):
@@ -349,7 +371,7 @@ class _DeduplicationSteps:
         """
         event = _get_current_record()
         key = event.batch.run.keys[event.index]
-        if _is_tombstone(event) and await self._encode_tombstone_id(value) is None:
+        if self._may_bypass_check(event) and await self._encode_tombstone_id(value) is None:
             return value
         if key is None:
             raise _build_record_error(
@@ -381,7 +403,7 @@ class _DeduplicationSteps:
         and key, so that both can be restored after the check for duplicates.
         """
         event, topics = _get_current_record(), self._get_topics()
-        if _is_tombstone(event):  # It takes the same way as the others, so as not to overtake them.
+        if self._may_bypass_check(event):  # It takes the same way, so as not to overtake others.
             own_id = b'%b%b"' % (_TOMBSTONE_ID, event.idempotency_key().encode())
             id_json = await self._encode_tombstone_id(value) or own_id
         else:

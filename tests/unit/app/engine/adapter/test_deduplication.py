@@ -607,6 +607,32 @@ async def test_a_tombstone_without_an_event_time_does_not_suppress_later_records
         assert booked(driver) == [0, 1.7e9, 1.71e9]
 
 
+@pytest.mark.parametrize(
+    ("release", "mode", "on_error", "expected"),
+    [
+        ("0.2.0", "record key", "retry", [1]),
+        ("0.2.0", "per key", "skip", [1]),
+        ("0.2.0", "all partitions", "skip", [1]),
+        ("0.2.0", "per key", "retry", [0, 0, 1]),
+        ("0.3.0", "record key", "skip", [0, 0, 1]),
+        ("0.3.0", "per key", "skip", [0, 0, 1]),
+    ],
+)
+async def test_tombstones_pass_as_the_release_intended(tmp_path, release, mode, on_error, expected):
+    app, (key, scope) = onceflow.App("shop", topic_partitions=1, compatibility=release), MODES[mode]
+
+    @app.agent(app.topic("payments"), sink=[app.topic("booked")], on_error=on_error)
+    async def book(stream):
+        async for payment in stream.deduplicate(key, within=60, scope=scope):
+            yield payment["id"] if payment else 0
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        for value in ({"id": 1}, None, None):
+            await driver.feed("payments", value, key="a", timestamp=1000.0)
+        await driver.settle()
+        assert booked(driver) == expected
+
+
 async def test_a_much_later_use_of_an_id_does_not_let_an_old_duplicate_pass(tmp_path):
     app = onceflow.App("shop", topic_partitions=1)
 
