@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, partial
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from msgspec import structs
 
@@ -286,8 +286,9 @@ class SinkLossDetector:
 
     async def stop_if_rows_are_lost(self) -> None:
         """Check all partitions of the application, and stop the worker if commits are lost."""
-        if self.participants.handles and (losses := await self._find_application_losses()):
-            await self._stop(losses)
+        partitions = self.context.subscribed_partitions
+        if self.participants.handles and (losses := await self._find_losses(partitions)):
+            await self._stop(losses | await self._find_application_losses())
 
     async def explain_losses(self) -> str:
         """Describe what the sinks lack in all partitions of the application."""
@@ -313,8 +314,21 @@ class SinkLossDetector:
         return loss
 
     async def _find_application_losses(self) -> dict[str, SinkLoss]:
-        """Return the losses by sink. A repair needs those of the other workers' partitions too."""
-        partitions = self.context.subscribed_partitions
+        """Return the losses by sink, for a report.
+
+        A repair also needs those of the other workers' partitions, and of the topics that an agent
+        has yet to open.
+        """
+        context, clients = self.context, self.clients
+        subscriptions: Any = context.app.topics
+        opened = {name for each in subscriptions for name in each.topics}
+        partitions = context.subscribed_partitions
+        if context.starting_agents or not opened <= context.partition_counts.keys():
+            # Only those with committed offsets of this application have a history.
+            partitions |= await clients.retry_transient_errors(clients.admin.list_partitions)
+        return await self._find_losses(partitions)
+
+    async def _find_losses(self, partitions: frozenset[Partition]) -> dict[str, SinkLoss]:
         read = partial(self.clients.read_offsets, partitions, OffsetReadConsistency.LATEST)
         offsets = await self.clients.retry_transient_errors(read)
         histories = await self._load_histories(offsets)
