@@ -318,7 +318,8 @@ def test_an_agent_is_paused_and_resumed(shop, set_up):
     shop.work("w", 3)
     code, _, err = shop.run("agent", "pause", "APP", "nobody")
     assert (code, "Nothing was changed" in err) == (2, True)
-    assert shop.run("agent", "pause", "APP", "add")[0] == 0
+    code, _, err = shop.run("agent", "pause", "APP", "add")
+    assert (code, "warning" in err) == (0, False)
     shop.program.send(shop.source, ROWS)
     worker = shop.program.start("w")
     worker.wait_log('"task_running"')

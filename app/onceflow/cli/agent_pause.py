@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
@@ -34,12 +34,7 @@ def pause(
 
     Example: onceflow agent pause shop:app add
     """
-    from onceflow.operate.agent_pause import PauseAction, pause_or_resume_agent
-
-    name = pause_or_resume_agent(load_connected_app(app_path, broker), agent, PauseAction.PAUSE, by)
-    print_message(
-        f"{name} is paused; running workers apply the change within {TOPICS_CHECK_INTERVAL_S:.0f} s"
-    )
+    _change_agent(app_path, agent, broker, by, "paused")
 
 
 @app.command()
@@ -50,12 +45,29 @@ def resume(
 
     Example: onceflow agent resume shop:app add
     """
-    from onceflow.operate.agent_pause import PauseAction, pause_or_resume_agent
+    _change_agent(app_path, agent, broker, by, "resumed")
 
-    name = pause_or_resume_agent(
-        load_connected_app(app_path, broker), agent, PauseAction.RESUME, by
+
+def _change_agent(
+    app_path: str, agent: str, broker: str | None, by: str, state: Literal["paused", "resumed"]
+) -> None:
+    from onceflow.operate.agent_pause import (
+        PauseAction,
+        fetch_deployed_agents,
+        pause_or_resume_agent,
     )
+
+    application = load_connected_app(app_path, broker)
+    deployed = fetch_deployed_agents(application)
+    action = PauseAction.PAUSE if state == "paused" else PauseAction.RESUME
+    name = pause_or_resume_agent(application, agent, action, by, deployed)
     print_message(
-        f"{name} is resumed; running workers apply the change within {TOPICS_CHECK_INTERVAL_S:.0f} "
-        "s"
+        f"{name} is {state}; running workers apply the change within "
+        f"{TOPICS_CHECK_INTERVAL_S:.0f} s"
     )
+    if name not in deployed.published:
+        known = ", ".join(sorted(deployed.published)) or "unknown"
+        print_message(
+            f"warning: this affects only workers that have an agent named exactly {name}. "
+            f"The agents of the latest worker are: {known}."
+        )
