@@ -14,15 +14,18 @@ the application must be reset with ``onceflow reset``.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from onceflow.engine.clients.topic_creation import PAIRS_SUFFIX, REPARTITION_SUFFIX, ROWS_SUFFIX
 from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.runtime.repartition_topic_names import check_names_of_members
 from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.environment import env
 from onceflow.errors import TopologyError
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
+from onceflow.kafka.admin import GroupMember
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 
 if TYPE_CHECKING:
@@ -89,7 +92,9 @@ class AppIdConflictDetector:
         Raise `TopologyError` once the conflict has lasted ``timeout_s``, by default three session
         timeouts.
         """
-        topics = await self._find_conflicting_topics()
+        members = await self._list_members()
+        await check_names_of_members(self.context, self.clients, members)
+        topics = await self._find_conflicting_topics(members)
         if not topics:
             self._since_s = None
             return False
@@ -108,19 +113,25 @@ class AppIdConflictDetector:
             "'onceflow docs deploying-changes'."
         )
 
-    async def _find_conflicting_topics(self) -> list[str]:
+    async def _list_members(self) -> Sequence[GroupMember]:
+        """Return the members of the group, if any of them could interfere with this worker."""
+        has_state = self.membership.assigned and list_non_global_changelogs(self.state_registry)
+        if not (has_state or self.membership.incomplete):
+            return ()
+        group = await self.clients.features.describe_group(self.context.app.conf.id)
+        return () if group is None else group.members
+
+    async def _find_conflicting_topics(self, members: Sequence[GroupMember]) -> list[str]:
         """Return the input topics of any other program that conflicts with this worker.
 
         A program conflicts if it has the same app id and writes to the same table partitions.
         """
-        context, counts = self.context, self.context.partition_counts
+        counts = self.context.partition_counts
         tables = list_non_global_changelogs(self.state_registry)
         read = {topic for topic in counts if not topic.endswith(LEADER_SUFFIX)}
         tasks = {TaskId(counts[each.topic], each.number) for each in self.membership.assigned}
         if not tables or not tasks:
             return []
-        group = await self.clients.features.describe_group(context.app.conf.id)
-        members = () if group is None else group.members
         # Workers of this program may already read more topics, but they also read ours.
         foreign = {
             each

@@ -18,7 +18,8 @@ raises an error instead.
 
 `Stream.group_by` names its topics when the agents start, after `choose_stream_topic_names`. The
 names begin with the application id, unless the application already uses Faust's names, which two
-applications with the same agent would share.
+applications with the same agent would share. Releases before 0.3.0 know only Faust's names. If
+their workers join an application, the newer workers restart and adopt those names.
 """
 
 from __future__ import annotations
@@ -26,18 +27,19 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final
 
+from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.clients.upgrade_metadata import find_stored_edges
 from onceflow.engine.runtime.topology_description import get_group_by_topics
-from onceflow.errors import ConfigError, Unreachable
+from onceflow.errors import ConfigError, OnceflowError, TopologyError, Unreachable
 from onceflow.ids import POSITIONS_SUFFIX, Partition
-from onceflow.kafka.admin import KafkaAdmin
+from onceflow.kafka.admin import GroupMember, KafkaAdmin
 from onceflow.kafka.blocking_admin_requests import describe_topics
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.kafka.errors import check_local_broker_listens
@@ -129,13 +131,81 @@ async def choose_stream_topic_names(components: EngineComponents, known: Collect
         for e in declared.union(used) - context.repartition_topics
         if e.endswith(REPARTITION_SUFFIX)
     ]
-    has_id = any(name.startswith(own + agent) for name in names for agent in agents)
+    with_id = {name for name in names for agent in agents if name.startswith(own + agent)}
     lacks_id = any(e.startswith(agents) or not (e in declared or e.startswith(own)) for e in names)
     is_kept = (
         KeptBehavior.REPARTITION_NAMES_WITHOUT_ID in context.compatibility.kept
         and not components.compatibility.source.is_assumption
     )
-    context.has_shared_topic_names = (lacks_id or is_kept) and not has_id
+    if with_id:
+        context.has_shared_topic_names = await _are_superseded(components, with_id, known)
+    else:
+        context.has_shared_topic_names = lacks_id or is_kept
+
+
+async def _are_superseded(
+    components: EngineComponents, with_id: Collection[str], known: Collection[str]
+) -> bool:
+    """Return whether these topics are drained, and workers have gone on under Faust's names."""
+    clients, app_id = components.clients, str(components.app.conf.id)
+    without_id = {name.removeprefix(f"{app_id}-") for name in with_id}
+    group = await clients.features.describe_group(app_id)
+    both = without_id.union(with_id)
+    in_use = both & _list_assigned_topics(group.members if group else ())
+    if not in_use and without_id.intersection(known):
+        backup = OffsetBackup(app_id, clients, components.topic_creator)
+        backed_up = [key.topic for key in await backup.read_stable_metadata() if key.topic in both]
+        in_use = {*backed_up[-1:]}
+    return bool(in_use & without_id) and not await _has_unprocessed_records(clients, with_id)
+
+
+def _list_assigned_topics(members: Iterable[GroupMember]) -> set[str]:
+    return {each.topic for member in members for each in member.partitions}
+
+
+async def _has_unprocessed_records(clients: KafkaClients, topics: Collection[str]) -> bool:
+    partitions = [each for each in await clients.admin.list_partitions() if each.topic in topics]
+    if not partitions:
+        return False
+    committed = await clients.offsets.fetch_committed(
+        clients.config.group, partitions, OffsetReadConsistency.LATEST, OFFSETS_S_MAX
+    )
+    markers = [parse_marker(at.metadata) for at in committed.values()]
+    if any(each is not None and each.sort is not None for each in markers):
+        return True
+    marks = await clients.admin.fetch_watermarks(partitions)
+    positions = {each: max(at.offset or 0, marks[each].low) for each, at in committed.items()}
+    find = clients.factories.next_timestamps
+    found = await asyncio.to_thread(find, clients.config, positions, ADMIN_ATTEMPT_S)
+    return any(next_ms is not None for next_ms in found.values())
+
+
+async def check_names_of_members(
+    context: WorkerContext, clients: KafkaClients, members: Iterable[GroupMember]
+) -> None:
+    """Stop this worker if other members read its repartition topics under Faust's names.
+
+    The group would assign both sets of topics independently, so that tasks would either stay
+    incomplete or have two owners.
+    """
+    own = f"{context.app.conf.id}-"
+    others = _list_assigned_topics(members) - context.partition_counts.keys()
+    names = sorted(each for each in others if own + each in context.repartition_topics)
+    if not names:
+        return
+    with_id = [own + each for each in names]
+    cause = (
+        f"Other workers of {context.app.conf.id} have the behaviour of onceflow 0.2.0 or earlier. "
+        f"They repartition through {', '.join(names)}, and this worker through "
+        f"{', '.join(with_id)}, so it is stopping."
+    )
+    if await _has_unprocessed_records(clients, with_id):
+        raise TopologyError(
+            f"{cause} Its topics hold records that the other workers never read. Stop the "
+            "producers, let those workers catch up, stop them, and then start this worker again. "
+            "See 'onceflow docs upgrading'."
+        )
+    raise OnceflowError(f"{cause} No data is lost. Start it again; it then uses their topics.")
 
 
 async def _find_own_topics(clients: KafkaClients, app_id: str, agents: tuple[str, ...]) -> set[str]:
@@ -244,10 +314,12 @@ def adopt_repartition_names(components: EngineComponents, command: Sequence[str]
         existing |= admin.client.run_request(
             "describe topics", lambda c, s: describe_topics(c, wanted, s), ADMIN_ATTEMPT_S
         ).keys()
-    if any(own + each in existing for each in shared):
-        components.context.has_shared_topic_names = False
-    elif existing.intersection(shared):  # They may belong to another application.
+    if existing.intersection(shared):  # They may belong to another application.
         load_stored_topology(components)
+    if components.context.has_shared_topic_names is None and any(
+        own + each in existing for each in shared
+    ):
+        components.context.has_shared_topic_names = False
     if (
         form := _find_required_name_form(components.context, existing)
     ) and FORM_VARIABLE not in os.environ:
