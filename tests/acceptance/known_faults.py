@@ -82,11 +82,8 @@ KNOWN_FAULTS = (
             "tickets-week_of_history": LIVELOCK,
             "tickets-two_hour_outage": LIVELOCK,
             "tickets-slow_dependency": LIVELOCK,
+            "tickets-dependency_down": ("repeated call", "warning epoch_aborted", "late labels"),
         },
-    ),
-    Fault(
-        "A retry stalls for good if another agent of its topic is merged with a table",
-        {"tickets-dependency_down": NO_TICKETS},
     ),
     Fault(
         "An agent that waits for its service holds back the other agents of its topic",

@@ -32,7 +32,7 @@ LEVELS_KEPT = {
         kafka_unreachable producer_spent incarnation_replaced table_key_split table_key_elsewhere
         table_rows_elsewhere record_key_elsewhere record_skipped record_passed_on
         data_file_damaged ambiguous_key implausible_window_time
-        records_reordered ttl_time_ahead
+        records_reordered retry_overtaken retry_blocks_table ttl_time_ahead
         records_left_behind partitions_lost partitions_settling store_rebuilt open_files_few
         changelog_truncated
         value_changes_in_transit

@@ -39,6 +39,9 @@ class KeptBehavior(StrEnum):
     LATE_EDGES_ACCEPTED = "late_edges_accepted"
     REPARTITION_NAMES_WITHOUT_ID = "repartition_names_without_id"
     ARRIVAL_ORDER = "arrival_order"
+    FAUST_APPS_MERGED = "faust_apps_merged"
+    TOMBSTONES_DEDUPLICATED = "tombstones_deduplicated"
+    READY_DURING_OUTPUT_OUTAGE = "ready_during_output_outage"
 
 
 class Difference(NamedTuple):
@@ -132,6 +135,18 @@ DIFFERENCES: Final[Mapping[KeptBehavior, Difference]] = {
         "0.1.0",
         "0.2.0",
         'inputs are merged and repartition topics sorted only for agents with order="time"',
+    ),
+    KeptBehavior.TOMBSTONES_DEDUPLICATED: Difference(
+        "0.2.0",
+        "0.2.0",
+        "stream.deduplicate() checks tombstones by record key, and an agent that skips failed "
+        "records skips tombstones without an id",
+    ),
+    KeptBehavior.READY_DURING_OUTPUT_OUTAGE: Difference(
+        "0.1.0", "0.2.0", "a stalled outbox and aborted transactions are only readiness warnings"
+    ),
+    KeptBehavior.FAUST_APPS_MERGED: Difference(
+        "0.3.0", "0.3.0", "the agents of a plain faust.App are merged if they share a table"
     ),
 }
 

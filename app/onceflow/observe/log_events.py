@@ -231,10 +231,25 @@ class LogEvent(StrEnum):
     period (``grace=``)."""
 
     RECORDS_REORDERED = "records_reordered"
-    """warning: Records of ``topic``, which the application writes, reached an order-sensitive
+    """warning: Records of ``topic``, which is not sorted or not merged, reached the tables of an
     agent ``lag_s`` out of time order. Results can differ between live processing and a backlog.
 
     Action: Give the agent ``order="time"``, or ``order="arrival"`` if the order does not matter.
+    """
+
+    RETRY_OVERTAKEN = "retry_overtaken"
+    """warning: A record failed in ``agent`` after it had found no entry in ``table``. The merged
+    inputs that write the table go ahead of its retries until the entry exists.
+
+    Action: None, if entries can arrive after their first lookup. To keep the order instead, give
+    the agent ``order="time"``.
+    """
+
+    RETRY_BLOCKS_TABLE = "retry_blocks_table"
+    """warning: A record failed in ``agent`` after it had found no entry in ``table``. Because of
+    ``order="time"``, the inputs that write the table wait for its retries, which may all fail.
+
+    Action: Handle the missing entry in the agent, or remove ``order="time"``.
     """
 
     TTL_TIME_AHEAD = "ttl_time_ahead"
@@ -341,7 +356,7 @@ class LogEvent(StrEnum):
 
     AGENT_STARTS_LATE = "agent_starts_late"
     """warning: The code of ``agents`` may open further topics, as with ``group_by()``, but they
-    have not started to read within 15 s. The worker joins the group without those topics.
+    have not started to read within 15 s. The worker continues without those topics.
 
     Action: Load data before the worker starts, or at the agent's first record."""
 

@@ -481,7 +481,9 @@ class TopologyDriver:
             if self._runtime.inbox.is_open and not self._compute_lag(self._get_processed_offsets()):
                 return
             positions = self._get_agent_read_positions()
-            if self._runtime.intake.calls.is_busy:
+            intake = self._runtime.intake
+            # A call that lacks a table entry needs a commit to see it.
+            if intake.calls.is_busy and not intake.merged.entry_waits:
                 idle_steps = 0  # their records belong to this epoch
             idle_steps, before = (idle_steps + 1 if positions == before else 0), positions
 

@@ -47,9 +47,13 @@ class Design:
     routes: dict[str, str]
     features: frozenset[str]
 
+    @property
+    def needs_explicit_order(self) -> bool:
+        return not self.features & {"timers", "ttl", "sliding"}
+
     def make_app(self, settings: dict, order: str | None = None) -> onceflow.App:
         app = onceflow.App("bank", topic_partitions=self.partitions, **settings)
-        if not self.features & {"timers", "ttl", "sliding"}:
+        if self.needs_explicit_order:
             order = order or "time"
         Bank(app, self, order)
         return app
@@ -105,6 +109,13 @@ class Bank:
         self.out, self.digests = self.topic("out"), app.Table("digests", default=int)
         self.declare_tables()
         options = {"order": order, "retries_max": 3, "retry_backoff_ms": 1}
+        if "late owners" in self.features:
+            options = {"order": order, "on_error": "wait", "retry_backoff_ms": 50}
+            self.owners = app.Table("owners")
+            if len(design.routes) > 1:
+                self.owners.follow(self.topic("owners"))
+            else:
+                app.agent(self.topic("owners"), name="register")(self.register)
         inputs = {name: self.route(name, route, order) for name, route in design.routes.items()}
         if "one agent" in self.features:
             inputs = {"a": self.topic(*design.routes)}
@@ -140,6 +151,10 @@ class Bank:
             topic = self.app.group_by(topic, "account", name="account")
         return topic
 
+    async def register(self, stream) -> None:
+        async for account, owner in stream.items():
+            self.owners[account] = owner
+
     async def regroup(self, stream) -> None:
         await self.book(stream.group_by("account", name="account"))
 
@@ -155,6 +170,8 @@ class Bank:
             await self.out.send(value=[event.account, event.number, digest, *self.update(event)])
 
     def fail_if(self, event: Event, step: str) -> None:
+        if "late owners" in self.features and step == ("before", "after")[event.number % 2]:
+            self.owners[event.account]  # The row may be newer than the record.
         is_first = event.failure == step and event not in self.failed
         if is_first or (event.failure, step) == ("always", "after"):
             self.failed.add(event)

@@ -11,11 +11,12 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 
 from onceflow.kafka.partitioner import partition_for
+from onceflow.limits import RETRY_BACKOFF_S_MAX
 from onceflow.simulation.faults import Fault, FaultKind, inject_faults
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
@@ -46,6 +47,8 @@ class Run:
     def run(self) -> None:
         simulation, rng = self.simulation, Random(self.seed)
         self.design, self.events = draw_design(rng), list[Event]()
+        if self.seed % 4 == 1 and not self.design.needs_explicit_order:
+            self.design = replace(self.design, features=self.design.features | {"late owners"})
         self.delay_ms = rng.choice((0, 0, 86_400_000))
         simulation.kafka.network.session_s_max = SESSION_S
         settings = {}
@@ -53,7 +56,7 @@ class Run:
             simulation.environment.limits["sort_buffer_bytes"] = rng.choice((0, 1500))
             settings = {"run_records": rng.choice((1, 3)), "commit_records": rng.choice((2, 5, 99))}
             settings["in_flight_records"] = rng.choice((3, 8, 99))
-        for topic in (*self.design.routes, "prices", "out"):
+        for topic in (*self.design.routes, "prices", "owners", "out"):
             simulation.kafka.create_topic(topic, self.design.partitions)
         for number in range(self.design.partitions):  # This is the table's initial load.
             simulation.kafka.append("prices", b"none", b"0", partition=number, timestamp_ms=1)
@@ -74,6 +77,9 @@ class Run:
         for number in range(RECORDS):
             simulation.sleep(max(0, (start_ms + number * STEP_MS) / 1000 - time.time()))
             self.append(records, name, number, start_ms + number * STEP_MS - self.delay_ms)
+            if "late owners" in self.design.features and number % 5 == 4:
+                at_ms = start_ms + number * STEP_MS + 1 - self.delay_ms
+                self.produce("owners", f"{name}-{number // 5}", number, at_ms)
             for worker in down if number == begin and name != "backlog" else ():
                 getattr(worker, kind)()
         if down and rng.random() < 0.3:  # longer than the session timeout and the idle timeout
@@ -86,6 +92,8 @@ class Run:
             self.has_had_fault = True
         self.has_had_fault |= name in ("one", "all")
         terms = failover_terms({}, SESSION_S) if self.has_had_fault else {}
+        if "late owners" in self.design.features:
+            terms["retries"] = RETRY_BACKOFF_S_MAX
         routes = self.design.routes.values()
         sorts = max(("deduplicate" in each) + ("group_by" in each) for each in routes)
         self.check_results(name, terms | {"quiet sources": sorts * QUIET_SOURCE_S})
@@ -98,13 +106,17 @@ class Run:
             failure = rng.choice(("before", "after", "always"))
         event = Event(number, topic, account, f"{phase}{topic}{rng.randrange(8)}", at_ms, failure)
         is_regrouped = "group_by" in design.routes.get(topic, "")
-        key = (f"k{rng.randrange(6)}" if is_regrouped else account).encode()
+        key = f"k{rng.randrange(6)}" if is_regrouped else account
         if (phase, topic) == ("backlog", "prices"):
             return  # At a first start, a table is loaded to its end.
         self.events.append(event)
-        value = json.dumps(number if topic == "prices" else event._asdict()).encode()
-        partition = partition_for(key, design.partitions)
-        self.simulation.kafka.append(topic, key, value, partition=partition, timestamp_ms=at_ms)
+        self.produce(topic, key, number if topic == "prices" else event._asdict(), at_ms)
+
+    def produce(self, topic: str, key: str, value: object, at_ms: int) -> None:
+        partition = partition_for(key.encode(), self.design.partitions)
+        self.simulation.kafka.append(
+            topic, key.encode(), json.dumps(value).encode(), partition=partition, timestamp_ms=at_ms
+        )
 
     def read_results(self) -> Counter:
         return Counter(tuple(json.loads(e.value)) for e in self.simulation.kafka.records("out"))

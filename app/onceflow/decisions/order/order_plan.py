@@ -12,11 +12,12 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property
+from itertools import filterfalse
 from typing import Final, NamedTuple
 
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, Dataflow, find_transitive_closure
 
-_MERGE_GRACE_MS: Final = 1_000
+MERGE_GRACE_MS: Final = 1_000
 """How far an unsorted input of a merge may be out of order without a warning."""
 
 
@@ -48,7 +49,7 @@ class OrderPlan:
         sortable: The internal topics of ``group_by`` and ``deduplicate``.
         deduplicated: Maps the topics that ``deduplicate`` reads or writes to its agent.
         unique_topics: The results of ``deduplicate``, which must merge as their sources would.
-        sorts_by_default: False if the application keeps the arrival order of earlier releases.
+        is_ordered_by_default: False if only ``order="time"`` causes merges and sorts.
     """
 
     flow: Dataflow
@@ -61,7 +62,7 @@ class OrderPlan:
     sortable: frozenset[str]
     deduplicated: Mapping[str, str]
     unique_topics: frozenset[str]
-    sorts_by_default: bool
+    is_ordered_by_default: bool
 
     def _get_inputs(self, agent: str) -> set[AgentInput]:
         read = self.flow.get_targets(AGENT + agent, Access.READS)
@@ -92,6 +93,27 @@ class OrderPlan:
     def _users(self) -> Mapping[str, frozenset[AgentInput]]:
         return {name: self._find_users(name) for name in self.tables}
 
+    def list_time_ordered_agents(self, inputs: Collection[AgentInput]) -> list[str]:
+        """Return the agents of ``inputs`` that have ``order="time"``."""
+        return sorted({e.agent for e in inputs if self.agents.get(e.agent) is RecordOrder.TIME})
+
+    def _is_merged(self, users: Collection[AgentInput]) -> bool:
+        is_wanted = self.is_ordered_by_default or bool(self.list_time_ordered_agents(users))
+        return is_wanted and len(users) > 1
+
+    @cached_property
+    def unmerged_peers(self) -> Mapping[str, set[str]]:
+        """Maps topics to the others with which they would be merged by default, but are not.
+
+        Followed topics are left out: without a merge, a table is expected to be ahead.
+        """
+        found = defaultdict[str, set[str]](set)
+        for users in filterfalse(self._is_merged, self._users.values()):
+            topics = {each.topic for each in users if each.agent not in self.followers}
+            for topic in topics:
+                found[topic] |= topics - {topic}
+        return {topic: peers for topic, peers in found.items() if peers}
+
     @cached_property
     def merges(self) -> Mapping[str, frozenset[AgentInput]]:
         """Maps each merged topic to all inputs of its merge.
@@ -104,7 +126,7 @@ class OrderPlan:
         requested = [name for name, order in self.agents.items() if order is RecordOrder.TIME]
         followed = [each for agent in self.followers for each in self._get_inputs(agent)]
         for users in (*self._users.values(), *map(frozenset, map(self._get_inputs, requested))):
-            if len(users) > 1:
+            if self._is_merged(users):
                 united = users.union(*[found.get(each.topic, ()) for each in users])
                 if len(topics := {each.topic for each in united}) > 1:
                     united |= {each for each in followed if each.topic in topics}
@@ -152,7 +174,7 @@ class OrderPlan:
     def sorted_topics(self) -> frozenset[str]:
         """The topics that are sorted, including earlier ones in a chain of repartitions."""
         wanted = self._requested_topics.union(
-            self._sensitive_topics if self.sorts_by_default else ()
+            self._sensitive_topics if self.is_ordered_by_default else ()
         )
         chains = {each: self.origins.get(each, ()) for each in self.sortable}
         return self.sortable & find_transitive_closure(wanted, chains)
@@ -177,20 +199,11 @@ class OrderPlan:
     @cached_property
     def unsorted_topics(self) -> Mapping[str, int]:
         """Maps the topics whose order matters, but is not restored, to the disorder to warn of."""
-        found = dict.fromkeys(self._requested_topics.union(self.merges), _MERGE_GRACE_MS)
+        found = dict.fromkeys(self._requested_topics.union(self.merges), MERGE_GRACE_MS)
         found |= self._sensitive_topics
         merged = self.sorted_topics.intersection(self.merges)
         in_cycle = {each for each in merged if not self.can_wait_for_sources(each)}
         return {e: ms for e, ms in found.items() if e in in_cycle or not self.is_in_time_order(e)}
-
-    def is_merge_strict(self, inputs: Collection[AgentInput]) -> bool:
-        """Return whether a merge holds back followed tables, and waits for a record's retry.
-
-        An application of an earlier release may rely on a table that is ahead, for example by
-        retrying a record until its row has arrived.
-        """
-        orders = [self.agents.get(each.agent) for each in inputs]
-        return self.sorts_by_default or RecordOrder.TIME in orders
 
     def can_wait_for_sources(self, topic: str) -> bool:
         """Return whether a merge may wait for records that have yet to be forwarded to ``topic``.
@@ -222,6 +235,7 @@ class OrderPlan:
             table: self._select_affected(table, users)
             for table in self.grace_ms
             if (users := self._users[table]) == self._find_users(table, with_arrival=True)
+            and (len(users) == 1 or self._is_merged(users))
             and all(self.is_in_time_order(each.topic) for each in users)
             and (
                 len(topics := {each.topic for each in users}) == 1

@@ -160,7 +160,10 @@ class MergedWindowSet(WindowSet):
     def _get_value_at_time(self, timestamp: float) -> Any:
         wrapper: Any = self.wrapper
         value = wrapper.at(self.key, timestamp)
-        return self.table.__missing__(self.key) if value is ABSENT else value
+        if value is ABSENT:
+            self.table.note_missed_lookup(self.key, has_cell=False)
+            return self.table.__missing__(self.key)
+        return value
 
 
 class GraceWindowWrapper(WindowWrapper):

@@ -73,6 +73,8 @@ class OverdueEntryFinder:
         limit_ms = self._get_due_limit_ms(record_ms)
         if self.queue.first_due_ms(limit_ms) is None or cursor not in self.cursors:
             return None
+        if cursor.merge is not None and cursor.merge.is_overtaking:
+            return None  # The records that it overtakes may still cancel the entry.
         if self.fires_all:
             return self.queue.first
         store_keys: list[bytes] = []

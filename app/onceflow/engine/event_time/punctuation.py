@@ -660,8 +660,7 @@ class DueCallbackPunctuator:
             return None
         uses_others = table.name in self.graph.flow.tables_using_others
         finder = OverdueEntryFinder(table, queue, cursors, self.backup, is_direct, uses_others)
-        if order.is_merge_strict(inputs):
-            finder.watch_keys()
+        finder.watch_keys()
         return finder
 
     @cached_property

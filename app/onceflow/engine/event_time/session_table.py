@@ -476,7 +476,10 @@ class SessionWindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper):
         return ABSENT
 
     def __contains__(self, key: Any) -> bool:
-        return self.at(key, self.get_timestamp()) is not ABSENT
+        if self.at(key, self.get_timestamp()) is not ABSENT:
+            return True
+        self.table.note_missed_lookup(key, has_cell=False)
+        return False
 
     def __setitem__(self, key: Any, value: Any) -> None:
         # `table[key] += 1` assigns the updated window set. `isinstance` is slow for its subclasses.

@@ -419,7 +419,10 @@ class SlidingWindowWrapper(GraceWindowWrapper):
         part.get_key_blocks(key).update_value(at_ms, apply_change)
 
     def __contains__(self, key: Any) -> bool:
-        return bool(self.read_window_values(key, self.get_timestamp()))
+        if self.read_window_values(key, self.get_timestamp()):
+            return True
+        self.table.note_missed_lookup(key, has_cell=False)
+        return False
 
     def __setitem__(self, key: Any, value: Any) -> None:
         # A value may be merged into a minimum or maximum any number of times.

@@ -7,20 +7,24 @@ time, so an abort, a retry or a rebalance leaves nothing to repair.
 
 Several merged agents on one partition get each record in the order of their declaration. Any other
 reader of the partition *trails* them. If it were ahead, a commit would force them to catch up.
+
+The one exception to time order is a record that has failed for lack of a table entry: the inputs
+that supply the table overtake it; see `intake.entry_waits`.
 """
 
 from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from onceflow.engine.execution.agent_handoff import AgentHandoff, Turn
 
 if TYPE_CHECKING:
-    from onceflow.engine.execution.input_partition import InputPartition
+    from onceflow.engine.execution.input_partition import InputPartitions
+    from onceflow.engine.execution.missed_lookups import EntryWait, EntryWaits
     from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
     from onceflow.engine.execution.stream_reader import InFlightBatch
     from onceflow.ids import Partition
@@ -48,7 +52,6 @@ class MergedInput:
         on_progress: Lets the other inputs check whether it is their turn.
         peers: The other inputs, each with 1 if it goes first at equal times, or else 0.
         readers: All subscriptions of all inputs of the merge.
-        lenient: The partition, if the other inputs may go on while it waits for a retry.
     """
 
     partition: Partition
@@ -56,9 +59,10 @@ class MergedInput:
     get_times: Callable[[RecordRun], list[int]]
     find_undelivered_ms: Callable[[float], float]
     on_progress: Callable[[Partition], None]
+    inputs: InputPartitions
+    entry_waits: EntryWaits
     peers: list[tuple[MergedInput, int]] = field(default_factory=list[Any])
     readers: Sequence[SubscriptionCursor] = ()
-    lenient: InputPartition | None = None
 
     def find_next(self) -> tuple[SubscriptionCursor, InFlightBatch | None, int] | None:
         """Return the cursor whose turn it is, with a batch and an index; no batch if it is busy."""
@@ -75,8 +79,6 @@ class MergedInput:
         return found
 
     def find_head_ms(self, arrived_s: float) -> float:
-        if self.lenient is not None and self.lenient.retry is not None:
-            return math.inf
         if (found := self.find_next()) is None:
             return self.find_undelivered_ms(arrived_s)
         _, batch, index = found
@@ -84,11 +86,67 @@ class MergedInput:
 
     def find_limit(self, arrived_s: float) -> tuple[float, MergedInput]:
         """Return the time up to which this input may proceed, and the input that sets it."""
+        in_order = self._find_lowest_head(self.peers, arrived_s)
+        if not self.entry_waits or not (waits := self._find_entry_waits()):
+            return in_order
+        topics = set[str]().union(*[each.find_awaited_topics() for each in waits.values()])
+        until_ms = max([each.until_ms for each in waits.values()])
+        # Inputs that wait for entries must not wait for each other.
+        suppliers = [e for e in self.peers if e[0].partition.topic in topics and e[0] not in waits]
+        if self in waits and self._can_wait_for([peer for peer, _ in suppliers]):
+            for peer, _ in suppliers:  # The retry comes after them, however slow they are.
+                if (ms := peer.find_head_ms(waits[self].failed_s)) <= until_ms and ms < math.inf:
+                    return UNKNOWN_HEAD_MS, peer
+        if self.partition.topic not in topics:
+            return in_order
+        busy = [each for each in self.peers if (at := each[0].find_next()) and at[1] is None]
+        ahead = self._find_lowest_head(suppliers + busy, arrived_s)
+        return ahead if ahead[0] < until_ms else (max(until_ms, in_order[0]), in_order[1])
+
+    def _find_lowest_head(
+        self, peers: Iterable[tuple[MergedInput, int]], arrived_s: float
+    ) -> tuple[float, MergedInput]:
         found = math.inf, self
-        for peer, precedence in self.peers:
+        for peer, precedence in peers:
             if (limit_ms := peer.find_head_ms(arrived_s) - precedence) < found[0]:
                 found = limit_ms, peer
         return found
+
+    def _can_wait_for(self, suppliers: Iterable[MergedInput]) -> bool:
+        """A supplier that fails may need this input, and none is read while a suspect is alone."""
+        is_failing = any(self.inputs[each.partition].retry is not None for each in suppliers)
+        return not is_failing and self.cursors[0].gate.only is None
+
+    def _find_entry_waits(self) -> dict[MergedInput, EntryWait]:
+        """Return the inputs of the merge whose next record still lacks a table entry."""
+        found: dict[MergedInput, EntryWait] = {}
+        for each in (self, *[peer for peer, _ in self.peers]):
+            wait = self.entry_waits.get((each.partition, each.find_next_offset()))
+            if wait is not None and wait.find_awaited_topics():
+                found[each] = wait
+        return found
+
+    def find_next_offset(self) -> int:
+        """Return the offset of the next record, or -1 if it is in flight or not fetched."""
+        if (found := self.find_next()) is None:
+            queue = self.inputs[self.partition].queue
+            return queue[0].run.offsets[0] if queue else -1
+        _, batch, index = found
+        return -1 if batch is None else batch.run.offsets[index]
+
+    def list_unfinished_runs(self) -> list[RecordRun]:
+        """Return the fetched runs whose times are known and that have records to be processed."""
+        batches = self.cursors[-1].list_unfinished_batches()
+        runs = [each.run for each in batches if each.partition == self.partition]
+        return runs + [each.run for each in self.inputs[self.partition].queue if not each.lacking]
+
+    @property
+    def is_overtaking(self) -> bool:
+        """Whether this input may be going ahead of a failed record."""
+        return bool(self.entry_waits) and any(
+            self.partition.topic in each.find_awaited_topics()
+            for each in self._find_entry_waits().values()
+        )
 
     def find_stop(self, run: RecordRun, start: int, stop: int) -> int:
         """Return the first index from ``start`` to ``stop`` that must wait for another input."""
@@ -127,6 +185,15 @@ class MergeReader:
             if len(peer.cursors) == 1:
                 self._rival = peer.cursors[0], peer.partition, precedence
 
+    @property
+    def is_first(self) -> bool:
+        """Whether this reader gets each record before the other readers of its partition."""
+        return self._cursor is self._input.cursors[0]
+
+    @property
+    def is_overtaking(self) -> bool:
+        return self._input.is_overtaking
+
     def find_stop(self, batch: InFlightBatch, start: int, stop: int) -> int:
         """Return the index, at most ``stop``, up to which the reader may go from ``start`` now."""
         merged, cursor, run = self._input, self._cursor, batch.run
@@ -138,6 +205,8 @@ class MergeReader:
             if (found := merged.find_next()) is not None and found[0] is not cursor:
                 return start
             stop = start + 1
+        elif merged.is_overtaking:
+            stop = start + 1  # Any record may write the awaited entry.
         # A commit needs only records that have had their turn with another agent.
         return stop if cursor.gate.closed else merged.find_stop(run, start, stop)
 
@@ -165,6 +234,7 @@ class MergeReader:
                 and (own_ms := batch.run.merge_times)
                 and handoff.successor is None
                 and not rival.gate.awaited_topics
+                and not self._input.entry_waits
             ):
                 if own_ms[index] <= their_ms[rival.index] - precedence:
                     return None

@@ -324,9 +324,14 @@ class SubscriptionCursor:
                 return batch
         return None
 
+    def find_merge(self, partition: Partition) -> MergeParticipant | None:
+        """Return this subscription's place in the merge of ``partition``, if that is merged."""
+        find = self.gate.find_merge_reader
+        return find and find(self, partition)
+
     def _try_turn(self, batch: InFlightBatch) -> bool:
-        find, start = self.gate.find_merge_reader, self.begun.get(batch, 0)
-        if (merge := find and find(self, batch.partition)) is not None:
+        start = self.begun.get(batch, 0)
+        if (merge := self.find_merge(batch.partition)) is not None:
             if merge.find_stop(batch, start, start + 1) == start:
                 return False
             merge.free_until = 0

@@ -20,6 +20,7 @@ from faust.types import AppT, ChannelT, Message, RecordMetadata
 from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.engine.api_types import V_co
 from onceflow.engine.clients.worker_context import get_compatibility
+from onceflow.engine.execution.missed_lookups import MissedLookup
 from onceflow.engine.execution.output_timestamp_policy import EVENT_TIME, InheritedEventTime
 from onceflow.engine.execution.savepoints import RecordUndoLog
 from onceflow.engine.execution.stream_reader import (
@@ -88,7 +89,7 @@ class RecordEvent(Event, Generic[V_co]):
         or dead-lettered during that time. It is False once the record is finished, normally
         when the agent asks for the next record.
         ``has_effects`` is set by `admit_send_or_write`; see `has_no_sends_or_writes` and
-        `RecordUndoLog`.
+        `RecordUndoLog`. ``missed_lookups`` is kept only if the application has merged inputs.
     """
 
     __slots__ = (
@@ -107,6 +108,7 @@ class RecordEvent(Event, Generic[V_co]):
     has_effects: bool | RecordUndoLog
     index: int
     live: bool | None
+    missed_lookups: list[MissedLookup] | None = None
     value: V_co
 
     def __init__(

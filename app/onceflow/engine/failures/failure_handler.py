@@ -139,6 +139,7 @@ class FailureHandler(EpochListener):
             record of that partition has caused an abort.
         waits_for_kafka: a function that returns whether agents may be waiting for Kafka. While it
             returns True, no record is blamed for being slow.
+        await_entries: a function that lets merged inputs supply what a failed record did not find.
     """
 
     context: WorkerContext
@@ -150,6 +151,7 @@ class FailureHandler(EpochListener):
     stores: StoreFailureHandler
     back_off_partition: Callable[[Partition], None]
     waits_for_kafka: Callable[[], bool]
+    await_entries: Callable[[RecordEvent, RecordFailure], None]
 
     def __post_init__(self) -> None:
         self.watched: dict[int, _InFlightRecordsSnapshot] = {}
@@ -361,6 +363,7 @@ class FailureHandler(EpochListener):
         fault = AgentRecordFailure(narrow_to_failed_record(held, error), record, error)
         was_skipped = record.live is None
         can_restart = self.skipper.can_restart_actor(reader, record, held.culprits)
+        self.await_missed_entries(fault)
         self._roll_back_effects(record, held, is_restarted_alone=can_restart)
         if can_restart and (was_skipped or self.skipper.can_skip_without_abort(fault)):
             if held.culprits.records > 1:
@@ -378,6 +381,12 @@ class FailureHandler(EpochListener):
             self._abort_attempt(failure.partition, fault.suspected.attempt_id, AbortAndRetry())
         else:
             self._blame_unless_misled(fault, record)
+
+    def await_missed_entries(self, fault: AgentRecordFailure) -> None:
+        """Report a failure that a missing table entry may have caused, unlike a lost connection."""
+        suspected, record, error = fault
+        if record and record.missed_lookups and not isinstance(error, ConnectionError):
+            self.await_entries(record, build_record_failure(suspected, error))
 
     def _blame_unless_misled(self, fault: AgentRecordFailure, record: RecordEvent) -> None:
         """Report a failure, unless the record may have read the writes of a failed record.
@@ -443,7 +452,8 @@ class FailureHandler(EpochListener):
             cursor = record.channel.cursor
             alone = slice_record_run(record.batch.run, record.index, record.index + 1)
             cursor.requeue_unprocessed([InFlightBatch(alone, record.batch.attempt_id, readers=0)])
-            make_readers_wait_for_priority(partition, self.isolation.cursors(partition))
+            if cursor.find_merge(partition) is None:  # A merge has its own order of readers.
+                make_readers_wait_for_priority(partition, self.isolation.cursors(partition))
             cursor.paused.add(partition)
             cursor.taken.pop(partition, None)
             self.gate.targets.pop(partition, None)
@@ -562,9 +572,9 @@ class FailureHandler(EpochListener):
         culprits = FailureOffsetRange(
             first.batch.partition, first.offset, last.offset + 1, len(held)
         )
-        self._report_and_abort(
-            SuspectedFailureRecords(reader.agent, first.batch.attempt_id, culprits), error
-        )
+        suspected = SuspectedFailureRecords(reader.agent, first.batch.attempt_id, culprits)
+        self.await_missed_entries(AgentRecordFailure(suspected, last, error))
+        self._report_and_abort(suspected, error)
 
     def _mark_error_handled(self, error: BaseException) -> None:
         before = self.handled if self.handled_at is self.gate.attempt_id else []
@@ -591,9 +601,9 @@ class FailureHandler(EpochListener):
             )
             self.context.fail(error)
             return
-        self._report_and_abort(
-            SuspectedFailureRecords(reader.agent, held.batch.attempt_id, held.culprits), error, kind
-        )
+        suspected = SuspectedFailureRecords(reader.agent, held.batch.attempt_id, held.culprits)
+        self.await_missed_entries(AgentRecordFailure(suspected, held.record, error))
+        self._report_and_abort(suspected, error, kind)
 
     def _report_and_abort(
         self,

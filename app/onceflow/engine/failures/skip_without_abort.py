@@ -170,12 +170,13 @@ class FailedRecordSkipper:
         suspected, record, _ = fault
         partition = suspected.culprits.partition
         # No other agent may have read the record, because a transaction can commit only when all
-        # agents are at the same offset.
+        # agents are at the same offset. Nor may a merge give it to another agent first.
         return (
             suspected.culprits.records == 1
             and suspected.attempt_id is self.gate.attempt_id
             and record is not None
             and record.has_no_sends_or_writes
+            and ((merge := record.channel.cursor.find_merge(partition)) is None or merge.is_first)
             and not has_handled_later_record(record.channel.cursor, partition, record.offset)
             and all(
                 (each.get_position(partition) or 0) <= record.offset

@@ -50,6 +50,7 @@ from onceflow.engine.execution.stream_reader import (
 )
 from onceflow.engine.execution.task_interruption_check import reraise_interruption
 from onceflow.engine.failures.dead_letters import is_for_other_app, resolve_recipients
+from onceflow.engine.failures.skip_without_abort import AgentRecordFailure
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError
 from onceflow.ids import AttemptId, Partition
@@ -257,7 +258,16 @@ class AgentAsyncCallRunner:
             if traces is None
             else traces.trace_async_call(self._channel, self._build_events(called))
         ):
-            returned = await self.ahead.function(argument)
+            try:
+                returned = await self.ahead.function(argument)
+            except Exception as error:
+                span = FailureOffsetRange(
+                    batch.partition, min(values), max(values) + 1, len(values)
+                )
+                suspected = SuspectedFailureRecords(self.name, batch.attempt_id, span)
+                fault = AgentRecordFailure(suspected, event, error)
+                self._manager.failures.await_missed_entries(fault)
+                raise
         if not self.ahead.batch:
             return dict.fromkeys(values, returned)
         if not isinstance(returned, list | tuple) or len(returned) != len(values):

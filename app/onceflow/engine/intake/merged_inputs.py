@@ -39,6 +39,7 @@ from onceflow.kafka.records import RecordRun
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.execution.missed_lookups import EntryWaits
     from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
     from onceflow.engine.intake.intake_protocol import InputQueues
     from onceflow.engine.intake.sorted_inputs import SortedInputs
@@ -67,6 +68,7 @@ class MergedInputs:
         self._readers: dict[tuple[SubscriptionCursor, Partition], MergeReader] = {}
         self._handoff = AgentHandoff()
         self._wanted: set[Partition] = set()
+        self.entry_waits: EntryWaits = {}
 
     def reset(self) -> None:
         """Set the merges up anew, because the graph or the subscriptions may have changed."""
@@ -74,6 +76,9 @@ class MergedInputs:
             merged.wake_readers()
         self._inputs.clear()
         self._readers.clear()
+        for partition, offset in [*self.entry_waits]:
+            if offset < self._intake.inbox.machine.committed_offsets.get(partition, math.inf):
+                del self.entry_waits[partition, offset]
         self._merges = self._graph.order.merges
         self._intake.gate.find_merge_reader = self._find_reader if self._merges else None
 
@@ -105,6 +110,8 @@ class MergedInputs:
                 self._get_times,
                 partial(self._find_undelivered_ms, each),
                 self.on_progress,
+                self._intake.inputs,
+                self.entry_waits,
             )
             for each in [Partition(topic, partition.number) for topic in topics]
             if counts.get(each.topic) == counts.get(partition.topic)
@@ -115,8 +122,6 @@ class MergedInputs:
             for rank, each in enumerate(inputs):
                 each.peers = [(peer, n < rank) for n, peer in enumerate(inputs) if n != rank]
                 each.readers, self._inputs[each.partition] = readers, each
-                if not self._graph.order.is_merge_strict(members):
-                    each.lenient = self._intake.inputs[each.partition]
 
     def _list_merged_cursors(
         self, partition: Partition, members: frozenset[AgentInput]
@@ -137,13 +142,11 @@ class MergedInputs:
 
     def _get_times(self, run: RecordRun) -> list[int]:
         if run.merge_times is None:
-            at, merged = self._intake.inputs[run.partition], self.find_input(run.partition)
-            runs_ahead = merged and merged.lenient and run.topic in self._graph.followed_topics
-            load_end = run.offsets[-1] + 1 if runs_ahead else at.load_end
+            at = self._intake.inputs[run.partition]
             age_ms = round((env.monotonic() - run.arrived_s) * 1000)
             cap_ms, plausible_ms = self._context.get_order_limits_ms()
             run.merge_times = _compute_merge_times(
-                run, _date_tombstones(run, at), load_end, cap_ms - age_ms, plausible_ms
+                run, _date_tombstones(run, at), at.load_end, cap_ms - age_ms, plausible_ms
             )
         return run.merge_times
 

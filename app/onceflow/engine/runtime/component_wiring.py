@@ -49,11 +49,13 @@ from onceflow.engine.failures.rejected_sends import RejectedSendTracker
 from onceflow.engine.failures.store_failures import StoreFailureHandler
 from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandler
 from onceflow.engine.intake.async_io import AsyncCallManager
+from onceflow.engine.intake.entry_waits import EntryWaitPlanner
 from onceflow.engine.intake.merged_inputs import MergedInputs
 from onceflow.engine.intake.record_intake import RecordIntake
 from onceflow.engine.intake.sorted_inputs import SortedInputs
 from onceflow.engine.intake.topic_registry import TopicRegistry
 from onceflow.engine.output.sender import OutputRecordSender
+from onceflow.engine.runtime.agent_set_up import AgentSetUpWaiter
 from onceflow.engine.runtime.app_id_conflict import AppIdConflictDetector
 from onceflow.engine.runtime.fatal_error_handler import exit_on_fatal_error
 from onceflow.engine.runtime.strong_read_probe_partition import ProbePartitionSelector
@@ -115,6 +117,7 @@ class EngineComponents:
         self._create_tasks()
         self._connect_record_order()
         self.standbys = StandbyManager(self.membership, self.topic_creator)
+        self.set_up = AgentSetUpWaiter(self.context, self.intake, self.membership)
         self._create_sinks()
         self._create_upgrade_watcher()
         self._create_watchers()
@@ -257,6 +260,7 @@ class EngineComponents:
             stores=self.store_failures,
             back_off_partition=lambda partition: self.epochs.back_off_partition(partition),  # noqa: PLW0108
             waits_for_kafka=self.waits_for_kafka,
+            await_entries=EntryWaitPlanner(self.intake.merged, self.graph, policy).on_failure,
         )
         self.intake.calls = AsyncCallManager(
             context=context,
@@ -447,7 +451,7 @@ class EngineComponents:
             witnesses=witnesses,
             compatibility=self.compatibility,
             key_quoting=self.key_quoting,
-            pause=self.intake.set_paused_agents,
+            pause=self.set_up.set_paused_agents,
             on_changelog_configs=self.replay_checkpointer.check_compaction_lags,
         )
         self.claim_checks: list[Callable[[], Awaitable[None]]] = [

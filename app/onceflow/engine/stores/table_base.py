@@ -523,8 +523,12 @@ class StoredTable(TableMapping[K, V]):
             if part is not None and part.is_plain and get_ident() == self.gate.loop.thread_id:
                 cell = part.cells.get(key) or part.cell_to_read(key)
                 if part.__class__ is not TablePartition and cell.row:  # It may have expired.
-                    return part.get_value(key)
-                return cell.value if cell.fresh else part.decode_cell(cell)
+                    value = part.get_value(key)
+                else:
+                    value = cell.value if cell.fresh else part.decode_cell(cell)
+                if value is ABSENT and self.gate.find_merge_reader is not None:
+                    self.note_missed_lookup(key)
+                return value
         return super().found(key)
 
     def __getitem__(self, key: K) -> V:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import ItemsView, Iterator, KeysView, ValuesView
-from typing import Any, cast
+from functools import partial
+from typing import Any, Final, cast
 
 from faust import Table as FaustTable
 
@@ -12,9 +13,15 @@ from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.engine.api_types import K, MaybeNone, V
 from onceflow.engine.clients.worker_context import get_compatibility
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError, callable_from_any_thread
+from onceflow.engine.execution.missed_lookups import MissedLookup
+from onceflow.engine.execution.record_delivery_pausing import RecordDeliveryGate
+from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.changed_copies import ChangedCopyWatcher
 from onceflow.engine.stores.table_partition import TablePartition
+
+_MISSED_LOOKUPS_MAX: Final = 64
+"""How many of its latest misses a record remembers."""
 
 
 class TableMapping(FaustTable[K, V]):
@@ -22,6 +29,7 @@ class TableMapping(FaustTable[K, V]):
 
     parts: dict[int, TablePartition]
     copies: ChangedCopyWatcher
+    gate: RecordDeliveryGate
 
     @abstractmethod
     def part_for_write(self) -> TablePartition:
@@ -40,7 +48,32 @@ class TableMapping(FaustTable[K, V]):
             part = self.part_for_read()
         except WrongThreadError as wrong:
             return wrong.loop.call(self.found, key)
-        return part.get_value(key) if part is not None else self.committed(key)
+        value = part.get_value(key) if part is not None else self.committed(key)
+        if value is ABSENT:
+            self.note_missed_lookup(key)
+        return value
+
+    def note_missed_lookup(self, key: Any, *, has_cell: bool = True) -> None:
+        """Remember that the current record has found nothing for ``key``, in case it fails.
+
+        ``has_cell`` is False if no single cache entry shows when there is something to find.
+        """
+        if self.gate.find_merge_reader is None or (reference := get_current_ref(None)) is None:
+            return
+        record = reference()
+        if isinstance(record, RecordEvent) and (part := self.parts.get(record.batch.number)):
+            may_expire = has_cell and part.is_plain and type(part) is not TablePartition
+            expired_row = part.cell_to_read(key).row if may_expire else None
+            is_missing = partial(self._is_missing, part.number, key, expired_row)
+            missed = MissedLookup(self.name, key, is_missing if has_cell else lambda: True)
+            earlier = record.missed_lookups or []
+            record.missed_lookups = [*earlier[1 - _MISSED_LOOKUPS_MAX :], missed]
+
+    def _is_missing(self, number: int, key: Any, expired_row: bytes | None) -> bool:
+        if (part := self.parts.get(number)) is None:
+            return False
+        cell = part.cell_to_read(key)
+        return cell.value is ABSENT or (expired_row is not None and cell.row == expired_row)
 
     def __getitem__(self, key: K) -> V:
         value = self.found(key)
@@ -63,6 +96,7 @@ class TableMapping(FaustTable[K, V]):
         self.copies.on_write(key)
         value = cell.value if cell.fresh else part.decode_cell(cell)
         if value is ABSENT:
+            self.note_missed_lookup(key)
             raise KeyError(key)
         part.delete(cell)
 
@@ -130,6 +164,7 @@ class TableMapping(FaustTable[K, V]):
         self.copies.on_write(key)
         value = cell.value if cell.fresh else part.decode_cell(cell)
         if value is ABSENT:
+            self.note_missed_lookup(key)
             if default:
                 return default[0]
             raise KeyError(key)

@@ -108,7 +108,9 @@ class ReplicatedTable(Table[K, V]):
             value = part.get_value(key)
             if value is ABSENT:
                 value = self._find_in_local_partitions(part, key)
-        return self._find_in_replica(key) if value is ABSENT else value
+        if value is ABSENT and (value := self._find_in_replica(key)) is ABSENT:
+            self.note_missed_lookup(key)
+        return value
 
     def _find_in_local_partitions(self, part: TablePartition, key: Any) -> Any:
         """Look up a key in this worker's partitions other than ``part``.

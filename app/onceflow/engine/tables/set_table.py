@@ -363,10 +363,14 @@ class TableBackedSet(MutableSet[V]):
         return self._table.found((self._key, member)) is not ABSENT
 
     def __iter__(self) -> Iterator[V]:
-        return iter(self._table.members(self._key))
+        if not (members := self._table.members(self._key)):
+            self._table.note_missed_lookup(self._key, has_cell=False)
+        return iter(members)
 
     def __len__(self) -> int:
-        return self._table.count_members(self._key)
+        if not (count := self._table.count_members(self._key)):
+            self._table.note_missed_lookup(self._key, has_cell=False)
+        return count
 
     def __repr__(self) -> str:
         return repr(set(self))
@@ -579,7 +583,10 @@ class _SetTable(Table[K, Any], Generic[K, V]):
 
     def __contains__(self, key: object) -> bool:
         prefixes = self._find_set_prefixes(key)
-        return any(True for prefix in prefixes for _ in self._member_store_keys(prefix))
+        if any(True for prefix in prefixes for _ in self._member_store_keys(prefix)):
+            return True
+        self.note_missed_lookup(key, has_cell=False)
+        return False
 
     def _iter_items(self) -> Iterator[tuple[Any, Any]]:
         seen: set[Any] = set()

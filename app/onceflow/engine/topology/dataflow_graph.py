@@ -388,8 +388,19 @@ class DataflowGraph:
                 for topic in each.topics
             },
             unique_topics=frozenset(e for e in self.sortable if e.endswith(DEDUPLICATED_SUFFIX)),
-            sorts_by_default=KeptBehavior.ARRIVAL_ORDER not in self._context.compatibility.kept,
+            is_ordered_by_default=self._is_ordered_by_default(),
         )
+
+    def _is_ordered_by_default(self) -> bool:
+        """Programs for Faust, like those for early releases, may need independent agents."""
+        kept = self._context.compatibility.kept
+        is_plain_faust = "onceflow_arguments" not in vars(self._context.app) and not any(
+            each.materialized_topics or each.is_order_sensitive
+            for each in self._state.list_tables()
+        )
+        if is_plain_faust:
+            return KeptBehavior.FAUST_APPS_MERGED in kept
+        return KeptBehavior.ARRIVAL_ORDER not in kept
 
     # -- event time --
 

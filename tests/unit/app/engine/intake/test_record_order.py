@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 
+import faust
 import pytest
 
 import onceflow
@@ -20,8 +21,8 @@ START_S = int(time.time()) - 86_400
 class Shop:
     """Agents that append their values to one list."""
 
-    def __init__(self, partitions=1, **settings):
-        self.app = onceflow.App("shop", topic_partitions=partitions, **settings)
+    def __init__(self, partitions=1, kind=onceflow.App, **settings):
+        self.app = kind("shop", topic_partitions=partitions, **settings)
         self.seen, self.out = self.app.Table("seen", default=list), self.topic("out")
 
     def topic(self, name):
@@ -91,17 +92,25 @@ async def test_a_deduplicated_topic_merges_as_its_source_would(tmp_path):
         assert driver.table("seen") == {"k": [*range(6)]}
 
 
-async def test_an_existing_application_can_retry_until_a_later_record_has_arrived(tmp_path):
-    shop = Shop(compatibility="0.2.0").add_agents("a")
-
-    @shop.app.agent(shop.topic("b"))
-    async def look_up(stream):
-        async for _ in stream:
-            await shop.out.send(value=shop.seen["k"][0])
-
+@pytest.mark.parametrize(
+    ("kind", "release", "order", "is_merged"),
+    [
+        (onceflow.App, "0.2.0", None, False),
+        (onceflow.App, "0.2.0", "time", True),
+        (faust.App, "auto", None, False),
+        (faust.App, "auto", "time", True),
+        (faust.App, "0.3.0", None, True),
+    ],
+)
+async def test_programs_that_expect_independent_agents_are_merged_only_on_request(
+    tmp_path, caplog, kind, release, order, is_merged
+):
+    shop = Shop(kind=kind, broker=f"onceflow://localhost?compatibility={release}")
+    shop.add_agents("a", order=order).add_agents("b")
     async with TopologyDriver(shop.app, tmp_path) as driver:
-        await feed(driver, ("b", 0), ("a", 1))
-        assert outputs(driver) == [1]
+        await feed(driver, *[("ab"[n % 2], n) for n in range(10)])
+        assert (driver.table("seen")["k"] == [*range(10)]) == is_merged
+    assert ("records_reordered" in caplog.text) != is_merged
 
 
 async def test_a_dead_letter_of_a_sorted_topic_has_its_offset_in_kafka(tmp_path):
