@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import json
-from contextvars import ContextVar
 from functools import partial
 
 import onceflow
+from harness.hidden_references import hide
 from onceflow.simulation.runner import temporary_run_directory
 from onceflow.simulation.simulation import Simulation
 from simulation.rebuilds import Upgrade
@@ -18,7 +18,7 @@ def sums(app, topics=("payments", "deposits"), uses=None, *, prefix="", is_hidde
         totals()[key[0]] += cents
 
     def spell(table):
-        return ContextVar("table", default=table).get if is_hidden else lambda: table
+        return hide(table) if is_hidden else lambda: table
 
     totals = spell(app.Table("totals", default=int))
     minutes = spell(app.Table("minutes", default=int, on_window_close=close).tumbling(60, grace=0))

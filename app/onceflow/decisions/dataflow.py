@@ -95,6 +95,9 @@ class TableFacts(NamedTuple):
     pairs: frozenset[str] = frozenset()
 
 
+_PLAIN: Final = TableFacts()
+
+
 class UpstreamTopicSources(NamedTuple):
     """The topics that feed an intermediate topic, and the maximum delay on the way.
 
@@ -122,6 +125,8 @@ class Dataflow:
         origins: Maps each repartition topic to the topics whose records are forwarded there.
         awaited: Topics that wait for their senders even if they are not known to feed a table.
         observed_ms: When each send was first observed.
+        possible: Edges that may exist. Watermarks wait for them, but `get_targets` and
+            `get_processors` leave them out, so that they merge no agents.
     """
 
     def __init__(
@@ -132,6 +137,7 @@ class Dataflow:
         origins: Mapping[str, frozenset[str]],
         awaited: Collection[str] = (),
         observed_ms: Mapping[Edge, int] | None = None,
+        possible: Iterable[Edge] = (),
     ) -> None:
         self._observed_ms = observed_ms or {}
         self._tables = tables
@@ -143,6 +149,20 @@ class Dataflow:
         for processor, access, target in (each.as_use for each in edges):
             self._targets[processor, access].add(target)
             self._processors[access, target].add(processor)
+        self.possible = frozenset(possible)
+
+    def _get_possible_processors(self, access: Access, target: str) -> set[str]:
+        possible = {each.processor for each in self.possible if each[1:] == (access, target)}
+        return possible | self._processors[access, target]
+
+    def is_feedback(self, edge: Edge) -> bool:
+        """Return whether ``edge`` would make a table or topic wait for its own results."""
+        inputs = self.get_inputs(edge.processor)
+        if edge.processor.startswith(CALLBACK):
+            inputs = self._known_feeds[edge.processor.removeprefix(CALLBACK)]
+        if edge.access is Access.SENDS:
+            return edge.target in find_transitive_closure(inputs, self._senders, self._origins)
+        return not inputs.isdisjoint(self.find_downstream_topics(edge.target))
 
     def get_targets(self, processor: str, access: Access) -> frozenset[str]:
         """Return the topics or tables of a processor. ``USES`` includes ``WRITES``."""
@@ -161,7 +181,7 @@ class Dataflow:
             return {*fed_by}
         seen.add(table)
         found: set[str] = set()
-        for processor in self._processors[Access.USES, table]:
+        for processor in self._get_possible_processors(Access.USES, table):
             if not processor.startswith(CALLBACK):
                 found |= self._targets[processor, Access.READS]
             elif (other := processor.removeprefix(CALLBACK)) not in seen:
@@ -170,7 +190,8 @@ class Dataflow:
 
     def get_feeds(self, table: str) -> frozenset[str]:
         """Return the topics whose records reach a table; all topics if none is known."""
-        return self._known_feeds.get(table) or self._topics
+        is_used = self._processors[Access.USES, table] or self._tables.get(table, _PLAIN).fed_by
+        return (self._known_feeds.get(table) if is_used else None) or self._topics
 
     def get_inputs(self, processor: str) -> frozenset[str]:
         """Return the topics that drive a processor. Any topic may fill an in-memory channel."""
@@ -183,8 +204,8 @@ class Dataflow:
         """Maps each intermediate topic to its source topics, each with its longest delay."""
         found = defaultdict[str, dict[str, int]](dict)
         for topic in sorted(self._topics - self._origins.keys()):
-            for processor in self._processors[Access.SENDS, topic]:
-                table = self._tables.get(processor.removeprefix(CALLBACK), TableFacts())
+            for processor in self._get_possible_processors(Access.SENDS, topic):
+                table = self._tables.get(processor.removeprefix(CALLBACK), _PLAIN)
                 for source in self.get_inputs(processor):
                     found[topic][source] = max(table.delay_ms, found[topic].get(source, 0))
         return dict(found)
@@ -258,11 +279,12 @@ class Dataflow:
     def _find_result_topics(self, table: str) -> set[str]:
         """Return the topics that receive a table's results, also through other tables."""
         used = {name: self._targets[CALLBACK + name, Access.USES] for name in self._tables}
-        return {
-            topic
-            for name in find_transitive_closure({table}, used)
-            for topic in self._tables[name].results | self._targets[CALLBACK + name, Access.SENDS]
-        }
+        found: set[str] = set()
+        for name in find_transitive_closure({table}, used):
+            sends = CALLBACK + name, Access.SENDS
+            found |= self._tables[name].results | self._targets[sends]
+            found.update(each.target for each in self.possible if each[:2] == sends)
+        return found
 
     @cached_property
     def result_topics(self) -> frozenset[str]:

@@ -3,7 +3,7 @@
 A seed draws a program, a spelling and input without late records. It runs twice: with hints and an
 unrelated agent, and without hints. After each stage of the input, both runs must have emitted
 exactly what a model says, so they agree in their results and in when windows close. A run may
-instead stop and ask for ``uses=``, but only if an edge without a hint can appear late, and only
+instead stop and ask for ``uses=``, but only without hints, if an edge can appear late, and only
 before it has committed a late record.
 """
 
@@ -106,7 +106,7 @@ class Run:
 
     def run(self) -> None:
         simulation, rng = self.simulation, Random(self.seed)
-        design = self.design = draw_design(rng)
+        design = self.design = draw_design(rng, self.seed)
         self.start_s = int(time.time()) // 100 * 100 - AGE_S
         has_unrelated = self.has_hints or self.seed % 2 == 0
         simulation.environment.limits["hints"] = int(self.has_hints)

@@ -14,9 +14,14 @@ SPELLINGS = {
     "attributes": (r"self.\1", r"self.\1.send("),
     "names": (r'self.windows["\1"]', r'self.app.send("\1", '),
 }
+UNHINTED_SPELLINGS = {
+    "context": (r'contexts["\1"].get()', r'contexts["\1"].get().send('),
+    "event": (r"faust.current_event().app.own_\1", r'faust.current_event().app.send("\1", '),
+    "startup": (r"app.made_\1", r"app.made_\1.send("),
+}
 
 SOURCE = """\
-import asyncio, faust, onceflow
+import asyncio, contextvars, faust, onceflow
 
 app = onceflow.App("shop", topic_partitions={design.partitions}, retries_max=1000)
 a, b, other, rated, closed, out, archive = (
@@ -71,7 +76,8 @@ class Shop:
 
     async def unrelated(self, stream):
         async for key, value in stream.items():
-            await asyncio.sleep(0.02)
+            async with app.made_pool:
+                await asyncio.sleep(0.02)
             await self.app.send("archive", key=key, headers=faust.current_event().headers)
 
 def windows(name, callback, grace):
@@ -96,6 +102,13 @@ if has_unrelated:
     app.agent(other, name="unrelated")(shop.unrelated)
 vars(shop).update(globals())
 shop.windows = {{e: globals().get(e) for e in ("sales", "totals", "chained", "timers")}}
+
+parts = shop.windows | dict(rated=rated, closed=closed, out=out, pool=asyncio.Semaphore())
+contexts = {{name: contextvars.ContextVar(name, default=each) for name, each in parts.items()}}
+for name, each in parts.items():
+    setattr(app, f"own_{{name}}", each)
+    exec(f"async def set_up(*_, **__): app.made_{{name}} = parts['{{name}}']")
+    app.on_partitions_assigned.connect(set_up)
 """
 
 
@@ -125,12 +138,11 @@ class Design:
 
     def may_stop(self, *, has_hints: bool) -> bool:
         """Return whether one input can close windows before the edge of another is known."""
-        sends_by_name = self.spelling == "names" and "send" in self.routes.values()
-        return len(self.routes) > 1 and (sends_by_name or not has_hints)
+        return len(self.routes) > 1 and not has_hints
 
     def make_app(self, start_s: int, *, has_unrelated: bool):
         source = SOURCE.format(design=self, window_s=WINDOW_S, grace_s=GRACE_S, timer_s=TIMER_S)
-        table, send = SPELLINGS[self.spelling]
+        table, send = (SPELLINGS | UNHINTED_SPELLINGS)[self.spelling]
         source = re.sub(r"@(\w+)\(", send, re.sub(r"\$(\w+)", table, source))
         scope = {
             "__name__": "shop",
@@ -142,12 +154,13 @@ class Design:
         return scope["app"]
 
 
-def draw_design(rng: Random) -> Design:
+def draw_design(rng: Random, seed: int) -> Design:
+    """Draw a program. Odd seeds get a spelling that gives no hints."""
     routes = {e: rng.choice(("direct", "group_by", "send")) for e in "ab"[: rng.randint(1, 2)]}
     # An empty intermediate topic would hold the windows back, like any empty input.
     may_be_rare = "b" in routes and (routes["b"] != "send" or routes["a"] == "send")
     return Design(
-        spelling=rng.choice([*SPELLINGS]),
+        spelling=rng.choice([*(UNHINTED_SPELLINGS if seed % 2 else SPELLINGS)]),
         partitions=rng.choice((2, 2, 3)),
         routes=routes,
         callback=rng.choice(("emit", "total", "chain")),

@@ -320,6 +320,7 @@ class _TopologyBuilder:
         for edge, origin in self._runtime.graph.map_edges_to_origins().items():
             if not edge.processor.startswith(STREAM):
                 self._add_edge(edge, origin)
+        self._notes += self._runtime.graph.describe_possible_edges()
         tables = [self._add_table(source) for source in self._sources]
         agents = [self._add_agent(agent) for agent in self._app.agents.values()]
         self._add_outbox_topics()

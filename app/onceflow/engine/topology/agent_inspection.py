@@ -164,7 +164,7 @@ def iter_values_loaded_by_code(code: CodeType, known: dict[str, Any]) -> Iterato
             yield value
             # Follow only attributes of modules: in `seen.add(x)`, `add` must not be mistaken for an
             # agent with that name.
-            is_own = isinstance(value, ModuleType) and not _is_known_library_module(value.__name__)
+            is_own = isinstance(value, ModuleType) and not is_known_library_module(value.__name__)
             value = vars(value).get(attributes.pop(0)) if is_own and attributes else None
 
 
@@ -421,5 +421,5 @@ def get_topic_names(channel: Any) -> list[str]:
     return [str(name) for name in channel.topics] if isinstance(channel, TopicT) else []
 
 
-def _is_known_library_module(module: str | None) -> bool:
+def is_known_library_module(module: str | None) -> bool:
     return (module or "").partition(".")[0] in _LIBRARIES

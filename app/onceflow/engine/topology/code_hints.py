@@ -2,7 +2,8 @@
 
 A hint lets a table wait for a topic from the first start on, as releases up to 0.2.0 did. Without
 it, a rare branch could first use the table after its windows have closed, and the worker would have
-to stop. A missing hint proves nothing: `edge_observer` sees every actual use.
+to stop. A missing hint proves nothing: `possible_uses` bounds what else the code may use, and
+`edge_observer` sees every actual use.
 
 A wrong hint delays a table, so two methods of one object must not get each other's tables. A path
 such as ``self.ledger.book`` is therefore followed exactly. Of an object that is passed on as a
@@ -16,13 +17,13 @@ import gc
 import sys
 import sysconfig
 from collections import ChainMap, UserDict, UserList, defaultdict, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial, partialmethod, singledispatchmethod
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from inspect import getattr_static
-from itertools import islice, pairwise, product
+from itertools import pairwise, product
 from types import (
     CodeType,
     FunctionType,
@@ -48,17 +49,17 @@ _OBJECTS_MAX: Final = 100_000
 _GUESSED_OBJECTS_MAX: Final = 300
 """How many more objects are searched for ``getattr`` calls, which could lead anywhere."""
 
-_ITEMS_MAX: Final = 10_000
+ITEMS_MAX: Final = 10_000
 """The number of items that are searched in one collection."""
 
-_CONTAINERS: Final = (
+CONTAINERS: Final = (
     *(dict, list, tuple, set, frozenset, deque, MappingProxyType),
     *(ChainMap, UserDict, UserList, singledispatchmethod),
     *(MethodType, partial, partialmethod, property, cached_property, staticmethod, classmethod),
 )
 _ENDS: Final = (TableManagerT, AgentT, TopicT, WindowWrapperT, type(None))
 _PLAIN_TYPES: Final = frozenset({bytes, int, float, bool, type(None)})
-_FRAMEWORKS: Final = ("faust.", "mode.", "onceflow.engine.", "onceflow.sinks.")
+FRAMEWORKS: Final = ("faust.", "mode.", "onceflow.engine.", "onceflow.sinks.")
 _LIBRARY_PATHS: Final = tuple(map(sysconfig.get_path, ("stdlib", "purelib", "platlib")))
 
 _LOOKUP_FUNCTIONS: Final = (
@@ -73,7 +74,7 @@ def find_reachable_objects(function: Any, known: Iterable[Any]) -> list[Any]:
 
     ``known`` has all tables and aggregates of the application.
     """
-    return _Search(function, known).run()
+    return CodeSearch(function, known).run()
 
 
 def may_call(function: Any, *prefixes: str) -> bool:
@@ -83,7 +84,7 @@ def may_call(function: Any, *prefixes: str) -> bool:
 
 def find_names(function: Any) -> frozenset[str]:
     """Return the global and attribute names in a function, and in the code that it names."""
-    search = _Search(function, ())
+    search = CodeSearch(function, ())
     search.run()
     return frozenset(search.names)
 
@@ -99,7 +100,7 @@ def _find_spec(module: str) -> ModuleSpec | None:
     return PathFinder.find_spec(module, paths) if paths else None
 
 
-class _Search:
+class CodeSearch:
     """A breadth-first search through the objects that application code names."""
 
     def __init__(self, function: Any, known: Iterable[Any]) -> None:
@@ -162,7 +163,7 @@ class _Search:
             self._add_attributes({} if self._is_library(value.__name__) else vars(value))
         elif issubclass(cls, type):
             self._visit_class(value)
-        elif issubclass(cls, AppT) or not str(cls.__module__).startswith(_FRAMEWORKS):
+        elif issubclass(cls, AppT) or not str(cls.__module__).startswith(FRAMEWORKS):
             self._visit_instance(value, cls)
 
     def _visit_class(self, cls: type[Any]) -> None:
@@ -178,13 +179,16 @@ class _Search:
 
     def _visit_instance(self, value: Any, cls: type[Any]) -> None:
         self._waiting.append(cls)
-        if issubclass(cls, _CONTAINERS):
-            self._waiting += islice(gc.get_referents(value), _ITEMS_MAX)
+        if issubclass(cls, CONTAINERS):
+            self._waiting += self._list_items(value)
         with suppress(AttributeError):
             self._add_attributes(object.__getattribute__(value, "__dict__"))
         for name in [each for base in cls.__mro__ for each in vars(base).get("__slots__", ())]:
             with suppress(AttributeError):
                 self._add_attributes({name: object.__getattribute__(value, name)})
+
+    def _list_items(self, value: Any) -> list[Any]:
+        return gc.get_referents(value)[:ITEMS_MAX]
 
     def _visit_function(self, function: FunctionType, receiver: Any = None) -> None:
         scope, own = get_function_scope(function), function.__code__
@@ -202,7 +206,11 @@ class _Search:
         for code in iter_code_objects(own):
             self._visit_code(code, ChainMap(bound, scope, builtins.__dict__), bound)
             self._add_imports(code, function.__module__)
-        for name in sorted(self.names & self._unnamed.keys()):
+        self._add_names(self.names)
+
+    def _add_names(self, names: Iterable[str]) -> None:
+        """Follow the attributes with these names that have been met so far."""
+        for name in sorted(self._unnamed.keys() & names):
             self._waiting += self._unnamed.pop(name)
 
     def _visit_code(
@@ -218,14 +226,14 @@ class _Search:
         if "getattr" in code.co_names:
             self._name_parts += [each for each in code.co_consts if type(each) is str and each[1:]]
 
-    def _resolve(self, value: Any, path: Iterable[str]) -> Any:
+    def _resolve(self, value: Any, path: Sequence[str]) -> Any:
         """Follow attributes and dict keys as far as is possible without running code."""
         for name in path:
             cls: type[Any] = type(value)
             if cls is dict and name in value:
                 value = value[name]
                 continue
-            if issubclass(cls, (*_CONTAINERS, *_ENDS)) or id(value) in self._tables:
+            if issubclass(cls, (*CONTAINERS, *_ENDS)) or id(value) in self._tables:
                 break
             if (found := getattr_static(value, name, None)) is None:
                 is_dynamic = hasattr(cls, "__getattr__") or hasattr(cls, "__getitem__")
@@ -277,7 +285,7 @@ class _Search:
 
     def _is_library(self, module: str | None) -> bool:
         package = (module or "builtins").partition(".")[0]
-        if package in sys.stdlib_module_names or f"{module}.".startswith(_FRAMEWORKS):
+        if package in sys.stdlib_module_names or f"{module}.".startswith(FRAMEWORKS):
             return True
         spec = None if package in sys.modules else _find_spec(package)
         path = str(spec.origin if spec else getattr(sys.modules.get(package), "__file__", ""))

@@ -25,6 +25,7 @@ from onceflow.decisions.dataflow import (
     TableFacts,
     UpstreamTopicSources,
     WatermarkLink,
+    describe_processor,
     find_transitive_closure,
 )
 from onceflow.decisions.order.order_plan import OrderPlan
@@ -234,7 +235,7 @@ class DataflowGraph:
         """The edges that are known without processing a record."""
         sizes = len(self._context.partition_counts), len(self._agents)
         if self._expected is None or sizes != self._sizes:
-            self._expected = ExpectedEdges(self._agents, self._state.list_state_sources())
+            self._expected = ExpectedEdges(self._context.app, self._state.list_state_sources())
             self._sizes, self._flow = sizes, None
         return self._expected
 
@@ -273,18 +274,26 @@ class DataflowGraph:
                 found[stored.edge.as_use] = stored.origin if is_inherited else EdgeOrigin.OBSERVED
         return found | dict.fromkeys(self._derived, EdgeOrigin.STRUCTURAL)
 
+    def describe_possible_edges(self) -> list[str]:
+        """Return a note for each edge that watermarks wait for, although it may not exist."""
+        return [
+            f"{describe_processor(processor)} may use {target}, so watermarks wait for its input; "
+            "uses= declares what it does use"
+            for processor, _, target in sorted(self.flow.possible - {*self.map_edges_to_origins()})
+        ]
+
     def find_unexpected_edges(self) -> set[Edge]:
         """Return the edges that were unknown until a record used them, and are not declared."""
         stored = self.list_valid_stored_edges()
         foreseen = {each.edge.as_use for each in stored if each.origin is not EdgeOrigin.OBSERVED}
-        known = foreseen.union(self.expected.origins, self._derived)
+        known = foreseen.union(self.expected.origins, self._derived, self.flow.possible)
         return {each.edge.as_use for each in stored} - known
 
     def find_unexpected_links(self) -> frozenset[WatermarkLink]:
         """Return what tables wait for only because of `find_unexpected_edges`."""
         unexpected = self.find_unexpected_edges()
-        foreseen = self._build_flow(self.map_edges_to_origins().keys() - unexpected)
-        return self.flow.links - foreseen.links
+        foreseen = self.map_edges_to_origins().keys() - unexpected
+        return self.flow.links - self._build_flow(foreseen, self.flow.possible).links
 
     @property
     def flow(self) -> Dataflow:
@@ -306,7 +315,12 @@ class DataflowGraph:
                 for each in edges.keys() - expected.origins.keys()
                 if each.access is Access.SENDS and inherits_always
             ]
-            flow = self._flow = self._build_flow(edges, awaited)
+            flow = self._build_flow(edges, (), awaited)
+            # Sends come first, because they show which agents only get a table's results.
+            for edge in sorted(expected.possible, key=lambda e: (e.access is Access.USES, e)):
+                if not flow.is_feedback(edge):
+                    flow = self._build_flow(edges, {edge, *flow.possible}, awaited)
+            self._flow = flow
             self._order = self._build_order_plan(flow)
             self.sorted.clear()
             self.sorted.update(self._order.sorted_topics if self.sortable else ())
@@ -317,7 +331,9 @@ class DataflowGraph:
                 self.caused.update(context.partition_counts.keys() - others)
         return self._flow
 
-    def _build_flow(self, edges: Iterable[Edge], awaited: Sequence[str] = ()) -> Dataflow:
+    def _build_flow(
+        self, edges: Iterable[Edge], possible: Iterable[Edge], awaited: Sequence[str] = ()
+    ) -> Dataflow:
         read = [each for each in self._context.partition_counts if not each.endswith(LEADER_SUFFIX)]
         tables = {e.name: self._describe_table(e) for e in self._state.list_state_sources()}
         origins = {topic: frozenset(sources) for topic, sources in self.origins.items()}
@@ -326,7 +342,7 @@ class DataflowGraph:
         if KeptBehavior.SENDS_GET_CURRENT_TIME in self._context.compatibility.kept:
             # Records were already in the cycles, so the order of observation means nothing.
             observed_ms = {each: 0 for each in self.expected.origins if each.access is Access.SENDS}
-        return Dataflow(edges, tables, frozenset(read), origins, awaited, observed_ms)
+        return Dataflow(edges, tables, frozenset(read), origins, awaited, observed_ms, possible)
 
     def _describe_table(self, source: TableDeclaration) -> TableFacts:
         if source in self._state.aggregates:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final, cast
 
 from faust.types import AgentT
@@ -18,6 +18,7 @@ from onceflow.decisions.dataflow import (
 )
 from onceflow.engine.topology.agent_inspection import get_topic_names, unwrap_table
 from onceflow.engine.topology.code_hints import find_reachable_objects
+from onceflow.engine.topology.possible_uses import find_possible_uses
 from onceflow.environment import env
 from onceflow.errors import ConfigError
 
@@ -47,23 +48,43 @@ class ExpectedEdges:
 
     Attributes:
         origins: Maps each edge to its origin.
+        possible: The further edges that code without ``uses=`` may have. Only watermarks use them.
         declarations: Maps each of the user's processors to the names in its ``uses=``, or to None.
         late_topics: The topics for late records. The engine sends there, not the processors.
     """
 
-    def __init__(self, agents: Mapping[str, Any], sources: Sequence[Any]) -> None:
+    def __init__(self, app: Any, sources: Sequence[Any]) -> None:
         self.origins: dict[Edge, EdgeOrigin] = {}
         self.declarations: dict[str, tuple[str, ...] | None] = {}
         self.late_topics = {each.late for each in sources}
         self._sources = {each.name: each for each in sources}
         self._names = {id(each): each.name for each in sources}
-        for name, agent in agents.items():
+        self._code: dict[str, list[Any]] = {}
+        for name, agent in app.agents.items():
             self._add_agent(AGENT + name, agent)
         for name, source in self._sources.items():
             if not is_onceflow_function(callback := getattr(source, "callback_function", None)):
                 self._add(CALLBACK + name, [source.rows], EdgeOrigin.STRUCTURAL)
                 self._add_user_code(CALLBACK + name, source.uses, [callback])
                 self.origins.pop(Edge(CALLBACK + name, Access.USES, name), None)
+        is_needed = any(each.follows_clock for each in sources) and env.limit("hints", 1)
+        self.possible = {*self._iter_possible_edges(app)} if is_needed else set[Edge]()
+
+    def _iter_possible_edges(self, app: Any) -> Iterator[Edge]:
+        read = {each.target for each in self.origins if each.access is Access.READS}
+        timed = {n for n, e in self._sources.items() if e.follows_clock and e.fed_by is None}
+        found = find_possible_uses(app, self._code, self._sources.values(), read)
+        for processor, (objects, topics) in found.items():
+            if self.declarations[processor] is not None:
+                continue
+            edges = {edge for each in objects for edge in self._iter_edges(processor, each)}
+            edges.update(Edge(processor, Access.SENDS, each) for each in topics)
+            for edge in edges - self.origins.keys():
+                if edge.access is Access.USES:
+                    if edge.target in timed and processor != CALLBACK + edge.target:
+                        yield edge
+                elif edge.target in read and edge._replace(access=Access.READS) not in self.origins:
+                    yield edge
 
     def _add_agent(self, processor: str, agent: Any) -> None:
         sinks = agent._sinks  # noqa: SLF001 - Faust has no other way
@@ -74,11 +95,13 @@ class ExpectedEdges:
             self._add(processor, agent.referenced_objects.objects, EdgeOrigin.STRUCTURAL)
         else:
             self._add_user_code(processor, agent.uses, [agent.fun, *sinks])
+            self._code[processor].append(getattr(agent.channel, "value_type", None))
 
     def _add_user_code(
-        self, processor: str, uses: Sequence[object] | None, functions: Iterable[Any]
+        self, processor: str, uses: Sequence[object] | None, functions: Sequence[Any]
     ) -> None:
         self.declarations[processor] = None
+        self._code[processor] = [*functions]
         if uses is not None:
             edges = [edge for each in uses for edge in self._resolve_declared(processor, each)]
             self.declarations[processor] = tuple(sorted({edge.target for edge in edges}))

@@ -2,22 +2,17 @@
 
 import json
 import time
-from contextvars import ContextVar
 
 import pytest
 
 import onceflow
+from harness.hidden_references import hide
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import ConfigError
 from onceflow.testing import TopologyDriver, WorkerFailed
 
 NOON = int(time.time()) // 3600 * 3600 - 4 * 3600
-
-
-def hide(value):
-    """Return a function that returns `value`, and gives no hint of it."""
-    return ContextVar("hidden", default=value).get
 
 
 class Shop:
