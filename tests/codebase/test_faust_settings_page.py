@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import faust
+
 from codebase.sources import ROOT
 from onceflow.engine.adapter.faust_settings import (
     CLASS_SETTINGS,
@@ -36,3 +38,8 @@ def test_settings_without_effect_are_listed():
 def test_other_settings_that_the_adapter_knows_are_listed():
     assert rows("Settings that keep their meaning").keys() >= USED_BY_FAUST
     assert rows("Unsupported settings").keys() >= set(CLASS_SETTINGS)
+
+
+def test_every_setting_of_the_installed_faust_is_listed():
+    listed = {*rows("Settings that keep their meaning"), *rows("Unsupported settings")}
+    assert not faust.Settings.SETTINGS.keys() - listed.union(TRANSLATIONS, IGNORED_SETTINGS)

@@ -367,6 +367,13 @@ class LogEvent(StrEnum):
     """info: The application sets a Faust setting that has no effect in onceflow. ``reason`` says
     why."""
 
+    PRODUCER_CLUSTER_UNKNOWN = "producer_cluster_unknown"
+    """warning: Faust's ``broker_producer`` has another address than the brokers that the
+    application reads from, and the cluster ids could not be compared. All records are written to
+    the cluster of the input.
+
+    Action: Set only ``broker``. To get the output into another cluster, replicate its topics."""
+
     TOPIC_CREATED = "topic_created"
     """info: The worker created ``topic`` because it did not exist.
 

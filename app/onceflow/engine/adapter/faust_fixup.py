@@ -140,6 +140,7 @@ def install_engine(app: AppT, conf: Any) -> None:
         check_no_class_overrides,
         has_custom_worker_class,
         is_setting_explicit,
+        record_replaced_settings,
     )
     from onceflow.engine.adapter.sensor_hooks import GuardedSensors  # noqa: PLC0415
     from onceflow.engine.adapter.stream import Stream  # noqa: PLC0415
@@ -167,6 +168,7 @@ def install_engine(app: AppT, conf: Any) -> None:
             f"{produced or conf.broker}, but a transaction cannot span two kinds of brokers. No "
             "records were processed. Use a single onceflow:// URL as the broker."
         )
+    record_replaced_settings(app, conf)
     conf.Agent, conf.Stream, conf.Topic = Agent, Stream, Topic
     # Faust has no settings for these two classes.
     app.sensors = GuardedSensors(app)

@@ -8,20 +8,24 @@ assignment. See the guide ``faust-settings.md``.
 from __future__ import annotations
 
 import ssl
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import faust
 from aiokafka.abc import AbstractTokenProvider  # pyright: ignore[reportMissingTypeStubs]
 from faust.auth import GSSAPICredentials, OAuthCredentials, SASLCredentials, SSLCredentials
 from faust.sensors import Monitor
 from faust.types import AppT
+from faust.types.enums import ProcessingGuarantee
 from yarl import URL
 
 from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
 from onceflow.engine.adapter.app_argument_types import FaustAppOptions
 from onceflow.engine.adapter.keyword_argument_checks import check_spelling
+from onceflow.engine.execution.channel_event import ChannelEvent
 from onceflow.errors import ConfigError
 from onceflow.kafka.oauth_tokens import parse_token_expiry
 from onceflow.observe.log_events import LogEvent
@@ -86,17 +90,52 @@ TRANSLATIONS: Mapping[str, SettingTranslation] = {
 
 USED_BY_FAUST = frozenset(
     {
+        "autodiscover",
+        "broker",
         "broker_client_id",
+        "broker_consumer",
+        "broker_credentials",
+        "cache",
+        "canonical_url",
         "consumer_auto_offset_reset",
         "datadir",
+        "debug",
+        "env_prefix",
+        "id_format",
+        "key_serializer",
+        "logging_config",
+        "loghandlers",
+        "origin",
         "reply_create_topic",
         "reply_expires",
         "reply_to",
         "reply_to_prefix",
+        "timezone",
         "topic_allow_declare",
         "topic_disable_leader",
         "topic_partitions",
         "topic_replication_factor",
+        "value_serializer",
+        "version",
+        "web",
+        "web_application_options",
+        "web_bind",
+        "web_cors_options",
+        "web_enabled",
+        "web_graph_enabled",
+        "web_host",
+        "web_in_thread",
+        "web_port",
+        "web_router_enabled",
+        "web_ssl_context",
+        "web_tables_enabled",
+        "web_transport",
+        "worker_redirect_stdouts",
+        "worker_redirect_stdouts_level",
+        "HttpClient",
+        "LeaderAssignor",
+        "Schema",
+        "Worker",
     }
 )
 """The Faust settings that keep their meaning in onceflow, and need no translation.
@@ -128,8 +167,58 @@ IGNORED_SETTINGS: Mapping[str, str] = {
     "table_cleanup_interval": "windows expire by event time, a limited number per commit",
     "table_key_index_size": "keys are read from the state store",
     "tabledir": "state stores are always below datadir; Faust's own stores are left untouched",
+    "store_check_exists": "state is never stored in Aerospike",
+    "aerospike_retries_on_exception": "state is never stored in Aerospike",
+    "aerospike_sleep_seconds_between_retries_on_exception": "state is never stored in Aerospike",
+    "crash_app_on_aerospike_exception": "state is never stored in Aerospike",
+    "agent_supervisor": "on_error decides what happens when an agent of a topic raises",
+    "blocking_timeout": "only 'faust worker' starts the blocking detector",
+    "cython_optimizations": "Faust's extensions do not handle the records of topics",
+    "processing_guarantee": "processing is always exactly-once",
+    "web_metrics_enabled": "Faust's view lacks records, tables and commits; use the status page",
+    "web_stats_enabled": "Faust's view lacks records, tables and commits; use the status page",
+    "ConsumerScheduler": "order= of an agent decides the order of its inputs",
+    "Event": "the records of topics are always instances of onceflow.RecordEvent",
+    "PartitionAssignor": "Kafka's range assignor keeps co-partitioned topics together",
+    "Router": "onceflow's own router finds the worker that owns a key",
+    "Serializers": "onceflow encodes most JSON values without it; use a codec or a Schema",
 }
-"""The Faust settings that onceflow accepts but ignores, as ``{name: reason}``."""
+"""The Faust settings that onceflow ignores fully or partly, as ``{name: reason}``."""
+
+_REPLACED_SETTINGS = (
+    "Router",
+    "processing_guarantee",
+    "producer_threaded",
+    "store",
+    "stream_publish_on_commit",
+)
+"""The ignored settings that the engine overwrites, besides `CLASS_SETTINGS`."""
+
+_READ_ONCE = (
+    *TRANSLATIONS,
+    "broker_client_id",
+    "broker_consumer",
+    "broker_credentials",
+    "producer_linger_ms",
+    "ssl_context",
+)
+"""The settings that are read when the engine is created, typically at the first agent."""
+
+
+@dataclass
+class _SettingHistory:
+    """What an app's settings no longer show.
+
+    Attributes:
+        replaced: The settings that the user had set before the engine overwrote them.
+        read: The values of the settings in `_READ_ONCE` when the engine was created.
+    """
+
+    replaced: frozenset[str]
+    read: dict[str, object] = field(default_factory=dict[str, object])
+
+
+_histories: WeakKeyDictionary[Any, _SettingHistory] = WeakKeyDictionary()
 
 STORE = "rocksdb://"
 """The state store URL that Faust shows in its startup banner."""
@@ -252,12 +341,90 @@ def format_setting_origins(app: AppT, message: str) -> str:
     return "\n" + " ".join(found) if found else ""
 
 
+def record_replaced_settings(app: AppT, conf: Any) -> None:
+    """Remember the user's settings that the engine is about to overwrite."""
+    if app not in _histories:
+        names = {*_REPLACED_SETTINGS, *CLASS_SETTINGS}
+        if _get_stored_value(conf, "processing_guarantee") is ProcessingGuarantee.EXACTLY_ONCE:
+            names.remove("processing_guarantee")
+        explicit = frozenset(name for name in names if is_setting_explicit(app, name, conf))
+        _histories[app] = _SettingHistory(explicit)
+
+
+def record_read_settings(app: AppT) -> None:
+    """Remember the settings with which the engine is created, to report later assignments."""
+    _get_history(app).read = {name: _get_stored_value(app.conf, name) for name in _READ_ONCE}
+
+
+def _get_history(app: AppT) -> _SettingHistory:
+    return _histories.setdefault(app, _SettingHistory(frozenset()))
+
+
+def _get_stored_value(conf: Any, name: str) -> Any:
+    """Return a setting without Faust's warnings, and without the value of a fallback setting."""
+    return getattr(conf, conf.SETTINGS[name].storage_name)
+
+
+def _is_changed_by_user(app: AppT, name: str) -> bool:
+    """Return whether the current value of an ignored setting is the user's."""
+    value = _get_stored_value(app.conf, name)
+    if app.conf.SETTINGS[name].default is None:
+        return bool(value)
+    if name == "processing_guarantee":
+        return value not in (None, ProcessingGuarantee.EXACTLY_ONCE)
+    if name == "Event":
+        return value not in (None, ChannelEvent)
+    # A router that is assigned after the engine's does take effect.
+    return name != "Router" and is_setting_explicit(app, name)
+
+
+def _iter_ignored_assignments(app: AppT) -> Iterator[tuple[str, str]]:
+    """Yield the settings that are ignored because of how or when they were set, with the reason."""
+    conf, history = app.conf, _get_history(app)
+    for name in sorted(history.replaced):
+        yield name, IGNORED_SETTINGS.get(name, "exactly-once processing needs onceflow's own class")
+    # Applying these now could stop a program that runs, as one instance id for all workers would.
+    for name in (*TRANSLATIONS, "producer_partitioner"):
+        has_no_default = conf.SETTINGS[name].default is None
+        if has_no_default and _get_stored_value(conf, name) and not is_setting_explicit(app, name):
+            advice = (
+                "it as an argument of the app" if name in TRANSLATIONS else "partition= to send()"
+            )
+            yield name, f"it is not read from app.conf; pass {advice}"
+    for name, value in history.read.items():
+        if _get_stored_value(conf, name) != value:
+            yield name, "it was assigned after onceflow had read it; pass it to the app"
+
+
+def _iter_ignored_values(app: AppT) -> Iterator[tuple[str, str]]:
+    """Yield the settings that are ignored because of their own or another setting's value."""
+    conf = app.conf
+    explicit = [name for name in TRANSLATIONS if is_setting_explicit(app, name)]
+    winners = {TRANSLATIONS[name].name: name for name in explicit}
+    for name in explicit:
+        winner = winners[TRANSLATIONS[name].name]
+        if getattr(conf, name) != getattr(conf, winner):
+            yield name, f"{winner} applies to all Kafka clients"
+    if (conf.stream_processing_timeout or 0) > RECORD_BOUND_S_MAX:
+        yield "stream_processing_timeout", f"it is limited to {RECORD_BOUND_S_MAX:.0f} s"
+    if conf.broker_credentials is not None and conf.ssl_context is not None:
+        yield "ssl_context", "only the SSL context of broker_credentials is used"
+    if getattr(conf.broker_credentials, "kerberos_domain_name", None):
+        yield "kerberos_domain_name", "librdkafka uses the host name of each broker"
+    if _get_stored_value(conf, "url") not in (None, *conf.broker):
+        yield "url", "broker takes precedence, and onceflow.App always sets it"
+    if _get_stored_value(conf, "broker_producer") not in (None, conf.broker_consumer):
+        yield "broker_producer", "records are written through the brokers that they are read from"
+
+
 def find_ignored_settings(app: AppT) -> dict[str, str]:
     """Return the app's Faust settings and sensors that onceflow ignores fully or partly.
 
     The result maps each name to an explanation.
     """
-    found = {name: why for name, why in IGNORED_SETTINGS.items() if is_setting_explicit(app, name)}
+    found = {name: why for name, why in IGNORED_SETTINGS.items() if _is_changed_by_user(app, name)}
+    found.update(_iter_ignored_assignments(app))
+    found.update(_iter_ignored_values(app))
     sensors = {app.monitor, *app.sensors}
     for name in sorted(
         {get_public_name(type(each)) for each in sensors if type(each) is not Monitor}

@@ -17,11 +17,13 @@ from onceflow.engine.adapter.consumer import Conductor, Consumer
 from onceflow.engine.adapter.faust_settings import (
     format_setting_origins,
     is_setting_explicit,
+    record_read_settings,
     resolve_replication_factor,
     translate_faust_settings,
 )
 from onceflow.engine.adapter.reply_consumer import ReplyConsumer, ReplyReader
 from onceflow.engine.adapter.topic import TopicArguments, build_topic_config
+from onceflow.engine.clients.producer_cluster import SeparateBrokers
 from onceflow.engine.clients.worker_context import get_context
 from onceflow.engine.commit.group_membership import FaustRebalanceCallbacks
 from onceflow.engine.runtime.runtime import EngineRuntime
@@ -190,6 +192,8 @@ class Transport(FaustTransport):
             load_settings(app, url),
             partial(resolve_replication_factor, app),
         )
+        record_read_settings(app)
+        self.runtime.clients.unchecked_brokers = _find_separate_brokers(app)
         self.runtime.context.declaration_checks.append(partial(_check_web_exposure, app))
         self.replies = ReplyReader(self.runtime)
         self.components = self.runtime.components
@@ -220,6 +224,21 @@ def _resolve_bootstrap_servers(url: list[URL]) -> str:
     # Faust's own variable takes precedence. If it is set, `url` already holds its value.
     if chosen and FAUST_BROKER_VARIABLE not in os.environ:
         return bootstrap_of(chosen)
+    return _format_bootstrap_servers(url)
+
+
+def _find_separate_brokers(app: AppT) -> SeparateBrokers | None:
+    """Return the brokers for consuming and for producing, unless they are the same."""
+    urls = app.conf.broker_consumer, app.conf.broker_producer
+    consumer, producer = map(_format_bootstrap_servers, urls)
+    # A program that sets only broker_consumer has not chosen the default broker for its output.
+    is_default = producer == host_port("localhost", KAFKA_PORT)
+    if consumer == producer or (is_default and not is_setting_explicit(app, "broker_producer")):
+        return None
+    return SeparateBrokers(consumer, producer)
+
+
+def _format_bootstrap_servers(url: list[URL]) -> str:
     return ",".join(host_port(u.host or "localhost", u.port or KAFKA_PORT) for u in url)
 
 

@@ -22,6 +22,8 @@ from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset, par
 from onceflow.engine.clients.client_factories import AdminClientProvider
 from onceflow.engine.clients.concurrent_requests import run_concurrently
 from onceflow.engine.clients.hanging_txn_repair_triggers import HangingTxnRepairer
+from onceflow.engine.clients.producer_cluster import SeparateBrokers, check_producer_cluster
+from onceflow.engine.clients.shared_lookups import SharedLookups
 from onceflow.engine.clients.standby_topic import standby_topic_name
 from onceflow.engine.clients.upgrade_role_enforcement import (
     ShadowPlainProducer,
@@ -130,6 +132,7 @@ class KafkaClients(AdminClientProvider):
         retry_until_s: The monotonic time until which startup requests are retried. Once the
             worker has started, the value is infinite.
         batch_bytes: The largest producer batch size that all output topics accept.
+        unchecked_brokers: The addresses that `check_single_cluster` has yet to compare, if any.
     """
 
     def __init__(self, context: WorkerContext, bootstrap_servers: str) -> None:
@@ -150,6 +153,8 @@ class KafkaClients(AdminClientProvider):
         self.transaction_thread: BlockingCallThread
         self.transaction = cast("TxnProducerProtocol", None)  # until `start` has created it
         self._context = context
+        self.unchecked_brokers: SeparateBrokers | None = None
+        self._lookups = SharedLookups(self)
         self.batch_bytes = int(self.config.options.get("batch.size", BATCH_BYTES))
         self._txn_producers: list[TxnProducerProtocol] = []
         self._batch_bytes_of: dict[object, int] = {}
@@ -242,6 +247,13 @@ class KafkaClients(AdminClientProvider):
             await self.factories.prefetch(self.admin, topics)
         finally:
             warning.cancel()
+        await self.check_single_cluster()
+
+    async def check_single_cluster(self) -> None:
+        """Raise `ConfigError` if the program means to write to another cluster than it reads."""
+        if (brokers := self.unchecked_brokers) is not None:
+            await self._lookups.run("cluster", partial(check_producer_cluster, self, brokers))
+            self.unchecked_brokers = None
 
     async def wait_for_producers(self) -> None:
         """Wait until the transactional producers are initialized; raise if that fails."""

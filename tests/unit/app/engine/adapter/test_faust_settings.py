@@ -17,7 +17,7 @@ import onceflow
 from onceflow.engine.adapter import faust_settings as fs
 from onceflow.engine.adapter.transport import load_settings
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.errors import ConfigError
+from onceflow.errors import ConfigError, Unreachable
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.testing import TopologyDriver
 
@@ -48,9 +48,145 @@ def test_the_clients_are_called_onceflow_unless_the_app_names_them(monkeypatch):
     assert get_runtime(app_with()).clients.config.client_id == "shop-8"
 
 
-def test_every_setting_in_the_mapping_tables_exists_in_faust():
-    names = app_with().conf.SETTINGS
-    assert {*fs.TRANSLATIONS, *fs.USED_BY_FAUST, *fs.IGNORED_SETTINGS} <= set(names)
+def test_every_setting_of_the_installed_faust_has_exactly_one_treatment():
+    tested_below = (
+        "broker_producer",
+        "producer_linger_ms",
+        "producer_partitioner",
+        "ssl_context",
+        "url",
+        "Monitor",
+    )
+    tables = *fs.TRANSLATIONS, *fs.USED_BY_FAUST, *fs.IGNORED_SETTINGS, *fs.CLASS_SETTINGS
+    assert sorted([*tables, *tested_below]) == sorted(faust.Settings.SETTINGS)
+
+
+@pytest.mark.parametrize("name", fs.IGNORED_SETTINGS)
+def test_each_ignored_setting_is_reported(name):
+    default = faust.Settings.SETTINGS[name].default
+    app = app_with(**{name: 1 if default is None else default})
+    assert fs.find_ignored_settings(app).keys() == {name}
+
+
+@pytest.mark.parametrize(
+    ("options", "reported"),
+    [
+        ({"processing_guarantee": "exactly_once"}, ""),
+        ({"producer_linger_ms": 20}, ""),
+        ({"stream_processing_timeout": 451}, "stream_processing_timeout"),
+        ({"url": "kafka://localhost:2"}, "url"),
+        ({"broker_producer": "onceflow://localhost:1"}, ""),
+        ({"broker_producer": "onceflow://localhost:2"}, "broker_producer"),
+        ({"Monitor": type("Custom", (faust.Monitor,), {})}, "Custom"),
+        (
+            {"consumer_metadata_max_age_ms": 1, "producer_metadata_max_age_ms": 2},
+            "consumer_metadata_max_age_ms",
+        ),
+        (
+            {
+                "broker_credentials": GSSAPICredentials(kerberos_domain_name="d"),
+                "ssl_context": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
+            },
+            "ssl_context kerberos_domain_name",
+        ),
+    ],
+)
+def test_some_settings_are_reported_depending_on_their_values(options, reported):
+    assert " ".join(fs.find_ignored_settings(app_with(**options))) == reported
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize("name", fs.TRANSLATIONS)
+def test_an_assignment_takes_effect_or_is_reported(name, is_late):
+    app = app_with()
+    if is_late:
+        get_runtime(app)
+    setattr(app.conf, name, {"broker_check_crcs": False}.get(name, 7))
+    has_effect = not is_late and bool(fs.translate_faust_settings(app))
+    assert has_effect != (name in fs.find_ignored_settings(app))
+
+
+def test_settings_of_a_configuration_handler_are_reported():
+    app = app_with()
+
+    @app.on_configured.connect
+    def configure(_app, conf, **_):
+        conf.Stream, conf.producer_threaded = type("Custom", (faust.Stream,), {}), True
+        conf.producer_partitioner = min
+
+    assert {*fs.find_ignored_settings(app)} == {
+        "Stream",
+        "producer_threaded",
+        "producer_partitioner",
+    }
+
+
+class WrappingSchema(faust.Schema):
+    def loads_value(self, *args, **options):
+        return [super().loads_value(*args, **options)]
+
+    def dumps_value(self, app, value, **options):
+        return super().dumps_value(app, {"sent": value}, **options)
+
+
+async def test_a_custom_schema_class_sees_every_value(tmp_path):
+    app = app_with(Schema=WrappingSchema)
+    out = app.topic("out")
+
+    @app.agent(app.topic("in"))
+    async def copy(stream):
+        async for value in stream:
+            await out.send(value=value)
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed("in", 1)
+        await driver.settle()
+        assert [each.value for each in driver._log.records("out")] == [b'{"sent":[{"sent":1}]}']
+
+
+class ClusterOfPort:
+    """An admin client for brokers whose port selects the cluster."""
+
+    def __init__(self, config):
+        self.cluster = {"1": "east", "2": "east", "3": "west", "4": ""}.get(
+            config.bootstrap_servers[-1]
+        )
+
+    async def fetch_cluster_id(self):
+        if self.cluster is None:
+            raise Unreachable("no response")
+        return self.cluster
+
+    def close(self):
+        pass
+
+
+def clients_of(app):
+    clients = get_runtime(app).clients
+    clients.factories = clients.factories._replace(admin=ClusterOfPort)
+    return clients
+
+
+@pytest.mark.parametrize("name", ["broker_producer", "broker_consumer"])
+async def test_nothing_is_sent_to_another_cluster_than_the_program_names(name):
+    app = app_with(**{name: "onceflow://localhost:3"})
+    clients_of(app)
+    for _ in range(2):
+        with pytest.raises(ConfigError, match="cannot span two clusters"):
+            await app.topic("out").send(value=1)
+
+
+@pytest.mark.parametrize(("port", "warnings"), [(2, 0), (4, 1), (5, 1)])
+async def test_a_producer_address_that_may_be_right_is_accepted(caplog, port, warnings):
+    clients = clients_of(app_with(broker_producer=f"onceflow://localhost:{port}"))
+    for _ in range(2):
+        await clients.check_single_cluster()
+    assert caplog.text.count("producer_cluster_unknown") == warnings
+
+
+async def test_an_overriding_broker_replaces_the_producers_too(monkeypatch):
+    monkeypatch.setenv("ONCEFLOW_BROKER", "localhost:3")
+    await clients_of(app_with(broker_producer="onceflow://localhost:2")).check_single_cluster()
 
 
 def test_explicit_faust_settings_become_onceflow_settings():
