@@ -28,6 +28,7 @@ from onceflow.engine.clients.topic_creation import (
     REPARTITION_CONFIG,
     REPARTITION_SUFFIX,
     clear_declared_partition_counts,
+    format_source_name,
 )
 from onceflow.engine.execution.record_event import (
     CurrentRecordWeakRef,
@@ -397,6 +398,7 @@ def _derive_prefixed_topic(source: Any, name: str, partitions: int | None, prefi
         schema = copy(schema)
         schema.key_type, schema.key_serializer = None, "json"
     derived = source.derive(
+        topics=[format_source_name(source.topics)],
         schema=schema,
         prefix=f"{prefix}-" if prefix and not source.has_prefix else "",
         suffix=f"-{name}{REPARTITION_SUFFIX}",
@@ -414,19 +416,25 @@ def _derive_prefixed_topic(source: Any, name: str, partitions: int | None, prefi
 def declare_group_by(app: Any, source: Any, key: Any, name: str, partitions: int | None) -> Any:
     """Declare a repartition topic and the agent that writes it; see `App.group_by`."""
     topic = app.topic(source) if isinstance(source, str) else source
-    if not isinstance(topic, Topic) or len(topic.topics) != 1:
+    if not isinstance(topic, Topic) or not topic.topics or topic.join_tables:
         raise ConfigError(
-            f"app.group_by() takes exactly one topic, but got {source!r}. No records were "
+            f"app.group_by() takes a topic, but got {source!r}. No records were "
             "processed. Pass app.topic(...), a topic name, or the result of app.join()."
         )
     build_key_function(key)
-    agent, runtime, grouping = f"{topic}-{name}", get_runtime(app), (key, partitions)
+    agent = f"{format_source_name(topic.topics)}-{name}"
+    runtime, grouping = get_runtime(app), (key, partitions)
     is_declared = agent in app.agents
     if is_declared and runtime.graph.groupings.get(agent) != grouping:
         raise ConfigError(
             f"The topic {topic} is already grouped by {name}, with a different key= or "
             "partitions=. No records were processed. Pass the same arguments in both places (for "
             "example, one key function that both modules import), or use a different name=."
+        )
+    if is_declared and {*app.agents[agent].channel.topics} != {*topic.topics}:
+        raise ConfigError(
+            f"The repartition topics of {topic} and of {app.agents[agent].channel} would have the "
+            "same name. No records were processed. For one of them, use a different name=."
         )
     prefix, other_prefix = get_group_by_topic_prefixes(runtime.context)
     target = _derive_prefixed_topic(topic, name, partitions, prefix)

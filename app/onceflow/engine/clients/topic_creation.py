@@ -16,6 +16,7 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
+from zlib import crc32
 
 from onceflow.decisions.commit.copartition import (
     check_joins_copartitioned,
@@ -98,14 +99,15 @@ class TopicCreationPlan(NamedTuple):
     """The settings with which a topic is created if it is missing.
 
     If ``partitions`` or ``replicas`` is None, the app's default applies. If ``like`` names
-    another topic, this topic must have the same partition count as that topic.
+    other topics, this topic must have the partition count of one of them; a new one gets the
+    highest.
     """
 
     partitions: int | None
     replicas: int | None
     config: Mapping[str, str]
     is_internal: bool = False
-    like: str = ""
+    like: tuple[str, ...] = ()
 
 
 _plans: WeakKeyDictionary[Any, dict[str, TopicCreationPlan]] = WeakKeyDictionary()
@@ -117,7 +119,22 @@ def get_topic_plans(app: AppT) -> dict[str, TopicCreationPlan]:
     return _plans.setdefault(app, {})
 
 
-def clear_declared_partition_counts(app: AppT, names: Iterable[Any], like: str = "") -> None:
+def format_source_name(topics: Iterable[str]) -> str:
+    """Return the part of a repartition topic's name that stands for its source topics."""
+    first, *others = sorted({*topics})
+    joined = "-".join([first, *others])
+    if others and len(joined) > _LISTED_NAME_CHARS_MAX:
+        return f"{first}-{crc32(joined.encode()):08x}"
+    return joined
+
+
+_LISTED_NAME_CHARS_MAX = 100
+"""A longer list of source topics is abbreviated, because Kafka limits names to 249 characters."""
+
+
+def clear_declared_partition_counts(
+    app: AppT, names: Iterable[Any], like: Iterable[str] = ()
+) -> None:
     """Remove the requirement that some topics have their declared partition counts.
 
     This is for internal topics whose count the user did not choose. For example, a join's
@@ -126,12 +143,12 @@ def clear_declared_partition_counts(app: AppT, names: Iterable[Any], like: str =
     Args:
         app: The app that declared the topics.
         names: The names of the topics.
-        like: The name of another topic, whose partition count these topics must match. If
+        like: The other topics whose partition count these topics must match. If
             it is empty, an existing topic may keep the count that it has.
     """
     plans = get_topic_plans(app)
     for name in map(str, names):
-        plans[name] = plans[name]._replace(partitions=None, like=like)
+        plans[name] = plans[name]._replace(partitions=None, like=tuple(like))
 
 
 DEAD_LETTER_PLAN = TopicCreationPlan(1, None, _RETAIN_FOREVER)
@@ -516,7 +533,9 @@ class TopicCreator:
         """
         plan = self.plans.get(name)
         if plan and plan.like:
-            return self.planned_partition_count(plan.like)
+            counts = [*map(self.planned_partition_count, plan.like)]
+            existing = self.partition_counts.get(name, 0)
+            return existing if existing in counts else max(counts)
         return int(
             (plan.partitions if plan else None)
             or self.partition_counts.get(name)

@@ -23,6 +23,7 @@ from onceflow.engine.clients.topic_creation import (
     REPARTITION_SUFFIX,
     ROWS_SUFFIX,
     TopicCreationPlan,
+    format_source_name,
     outbox_topic_name,
 )
 from onceflow.engine.clients.worker_context import DeclaredJoin
@@ -290,11 +291,12 @@ def get_group_by_topics(
     """Return the declared partition count of each repartition topic of an agent."""
     if prefix is None:
         prefix = f"{runtime.app.conf.id}-" if runtime.context.has_id_in_stream_topics else ""
+    sources = runtime.graph.get_agent_topics_and_tables(agent).reads
     return {
         ("" if agent.channel.has_prefix else f"{prefix}{agent.name}-")
-        + f"{source}-{grouping.name}{REPARTITION_SUFFIX}": grouping.partitions
+        + f"{format_source_name(sources)}-{grouping.name}{REPARTITION_SUFFIX}": grouping.partitions
         for grouping in agent.referenced_objects.groupings
-        for source in runtime.graph.get_agent_topics_and_tables(agent).reads
+        if sources
     }
 
 

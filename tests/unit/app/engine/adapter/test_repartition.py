@@ -130,7 +130,7 @@ async def test_topics_are_joined_by_another_key_and_pairs_are_grouped_by_a_third
 
 def test_invalid_arguments_and_duplicate_names_are_rejected():
     app = onceflow.App("regrouping")
-    with pytest.raises(ConfigError, match=r"app.group_by\(\) takes exactly one topic, but got 17"):
+    with pytest.raises(ConfigError, match=r"app.group_by\(\) takes a topic, but got 17"):
         app.group_by(17, str, name="text")
     assert app.group_by("numbers", str, name="text").key_type is None
     with pytest.raises(ConfigError, match="numbers is already grouped by text"):
