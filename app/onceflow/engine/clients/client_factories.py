@@ -66,11 +66,14 @@ class AdminClientProvider:
     Attributes:
         config: The broker addresses and client options.
         factories: The functions that create Kafka clients.
+        retry_until_s: The monotonic time until which startup requests are retried. Once the
+            worker has started, the value is infinite.
     """
 
     def __init__(self, config: ClientConfig, transient_errors: TransientErrorTracker) -> None:
         self.config = config
         self.factories = KAFKA_FACTORIES
+        self.retry_until_s = -math.inf
         self._transient_errors = transient_errors
         self._admin: KafkaAdmin | None = None
 

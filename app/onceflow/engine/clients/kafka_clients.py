@@ -129,8 +129,6 @@ class KafkaClients(AdminClientProvider):
             level ``PROVEN``. Such a read commits a test offset to prove that the result is
             current; see `kafka.committed_offsets`. The function chooses the partition for
             the test offset. It must be set before the first ``PROVEN`` read.
-        retry_until_s: The monotonic time until which startup requests are retried. Once the
-            worker has started, the value is infinite.
         batch_bytes: The largest producer batch size that all output topics accept.
         unchecked_brokers: The addresses that `check_single_cluster` has yet to compare, if any.
     """
@@ -160,7 +158,6 @@ class KafkaClients(AdminClientProvider):
         self._batch_bytes_of: dict[object, int] = {}
         self._unusable_producer: TxnProducerProtocol | None = None
         self._stuck: list[BlockingCallThread] = []
-        self.retry_until_s = -math.inf
         self._producer_index = 0
         self._plain: list[NonTransactionalProducer] = []
         self._plain_of: dict[str, NonTransactionalProducer] = {}

@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.clients.client_factories import AdminClientProvider
 
 
 class SharedLookups:
     """Runs one lookup per name at a time. Its callers resume in the order in which they called."""
 
-    def __init__(self, clients: KafkaClients) -> None:
+    def __init__(self, clients: AdminClientProvider) -> None:
         self._clients = clients
         self._running: dict[tuple[str, asyncio.AbstractEventLoop], asyncio.Task[None]] = {}
 

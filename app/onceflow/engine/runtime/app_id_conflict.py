@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from onceflow.engine.clients.topic_creation import PAIRS_SUFFIX, REPARTITION_SUFFIX, ROWS_SUFFIX
 from onceflow.engine.clients.worker_context import WorkerContext
-from onceflow.engine.runtime.repartition_topic_names import check_names_of_members
+from onceflow.engine.runtime.repartition_name_conflict import check_names_of_members
 from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.environment import env
 from onceflow.errors import TopologyError

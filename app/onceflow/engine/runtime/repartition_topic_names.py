@@ -27,19 +27,22 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Final
 
-from onceflow.decisions.commit.offset_metadata_codec import parse_marker
 from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.clients.upgrade_metadata import find_stored_edges
+from onceflow.engine.runtime.repartition_name_conflict import (
+    has_unprocessed_records,
+    list_assigned_topics,
+)
 from onceflow.engine.runtime.topology_description import get_group_by_topics
-from onceflow.errors import ConfigError, OnceflowError, TopologyError, Unreachable
+from onceflow.errors import ConfigError, Unreachable
 from onceflow.ids import POSITIONS_SUFFIX, Partition
-from onceflow.kafka.admin import GroupMember, KafkaAdmin
+from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.blocking_admin_requests import describe_topics
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.kafka.errors import check_local_broker_listens
@@ -151,61 +154,12 @@ async def _are_superseded(
     without_id = {name.removeprefix(f"{app_id}-") for name in with_id}
     group = await clients.features.describe_group(app_id)
     both = without_id.union(with_id)
-    in_use = both & _list_assigned_topics(group.members if group else ())
+    in_use = both & list_assigned_topics(group.members if group else ())
     if not in_use and without_id.intersection(known):
         backup = OffsetBackup(app_id, clients, components.topic_creator)
         backed_up = [key.topic for key in await backup.read_stable_metadata() if key.topic in both]
         in_use = {*backed_up[-1:]}
-    return bool(in_use & without_id) and not await _has_unprocessed_records(clients, with_id)
-
-
-def _list_assigned_topics(members: Iterable[GroupMember]) -> set[str]:
-    return {each.topic for member in members for each in member.partitions}
-
-
-async def _has_unprocessed_records(clients: KafkaClients, topics: Collection[str]) -> bool:
-    partitions = [each for each in await clients.admin.list_partitions() if each.topic in topics]
-    if not partitions:
-        return False
-    committed = await clients.offsets.fetch_committed(
-        clients.config.group, partitions, OffsetReadConsistency.LATEST, OFFSETS_S_MAX
-    )
-    markers = [parse_marker(at.metadata) for at in committed.values()]
-    if any(each is not None and each.sort is not None for each in markers):
-        return True
-    marks = await clients.admin.fetch_watermarks(partitions)
-    positions = {each: max(at.offset or 0, marks[each].low) for each, at in committed.items()}
-    find = clients.factories.next_timestamps
-    found = await asyncio.to_thread(find, clients.config, positions, ADMIN_ATTEMPT_S)
-    return any(next_ms is not None for next_ms in found.values())
-
-
-async def check_names_of_members(
-    context: WorkerContext, clients: KafkaClients, members: Iterable[GroupMember]
-) -> None:
-    """Stop this worker if other members read its repartition topics under Faust's names.
-
-    The group would assign both sets of topics independently, so that tasks would either stay
-    incomplete or have two owners.
-    """
-    own = f"{context.app.conf.id}-"
-    others = _list_assigned_topics(members) - context.partition_counts.keys()
-    names = sorted(each for each in others if own + each in context.repartition_topics)
-    if not names:
-        return
-    with_id = [own + each for each in names]
-    cause = (
-        f"Other workers of {context.app.conf.id} have the behaviour of onceflow 0.2.0 or earlier. "
-        f"They repartition through {', '.join(names)}, and this worker through "
-        f"{', '.join(with_id)}, so it is stopping."
-    )
-    if await _has_unprocessed_records(clients, with_id):
-        raise TopologyError(
-            f"{cause} Its topics hold records that the other workers never read. Stop the "
-            "producers, let those workers catch up, stop them, and then start this worker again. "
-            "See 'onceflow docs upgrading'."
-        )
-    raise OnceflowError(f"{cause} No data is lost. Start it again; it then uses their topics.")
+    return bool(in_use & without_id) and not await has_unprocessed_records(clients, with_id)
 
 
 async def _find_own_topics(clients: KafkaClients, app_id: str, agents: tuple[str, ...]) -> set[str]:
