@@ -65,13 +65,12 @@ INTENDED = [
     ),
     Difference(
         "A table returned a str for a Decimal, date, datetime or UUID that the program had "
-        "stored, so that the key or value that was read was not equal to it.",
+        "stored, so that the key that was read was not equal to it.",
         ("0.1.0",),
         {
             "table_keys.scalars": "table-date:key table-datetime:key table-uuid:key",
             "table_keys.numbers": "table-decimal:key",
             "count_behind_group_by.json-decimal": "table-counts:key",
-            "defaults_and_deletions": "table-amounts:value",
         },
     ),
     Difference(
@@ -88,19 +87,20 @@ INTENDED = [
         },
     ),
     Difference(
-        "A table returned dicts for the Records in a field that is declared as list[Line].",
-        ("0.1.0",),
-        {"json_entries": "seen:value table-record:value table-untyped-record:value"},
+        "A worker exited at the first record if group_by() was applied to listed topics.",
+        ("0.3.0",),
+        {"group_by_over_listed_topics": "error"},
+        (OUTPUT, UPGRADE),
     ),
     Difference(
         "A datetime was stored without its zone, so that arithmetic across a clock change was off "
         "by an hour.",
-        ("0.1.0", "0.1.1", "0.1.2", "0.1.3"),
+        ("0.1.1", "0.1.2", "0.1.3"),
         {"entry.zoned-time": "seen:value table-last:value"},
     ),
     Difference(
         "A datetime was stored without its zone, which an upgrade cannot restore.",
-        ("0.1.0", "0.1.1", "0.1.2", "0.1.3"),
+        ("0.1.1", "0.1.2", "0.1.3"),
         {"entry.zoned-time": "seen:value"},
         (UPGRADE,),
     ),

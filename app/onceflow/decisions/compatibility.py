@@ -35,6 +35,8 @@ class KeptBehavior(StrEnum):
     METADATA_NOT_INHERITED = "metadata_not_inherited"
     NONE_AS_NULL = "none_as_null"
     GET_IGNORES_DEFAULT = "get_ignores_default"
+    ENTRIES_AS_JSON = "entries_as_json"
+    WINDOW_TIMES_LOCAL = "window_times_local"
     SENDS_GET_CURRENT_TIME = "sends_get_current_time"
     LATE_EDGES_ACCEPTED = "late_edges_accepted"
     REPARTITION_NAMES_WITHOUT_ID = "repartition_names_without_id"
@@ -118,6 +120,14 @@ DIFFERENCES: Final[Mapping[KeptBehavior, Difference]] = {
     ),
     KeptBehavior.GET_IGNORES_DEFAULT: Difference(
         "0.1.0", "0.1.0", "table.get(key) returns None for a missing key, not the table's default"
+    ),
+    KeptBehavior.ENTRIES_AS_JSON: Difference(
+        "0.1.0", "0.1.0", "table values are read in their JSON form, such as a datetime as a string"
+    ),
+    KeptBehavior.WINDOW_TIMES_LOCAL: Difference(
+        "0.1.0",
+        "0.1.0",
+        "relative_to() and relative_to_field() take a time without a zone as local",
     ),
     KeptBehavior.SENDS_GET_CURRENT_TIME: Difference(
         "0.1.0",

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, KeysView
-from datetime import UTC, datetime
+from datetime import UTC, datetime, tzinfo
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, cast
 
 from faust.tables.wrappers import WindowSet as FaustWindowSet
@@ -29,6 +29,7 @@ from onceflow.columns.timestamp_parsing import (
     is_plausible_time,
     parse_timestamp_ms,
 )
+from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.event_time.window_closing_rules import ExpiringWindows
 from onceflow.engine.api_types import ConsistencyLevel, Duration, Instant, K, V
 from onceflow.engine.event_time import window_diagnostics
@@ -594,14 +595,16 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
 
     def _relative_handler(self, relative_to: Any) -> Any:
         if isinstance(relative_to, datetime):
-            relative_to = self._parse_event_time(relative_to)
+            # Its zone may depend on the application's release, which is not known yet.
+            return self._relative_handler(lambda _event=None: relative_to)
         table = self.table
         handler = super()._relative_handler(relative_to)
         self.is_by_record = handler is None or handler == table._relative_event  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - Faust's own
         return None if self.is_by_record else handler
 
     def _parse_event_time(self, value: Any) -> float:
-        seconds = to_unix_seconds(value)
+        is_local = KeptBehavior.WINDOW_TIMES_LOCAL in self.table.context.compatibility.kept
+        seconds = to_unix_seconds(value, None if is_local else UTC)
         if abs(seconds) < PLAUSIBLE_UNTIL_MS / 1000:
             return seconds
         if not math.isfinite(seconds):
@@ -697,12 +700,12 @@ class WindowWrapper(WindowWrapperLookupMixin, FaustWindowWrapper, Generic[K, V])
                 yield key, table[(key, window)]
 
 
-def to_unix_seconds(value: Any) -> float:
+def to_unix_seconds(value: Any, zone: tzinfo | None = UTC) -> float:
     """Convert a time to seconds since 1970.
 
     ``value`` may be a number, a datetime or an ISO 8601 string. A time without a zone is
-    taken as UTC. An invalid string raises ValueError. Any other value that is not a time
-    gives NaN.
+    in ``zone``, or local if that is None. An invalid string raises ValueError. Any other value that
+    is not a time gives NaN.
     """
     if value.__class__ is bool:
         return math.nan
@@ -711,7 +714,7 @@ def to_unix_seconds(value: Any) -> float:
     found = iso8601.parse(value) if isinstance(value, str) else value
     if isinstance(found, datetime):
         is_naive = found.utcoffset() is None
-        return (found.replace(tzinfo=UTC) if is_naive else found).timestamp()
+        return (found.replace(tzinfo=zone) if is_naive else found).timestamp()
     try:
         return float(found)
     except TypeError:

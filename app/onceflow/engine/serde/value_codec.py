@@ -51,6 +51,7 @@ if TYPE_CHECKING:
 
 
 _ENTRIES_CONSTRUCTED = KeptBehavior.ENTRIES_CONSTRUCTED
+_ENTRIES_AS_JSON = KeptBehavior.ENTRIES_AS_JSON
 
 
 class _StoredTable(Protocol):
@@ -58,6 +59,9 @@ class _StoredTable(Protocol):
 
     has_indirect_value_type: bool
     unknown_fields: UnknownFieldKeeper
+
+    @property
+    def is_faust_kind(self) -> bool: ...
 
 
 def _find_ignoring_behavior(table: Table) -> KeptBehavior | None:
@@ -107,6 +111,9 @@ class ValueCodec:
         self._ignored_by = _find_ignoring_behavior(table)
         self._older_behaviors = frozenset({_ENTRIES_CONSTRUCTED, self._ignored_by})
         is_untyped = self._declared is None and self.value_type is None and self._json_values
+        self._has_json_form = (is_untyped or is_record) and cast(
+            "_StoredTable", table
+        ).is_faust_kind
         if self._declared is not None:
             self.stable = frozenset[type[Any]]()
             self._encode_any, self._decode_any = self.encode_json, self.decode_json
@@ -134,7 +141,8 @@ class ValueCodec:
             return b"%d" % value, None
         kept = self.compatibility.kept
         if self._unknown_fields.by_id or (kept and kept & self._older_behaviors):
-            return self._encode_any(value)
+            row, copy = self._encode_any(value)
+            return row, None if _ENTRIES_AS_JSON in kept else copy
         if cls is self._model and self._decode_flat:
             encode_flat = get_flat_record_encoder(cls)
             if encode_flat and (row := encode_flat(value)):
@@ -158,6 +166,11 @@ class ValueCodec:
                 pass  # Raw bytes, such as b"007".
         kept = self.compatibility.kept
         if kept and kept & self._older_behaviors:
+            if _ENTRIES_AS_JSON in kept and self._has_json_form:
+                # The hints are still written, so that the application can adopt a later release.
+                return self._registry.loads_value(
+                    self.value_type, row, serializer=self._value_serializer
+                )
             return self._decode_any(row)
         if self._decode_flat and (value := self._decode_flat(row)) is not None:
             return value

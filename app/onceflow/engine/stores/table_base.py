@@ -361,6 +361,14 @@ class StoredTable(TableMapping[K, V]):
             self.misrouted_reads.warn_partial_scan(part, self.partition_count)
         return super()._iter_items()
 
+    @property
+    def is_faust_kind(self) -> bool:
+        """Whether the table is plain or has Faust's windows, and is written by the program."""
+        has_expiring_windows = self.kind.time_source is ExpiryTimeSource.PARTITION
+        return (
+            self.kind.part is TablePartition or has_expiring_windows
+        ) and not self.materialized_topics
+
     def create_codec(self) -> Any:
         """Return the codec of this table's keys and values."""
         if self.kind.codec is None:
