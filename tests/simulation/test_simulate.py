@@ -354,6 +354,19 @@ def test_an_unexplained_difference_is_a_finding_unless_it_is_accepted(monkeypatc
             main([*command, "--accept", accepted])
 
 
+@pytest.mark.long
+def test_the_repartition_topic_of_an_agent_that_awaits_its_partitions_is_no_result(monkeypatch):
+    monkeypatch.setenv("ONCEFLOW_STRICT", "1")
+    Path("billing.py").write_text(
+        HEADER.replace("global number", "await app.tables.wait_until_recovery_completed()").replace(
+            "stream.items()", "stream.group_by(str, name='all').items()"
+        )
+        + "        await invoices.send(value=order)\n"
+    )
+    report = onceflow.simulate("billing:app", {"orders": ORDERS}, key="customer", seeds=4)
+    assert (report.findings, [each for each in report.notes if "differ" in each]) == ([], [])
+
+
 def test_try_prints_diagnostics():
     write_windowed_program("sums['all'] += 1")
     command = [Path(sys.executable).with_name("onceflow"), "try", "billing:app", "orders.jsonl"]

@@ -576,6 +576,7 @@ class TopologyDriver:
         committed = inbox.machine.committed_offsets
         return (
             not inbox.events
+            and not runtime.set_up.is_subscribing
             and self._get_owned_partitions() <= committed.keys()
             and (inbox.is_open or not self._get_owned_partitions())
             and not self._compute_lag(committed)

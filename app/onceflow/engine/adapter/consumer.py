@@ -499,7 +499,7 @@ class Conductor(FaustConductor):
         is_late = topic not in self._topics
         super().add(topic)
         if (agent := current_agent()) is not None:
-            get_runtime(self.app).context.awaited_agents.get(agent.name, set()).update(topic.topics)
+            get_runtime(self.app).set_up.on_topics_opened(agent.name, topic.topics)
         if is_late and topic.active_partitions is None:
             self._add_late_reader(cast("Topic", topic))
 

@@ -9,13 +9,14 @@ topics that those agents may open, and the watermarks of the tables that they fe
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from faust.types import TopicT
 
 from onceflow.decisions.commit.copartition import find_missing_partitions
+from onceflow.decisions.dataflow import AGENT, Access, Edge
 from onceflow.engine.runtime.await_inspection import AwaitInspector
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.engine.topology.code_hints import find_names, find_reachable_objects
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.commit.group_membership import GroupMembership
     from onceflow.engine.intake.record_intake import RecordIntake
+    from onceflow.engine.topology.edge_observer import EdgeObserver
 
 log = EventLogger(__name__)
 
@@ -48,6 +50,7 @@ class AgentSetUpWaiter:
     context: WorkerContext
     intake: RecordIntake
     membership: GroupMembership
+    edge_observer: EdgeObserver
 
     def __post_init__(self) -> None:
         self.paused_by_operator = frozenset[str]()
@@ -56,10 +59,25 @@ class AgentSetUpWaiter:
         self._held_readers: dict[str, set[str]] = {}
         """For each awaited agent, the other agents that read a topic that it may open."""
 
+    @property
+    def is_subscribing(self) -> bool:
+        """Whether an awaited agent has opened a topic that is not fully in use yet."""
+        context = self.context
+        return bool(context.awaited_agents) and not (
+            context.starting_agents and self._has_opened_topics()
+        )
+
     def set_paused_agents(self, agents: frozenset[str]) -> None:
         """Pause these agents, in addition to those that wait for a set-up."""
         self.paused_by_operator = agents
         self.intake.set_paused_agents(agents.union(*self._held_readers.values()))
+
+    def on_topics_opened(self, agent: str, topics: Iterable[str]) -> None:
+        """Make watermarks wait for an awaited agent's new topics before their first record."""
+        for topic in topics if agent in self.context.awaited_agents else ():
+            self.context.awaited_agents[agent].add(topic)
+            if topic not in self.context.repartition_topics:
+                self.edge_observer.announce(Edge(AGENT + agent, Access.READS, topic))
 
     async def wait_before_joining(self) -> None:
         """Wait until the agents have started to read, or seem to need a running worker for that."""
@@ -73,7 +91,8 @@ class AgentSetUpWaiter:
     async def wait_after_joining(self) -> None:
         """Wait until the awaited agents read, and their topics have joined the tasks."""
         # A restore does not count towards the timeout, because no @app.task runs during it.
-        while self.membership.is_takeover_pending:  # noqa: ASYNC110 - it has no event
+        while self.membership.is_takeover_pending:
+            self._release_readers()
             await asyncio.sleep(_POLL_S)
         if await self._wait_until(self._release_readers):
             await self._wait_until(self._has_opened_topics)

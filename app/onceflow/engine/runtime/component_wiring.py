@@ -117,7 +117,9 @@ class EngineComponents:
         self._create_tasks()
         self._connect_record_order()
         self.standbys = StandbyManager(self.membership, self.topic_creator)
-        self.set_up = AgentSetUpWaiter(self.context, self.intake, self.membership)
+        self.set_up = AgentSetUpWaiter(
+            self.context, self.intake, self.membership, self.edge_observer
+        )
         self._create_sinks()
         self._create_upgrade_watcher()
         self._create_watchers()

@@ -57,6 +57,11 @@ class EdgeObserver:
             last_ms = max((each.observed_ms for each in self._graph.stored), default=0)
             self._store(edge, origin, max(wall_ms(), last_ms + 1))
 
+    def announce(self, edge: Edge) -> None:
+        """Record an edge that watermarks have waited for, before a record uses it."""
+        if edge not in self._graph.map_edges_to_origins() and self._is_worth_storing(edge):
+            self._store(edge, EdgeOrigin.HINT, wall_ms())
+
     def _is_worth_storing(self, edge: Edge) -> bool:
         context, expected, (processor, access, target) = self._context, self._graph.expected, edge
         if processor not in expected.declarations and not processor.startswith(STREAM):

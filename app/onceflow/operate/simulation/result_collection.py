@@ -64,11 +64,17 @@ class RunResultCollector:
         self._failed: dict[tuple[str, str], set[tuple[int, int]]] = defaultdict(set)
         self._seen: dict[str, int] = defaultdict(int)
 
+    def exclude_own_topics(self, runtime: EngineRuntime) -> None:
+        """Note a worker's internal topics. One that has just started may not know them all."""
+        self._internal |= {*runtime.context.own_topics, standby_topic_name(runtime.app.conf.id)}
+        for topic in self._internal:
+            self.results.pop(f"topic {topic}", None)
+
     def collect(
         self, runtime: EngineRuntime, databases: Iterable[SimulatedDatabase], step: int
     ) -> None:
         """Collect the records and sink rows committed since the last call, tagged with ``step``."""
-        self._internal |= {*runtime.context.own_topics, standby_topic_name(runtime.app.conf.id)}
+        self.exclude_own_topics(runtime)
         for topic in self._kafka.topics():
             records = self._kafka.records(topic)
             new, self._seen[topic] = records[self._seen[topic] :], len(records)

@@ -199,6 +199,8 @@ class SimulationScenario:
         runtimes = [w.runtime for w in workers if w.runtime and w.runtime.inbox.is_running]
         claimed = {p for each in runtimes for p in each.inbox.machine.committed_offsets}
         self._topics.update(partition.topic for partition in claimed)
+        for each in runtimes:
+            self._results.exclude_own_topics(each)
         is_complete = len(runtimes) == len(workers) and bool(claimed)
         return is_complete and all(
             each.context.subscribed_partitions <= claimed for each in runtimes
