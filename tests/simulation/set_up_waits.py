@@ -203,6 +203,39 @@ def endless_wait(shop):
     shop.expect_output([0])
 
 
+def merged_set_up(waiting, regroups, expected, shop):
+    """A price is newer than an order, and overtakes it only if the order's agent waits for it."""
+
+    def declare(app, wait, source, out):
+        prices, loaded = app.Table("prices", default=int), asyncio.Event()
+
+        @app.agent(app.topic("b"))
+        async def load(stream):
+            async for _ in stream:
+                prices["0"] = 5
+                loaded.set()
+
+        async def bill(stream):
+            await (wait or loaded.wait)()
+            async for _ in stream:
+                yield prices["0"]
+
+        async def regroup(stream):
+            await wait()
+            async for _ in stream.group_by(str, name="all"):
+                yield prices["0"]
+
+        app.agent(source, sink=[out], order="time" if regroups else None)((bill, regroup)[regroups])
+
+    shop.deploy(declare, waiting)
+    shop.append("a", 0)
+    shop.append("b", 1)
+    shop.worker.start()
+    if not regroups:
+        shop.wait(lambda: shop.events["agent_starts_late"])
+    shop.expect_output([expected])
+
+
 def lost_rows_of_a_late_agent(shop):
     """The report names the repartition topic, although the worker has not subscribed to it."""
 
@@ -234,4 +267,9 @@ SCENARIOS = {
     for waiting in (_for_task, _for_partitions, _for_agent, _for_load)
     for protocol in ("classic", "consumer")
 } | {each.__name__: each for each in (endless_wait, lost_rows_of_a_late_agent)}
+SCENARIOS |= {
+    "merge_in_a_deadlock": partial(merged_set_up, lambda _: None, False, 5),
+    "merge_with_a_load": partial(merged_set_up, lambda _: partial(asyncio.sleep, 25), False, 0),
+    "merge_with_a_repartition": partial(merged_set_up, _for_task, True, 0),
+}
 play = partial(outbox_recovery.play, scenarios=SCENARIOS, shop=WaitingShop)

@@ -10,6 +10,9 @@ REGULAR = (
     "windows_of_two_topics_for_task-consumer",
     "bounded_run_for_partitions-classic",
     "endless_wait",
+    "merge_in_a_deadlock",
+    "merge_with_a_load",
+    "merge_with_a_repartition",
     "lost_rows_of_a_late_agent",
 )
 OTHERS = pytest.param(sorted(SCENARIOS.keys() - {*REGULAR}), marks=pytest.mark.long)

@@ -355,10 +355,11 @@ class LogEvent(StrEnum):
     what delays them, or raise ``record_timeout_s``."""
 
     AGENT_STARTS_LATE = "agent_starts_late"
-    """warning: The code of ``agents`` may open further topics, as with ``group_by()``, but they
-    have not started to read within 15 s. The worker continues without those topics.
+    """warning: ``agents`` have not started to read within 15 s. The worker continues without
+    the topics that they may open, as with ``group_by()``. ``meaning`` says whether a merge waits.
 
-    Action: Load data before the worker starts, or at the agent's first record."""
+    Action: Load data before the worker starts, or at the agent's first record. Give an agent that
+    waits for another one ``order="arrival"``."""
 
     NOTHING_SUBSCRIBED = "nothing_subscribed"
     """info: No agent of the application consumes a topic."""

@@ -464,6 +464,7 @@ class Conductor(FaustConductor):
             await app.tables.wait_until_tables_registered()
             runtime = get_runtime(app)
             await runtime.set_up.wait_before_joining()
+            self.add_future(runtime.set_up.watch_merges())
             if runtime.context.awaited_agents:
                 self.add_future(runtime.set_up.wait_after_joining())
         changed = self._subscription_changed = asyncio.Event()

@@ -69,6 +69,13 @@ class MergedInputs:
         self._handoff = AgentHandoff()
         self._wanted: set[Partition] = set()
         self.entry_waits: EntryWaits = {}
+        self._late_agents: set[str] = set()
+
+    def continue_without(self, agent: str) -> None:
+        """Leave an agent out of its merges until it starts to read."""
+        self._late_agents.add(agent)
+        self.reset()
+        self._intake.deliver_waiting_records(DeliveryWaitReason.ORDER)
 
     def reset(self) -> None:
         """Set the merges up anew, because the graph or the subscriptions may have changed."""
@@ -76,6 +83,8 @@ class MergedInputs:
             merged.wake_readers()
         self._inputs.clear()
         self._readers.clear()
+        if self._late_agents:
+            self._late_agents -= {each.owner for each in self._intake.gate.cursors if each.readers}
         for partition, offset in [*self.entry_waits]:
             if offset < self._intake.inbox.machine.committed_offsets.get(partition, math.inf):
                 del self.entry_waits[partition, offset]
@@ -132,7 +141,7 @@ class MergedInputs:
             each
             for each in cursors
             if each.is_ordered and (partition.topic, each.owner) in members
-            if each.owner not in idle
+            if each.owner not in idle and each.owner not in self._late_agents
         ]
         # A stream that is created outside of any agent gets its owner at the first read.
         unstarted = [each for each in cursors if not (each.owner or each.readers)]

@@ -4,6 +4,8 @@ A task that runs without all its topics has wrong watermarks, and a later stream
 a worker normally joins the group after the agents' set-up. But a set-up may itself wait for
 partitions, an ``@app.task`` or another agent. The worker then joins first, and holds back only the
 topics that those agents may open, and the watermarks of the tables that they feed.
+
+A merge waits for the set-ups of its agents too, although one of them may wait for another's record.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from faust.types import TopicT
 
 from onceflow.decisions.commit.copartition import find_missing_partitions
 from onceflow.decisions.dataflow import AGENT, Access, Edge
+from onceflow.decisions.order.order_plan import AgentInput
 from onceflow.engine.runtime.await_inspection import AwaitInspector
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.engine.topology.code_hints import find_names, find_reachable_objects
@@ -29,11 +32,13 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.commit.group_membership import GroupMembership
     from onceflow.engine.intake.record_intake import RecordIntake
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
     from onceflow.engine.topology.edge_observer import EdgeObserver
 
 log = EventLogger(__name__)
 
 _POLL_S: Final = 0.01
+_MERGE_POLL_S: Final = 0.5
 
 _BLOCKED_POLLS_MAX: Final = 25
 """How often all set-ups must be seen to wait for other code. A short wait saves a rebalance."""
@@ -51,6 +56,7 @@ class AgentSetUpWaiter:
     intake: RecordIntake
     membership: GroupMembership
     edge_observer: EdgeObserver
+    graph: DataflowGraph
 
     def __post_init__(self) -> None:
         self.paused_by_operator = frozenset[str]()
@@ -58,6 +64,8 @@ class AgentSetUpWaiter:
         self._inspectors: dict[str, AwaitInspector] = {}
         self._held_readers: dict[str, set[str]] = {}
         """For each awaited agent, the other agents that read a topic that it may open."""
+        self._held_peers: set[str] = set()
+        """The agents that will be merged with the topics of awaited agents."""
 
     @property
     def is_subscribing(self) -> bool:
@@ -70,7 +78,7 @@ class AgentSetUpWaiter:
     def set_paused_agents(self, agents: frozenset[str]) -> None:
         """Pause these agents, in addition to those that wait for a set-up."""
         self.paused_by_operator = agents
-        self.intake.set_paused_agents(agents.union(*self._held_readers.values()))
+        self.intake.set_paused_agents(agents.union(self._held_peers, *self._held_readers.values()))
 
     def on_topics_opened(self, agent: str, topics: Iterable[str]) -> None:
         """Make watermarks wait for an awaited agent's new topics before their first record."""
@@ -85,6 +93,7 @@ class AgentSetUpWaiter:
         if await self._wait_until(lambda: not starting or self._count_blocked_poll()):
             self.context.awaited_agents = {name: set() for name in starting}
             self._held_readers = {name: self._find_other_readers(name) for name in starting}
+            self._held_peers = {each.agent for name in starting for each in self._get_merge(name)}
             self.set_paused_agents(self.paused_by_operator)
         self._inspectors.clear()
 
@@ -98,7 +107,43 @@ class AgentSetUpWaiter:
             await self._wait_until(self._has_opened_topics)
         self.context.awaited_agents.clear()
         self._held_readers.clear()
+        self._held_peers.clear()
         self.set_paused_agents(self.paused_by_operator)
+
+    def _get_merge(self, agent: str) -> frozenset[AgentInput]:
+        merges = self.graph.order.merges.values()
+        return frozenset[AgentInput]().union(*[m for m in merges if agent in {e.agent for e in m}])
+
+    async def watch_merges(self) -> None:
+        """Report the set-ups that hold up a merge for too long, and resolve deadlocks."""
+        intake, agents = self.intake, self.context.app.agents
+        waited_s = {name: 0.0 for name, agent in agents.items() if get_topic_names(agent.channel)}
+        while waited_s:
+            await asyncio.sleep(_MERGE_POLL_S)
+            started = {each.owner for each in intake.gate.cursors if each.readers}
+            waited_s = {name: s for name, s in waited_s.items() if name not in started}
+            busy = {e.owner for at in intake.inputs.busy for e in intake.get_cursors(at.partition)}
+            for name in filter(self._get_merge, sorted(busy & waited_s.keys())):
+                waited_s[name] += _MERGE_POLL_S
+                is_blocked = self._is_blocked(name)  # A polling loop shows only over time.
+                if waited_s[name] >= SET_UP_S_MAX:
+                    del waited_s[name]
+                    self._on_merge_held_up(name, is_blocked=is_blocked)
+
+    def _on_merge_held_up(self, agent: str, *, is_blocked: bool) -> None:
+        is_strict = self.graph.order.list_time_ordered_agents(self._get_merge(agent))
+        outcome = "wait for it"
+        if is_blocked and not is_strict:
+            self.intake.merged.continue_without(agent)
+            outcome = "go ahead of its records, because it may be waiting for them"
+        log.warning(
+            LogEvent.AGENT_STARTS_LATE,
+            agents=[agent],
+            meaning=f"the agent has not started to read within {SET_UP_S_MAX:.0f} s; the agents "
+            f"that share its tables {outcome}",
+            action='give it order="arrival" if it waits for another agent, or order="time" if the '
+            "others must wait for it",
+        )
 
     async def _wait_until(self, is_done: Callable[[], bool]) -> bool:
         """Return False, and report the agents that do not read yet, if the wait times out."""

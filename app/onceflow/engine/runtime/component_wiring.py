@@ -118,7 +118,7 @@ class EngineComponents:
         self._connect_record_order()
         self.standbys = StandbyManager(self.membership, self.topic_creator)
         self.set_up = AgentSetUpWaiter(
-            self.context, self.intake, self.membership, self.edge_observer
+            self.context, self.intake, self.membership, self.edge_observer, self.graph
         )
         self._create_sinks()
         self._create_upgrade_watcher()

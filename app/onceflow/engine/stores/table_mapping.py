@@ -89,16 +89,8 @@ class TableMapping(FaustTable[K, V]):
             self.copies.on_write(key, value)
         part.write(part.cell_to_write(key), value)
 
-    @callable_from_any_thread
     def __delitem__(self, key: K) -> None:
-        part = self.part_for_write()
-        cell = part.cell_to_write(key)
-        self.copies.on_write(key)
-        value = cell.value if cell.fresh else part.decode_cell(cell)
-        if value is ABSENT:
-            self.note_missed_lookup(key)
-            raise KeyError(key)
-        part.delete(cell)
+        self._remove(key)
 
     def __contains__(self, key: object) -> bool:
         return self.found(key) is not ABSENT
@@ -151,7 +143,6 @@ class TableMapping(FaustTable[K, V]):
         """Whether `get` returns None instead of the table's own default."""
         return KeptBehavior.GET_IGNORES_DEFAULT in get_compatibility(self.app).kept
 
-    @callable_from_any_thread
     def pop(self, key: K, *default: Any) -> V | MaybeNone:
         """Delete a key and return its value.
 
@@ -159,6 +150,10 @@ class TableMapping(FaustTable[K, V]):
             key: The key to delete.
             *default: The result for a missing key. Without it, a missing key raises `KeyError`.
         """
+        return self._remove(key, *default)
+
+    @callable_from_any_thread
+    def _remove(self, key: K, *default: Any) -> Any:
         part = self.part_for_write()
         cell = part.cell_to_write(key)
         self.copies.on_write(key)
