@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
+from enum import StrEnum
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -55,6 +56,38 @@ class Program(NamedTuple):
 _PROGRAMS: dict[str, Program] = {}
 
 
+class Workload(NamedTuple):
+    """The input of a progress program, and what the program achieves with it.
+
+    Attributes:
+        backlogs: The records of each backlog are fed together, when the previous one is processed.
+        milestones: Maps a description to a function that says in the end whether it was reached.
+    """
+
+    backlogs: list[list[Input]]
+    milestones: dict[str, Callable[[], bool]]
+
+
+class Deployment(StrEnum):
+    """A way to run a program without the setting ``compatibility``."""
+
+    NEW = "new"
+    FAUST = "faust"
+    """As a new ``faust.App``, of which only the broker URL has changed."""
+
+
+class ProgressProgram(NamedTuple):
+    """A user program whose milestones are compared. Its output may depend on timing."""
+
+    declare: Callable[..., Workload]
+    releases: tuple[str, ...]
+    deployments: tuple[Deployment, ...]
+    module: str
+
+
+_PROGRESS_PROGRAMS: dict[str, ProgressProgram] = {}
+
+
 def program(since=RELEASES[0], *, variants=None, has_failures=False):
     """Register a function as a program, or as one program for each of its variants.
 
@@ -62,14 +95,33 @@ def program(since=RELEASES[0], *, variants=None, has_failures=False):
     """
 
     def register(function):
-        named = {f"{function.__name__}.{name}": given for name, given in (variants or {}).items()}
-        for name, arguments in (named or {function.__name__: ()}).items():
-            assert name not in _PROGRAMS, f"two programs are named {name}"
-            declare = partial(_declare, function, arguments)
+        for name, declare in _expand(function, variants):
             _PROGRAMS[name] = Program(declare, since, has_failures, function.__module__)
         return function
 
     return register
+
+
+def progress_program(since=RELEASES[0], *, variants=None, deployments=tuple(Deployment)):
+    """Like `program`, for a function that returns a `Workload`.
+
+    ``deployments`` are those in which the working tree must reach all milestones.
+    """
+
+    def register(function):
+        releases, module = RELEASES[RELEASES.index(since) :], function.__module__
+        for name, declare in _expand(function, variants):
+            _PROGRESS_PROGRAMS[name] = ProgressProgram(declare, releases, deployments, module)
+        return function
+
+    return register
+
+
+def _expand(function, variants):
+    named = {f"{function.__name__}.{name}": given for name, given in (variants or {}).items()}
+    for name, arguments in (named or {function.__name__: ()}).items():
+        assert name not in _PROGRAMS | _PROGRESS_PROGRAMS, f"two programs are named {name}"
+        yield name, partial(_declare, function, arguments)
 
 
 def _declare(function, arguments, app):
@@ -81,6 +133,12 @@ def programs():
     for path in sorted(Path(__file__).with_name("programs").glob("*.py")):
         import_module(f"corpus.programs.{path.stem}")
     return _PROGRAMS
+
+
+def progress_programs():
+    """All progress programs by name."""
+    programs()
+    return _PROGRESS_PROGRAMS
 
 
 def record(topic, key, value, at_s=0, headers=None):

@@ -8,6 +8,8 @@ from enum import Enum
 from typing import NamedTuple
 
 FILE = "result.pickle"
+COMPLETES = "all input is processed"
+"""The milestone that every progress program has."""
 
 
 class Part(Enum):
@@ -55,6 +57,8 @@ class Result:
     log: Log = field(default_factory=Log)
     sinks: dict = field(default_factory=dict)
     tables: dict = field(default_factory=dict)
+    missed: frozenset = frozenset()
+    """The milestones that a progress program has not reached."""
 
     def failures(self):
         """The error that ended the run, or those of its dead letters."""

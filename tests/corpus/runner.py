@@ -19,13 +19,21 @@ from collections.abc import MutableSet
 from contextlib import closing, redirect_stdout
 from pathlib import Path
 
+import faust
+
 import onceflow
-from corpus.catalogue import programs, shown
-from corpus.results import Log, Part, Result, Row, load, save
+from corpus.catalogue import programs, progress_programs, shown
+from corpus.results import COMPLETES, Log, Part, Result, Row, load, save
 from onceflow.testing import TopologyDriver
 
 PARTITIONS = 3
 SETTLE_S = 120
+STALL_TICKS = 2_000
+"""A progress program has stalled if a backlog outlasts this many sleeps of `TICK_S`.
+
+Unlike a timeout, the count slows down with a busy machine.
+"""
+TICK_S = 0.01
 
 
 def new_app():
@@ -160,18 +168,52 @@ async def run(program, part):
     return result
 
 
+async def settle_unless_stalled(driver):
+    settled = asyncio.ensure_future(driver.settle())
+    for _ in range(STALL_TICKS):
+        await asyncio.wait([settled], timeout=TICK_S)
+        if settled.done():
+            return settled.result()
+    settled.cancel()
+    raise TimeoutError("the program has stalled")
+
+
+async def run_for_progress(program, app_class):
+    """Run a progress program with one partition and the default error policy."""
+    app = app_class("shop", broker="onceflow://127.0.0.1:1", topic_partitions=1, web_enabled=False)
+    backlogs, milestones = program.declare(app)
+    result = Result(started_s=time.time(), missed=frozenset({COMPLETES, *milestones}))
+    try:
+        async with new_driver(app) as driver:
+            for backlog in backlogs:
+                for topic, key, value, timestamp_s, headers in backlog:
+                    await driver.feed(topic, value, key=key, timestamp=timestamp_s, headers=headers)
+                await settle_unless_stalled(driver)
+            await finish(driver, 0)
+    except Exception as error:  # noqa: BLE001 - any error is a result to compare
+        result.error = f"{type(error).__name__}: {error}"
+        return result
+    result.missed = frozenset(name for name, is_reached in milestones.items() if not is_reached())
+    return result
+
+
 def main(sources):
     assert Path(onceflow.__file__).is_relative_to(sources), onceflow.__file__
     logging.disable(logging.CRITICAL)
     known = programs()
     for line in sys.stdin:
-        name, part, compatibility, directory = json.loads(line)
+        name, part, compatibility, is_faust, directory = json.loads(line)
         os.environ.pop("ONCEFLOW_COMPATIBILITY", None)
         if compatibility:
             os.environ["ONCEFLOW_COMPATIBILITY"] = compatibility
         os.chdir(directory)
+        if name in known:
+            job = run(known[name], Part[part])
+        else:
+            app_class = faust.App if is_faust else onceflow.App
+            job = run_for_progress(progress_programs()[name], app_class)
         with redirect_stdout(sys.stderr):
-            save(Path(), asyncio.run(run(known[name], Part[part])))
+            save(Path(), asyncio.run(job))
         print("done", flush=True)
 
 

@@ -15,7 +15,7 @@ from importlib.metadata import distributions
 from pathlib import Path
 from typing import NamedTuple
 
-from corpus.catalogue import programs
+from corpus.catalogue import programs, progress_programs
 from corpus.results import Part, load
 from harness.releases import archives
 from harness.releases.checkouts import REPOSITORY, python_path, unpack_release
@@ -34,9 +34,12 @@ class Step(NamedTuple):
     version: str
     part: Part = Part.WHOLE
     compatibility: str | None = None
+    is_faust: bool = False
+    """Whether a progress program gets a ``faust.App``."""
 
     def __str__(self):
-        return "-".join(filter(None, (self.version, self.part.name, self.compatibility)))
+        parts = self.version, self.part.name, self.compatibility, self.is_faust and "faust"
+        return "-".join(filter(None, parts))
 
 
 class Runner:
@@ -51,7 +54,8 @@ class Runner:
     def run(self, name, step, directory):
         process = self._process = self._process or self._start()
         self._job_count += 1
-        job, answer = [name, step.part.name, step.compatibility, str(directory)], None
+        job = [name, step.part.name, step.compatibility, step.is_faust, str(directory)]
+        answer = None
         try:
             print(json.dumps(job), file=process.stdin, flush=True)
             answer = process.stdout.readline()
@@ -118,7 +122,8 @@ class Runs:
         return place
 
     def _run_or_restore(self, name, step, place):
-        code = _read_with_imports("corpus.runner") | _read_with_imports(programs()[name].module)
+        module = (programs() | progress_programs())[name].module
+        code = _read_with_imports("corpus.runner") | _read_with_imports(module)
         inputs = name, str(step), sorted(code), sys.version, self._libraries
         cached = CACHE / f"{hashlib.sha256(repr(inputs).encode()).hexdigest()}.tar.gz"
         if cached.exists():

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from corpus.catalogue import RELEASES, programs
+from corpus.catalogue import RELEASES, Deployment, programs, progress_programs
 from corpus.comparison import differences, later_output, observable_differences, whole_output
 from corpus.intended import INTENDED, Comparison
 from corpus.results import Part
@@ -80,6 +80,33 @@ def test_a_program_is_compatible_with_every_release(runs, name):
             report += [f"{comparison.value} {release} failed: {each}" for each in result.failures()]
     if report:
         pytest.fail("\n".join(report), pytrace=False)
+
+
+def find_lost_progress(runs, name, version):
+    """Yield the milestones that ``version`` misses, by compatibility setting or deployment."""
+    program = progress_programs()[name]
+    missed = {e: runs.result(name, Step(e)).missed for e in program.releases if e != version}
+    assert not all(missed.values()), f"the program works on no release: {missed}"
+    steps = {each: Step(version, compatibility=each) for each in missed}
+    steps |= {e.value: Step(version, is_faust=e is Deployment.FAUST) for e in program.deployments}
+    for label, step in reversed(steps.items()):
+        result = runs.result(name, step)
+        if lost := result.missed.difference(missed.get(label, ())):
+            yield f"progress {label}: missed {sorted(lost)} {result.error or ''}"
+
+
+@pytest.mark.parametrize("name", progress_programs())
+def test_a_program_makes_the_progress_of_every_release(runs, name):
+    if report := [*find_lost_progress(runs, name, TREE)]:
+        pytest.fail("\n".join(report), pytrace=False)
+
+
+@pytest.mark.parametrize(
+    "name", [name for name, e in progress_programs().items() if e.module.endswith(".progress")]
+)
+def test_the_progress_comparison_finds_the_faults_of_0_3_0(runs, name):
+    print(first := next(find_lost_progress(runs, name, "0.3.0"), None))
+    assert first
 
 
 def test_intended_differences_name_programs_that_run_on_their_releases():
