@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from enum import StrEnum
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Final, NamedTuple
 
 AGENT: Final = "agent:"
@@ -150,19 +150,27 @@ class Dataflow:
             self._targets[processor, access].add(target)
             self._processors[access, target].add(processor)
         self.possible = frozenset(possible)
+        self._possible_processors = defaultdict[tuple[Access, str], set[str]](set)
+        self._possible_targets = defaultdict[tuple[str, Access], set[str]](set)
+        for processor, access, target in self.possible:
+            self._possible_processors[access, target].add(processor)
+            self._possible_targets[processor, access].add(target)
 
     def _get_possible_processors(self, access: Access, target: str) -> set[str]:
-        possible = {each.processor for each in self.possible if each[1:] == (access, target)}
-        return possible | self._processors[access, target]
+        return self._possible_processors[access, target] | self._processors[access, target]
 
-    def is_feedback(self, edge: Edge) -> bool:
-        """Return whether ``edge`` would make a table or topic wait for its own results."""
-        inputs = self.get_inputs(edge.processor)
-        if edge.processor.startswith(CALLBACK):
-            inputs = self._known_feeds[edge.processor.removeprefix(CALLBACK)]
-        if edge.access is Access.SENDS:
-            return edge.target in find_transitive_closure(inputs, self._senders, self._origins)
-        return not inputs.isdisjoint(self.find_downstream_topics(edge.target))
+    def exclude_feedback(self, edges: Iterable[Edge]) -> Iterator[Edge]:
+        """Yield the edges that would not make their target wait for its own results."""
+        find_downstream_topics = cache(self.find_downstream_topics)
+        for edge in edges:
+            inputs = self.get_inputs(edge.processor)
+            if edge.processor.startswith(CALLBACK):
+                inputs = self._known_feeds[edge.processor.removeprefix(CALLBACK)]
+            if edge.access is Access.USES:
+                if inputs.isdisjoint(find_downstream_topics(edge.target)):
+                    yield edge
+            elif edge.target not in find_transitive_closure(inputs, self._senders, self._origins):
+                yield edge
 
     def get_targets(self, processor: str, access: Access) -> frozenset[str]:
         """Return the topics or tables of a processor. ``USES`` includes ``WRITES``."""
@@ -283,7 +291,7 @@ class Dataflow:
         for name in find_transitive_closure({table}, used):
             sends = CALLBACK + name, Access.SENDS
             found |= self._tables[name].results | self._targets[sends]
-            found.update(each.target for each in self.possible if each[:2] == sends)
+            found |= self._possible_targets[sends]
         return found
 
     @cached_property
@@ -299,8 +307,9 @@ class Dataflow:
             for source in sources:
                 targets[source].add(topic)
         for name in self._tables:
+            results = self._find_result_topics(name)
             for source in self.get_feeds(name):
-                targets[source] |= self._find_result_topics(name)
+                targets[source] |= results
         return find_transitive_closure(self._find_result_topics(table), targets)
 
     @cached_property

@@ -107,7 +107,7 @@ class CodeSearch:
         module = getattr(getattr(function, "func", function), "__module__", "")
         self._package = str(module).partition(".")[0]
         self._tables = {id(each): each for each in known}
-        self._waiting = deque([function])
+        self._waiting: deque[Any] = deque([function])
         self.names = {"__wrapped__"}
         self._name_parts: list[str] = []
         """The strings from which code may build the argument of ``getattr``."""

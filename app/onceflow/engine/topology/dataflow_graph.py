@@ -219,9 +219,9 @@ class DataflowGraph:
         if any(counts.get(each, count) == count for each in (feeds - topics) & self.origins.keys()):
             return True
         return any(
-            self._find_names(name) & _REPARTITION_CALLS
+            (name in context.awaited_agents or self._find_names(name) & _REPARTITION_CALLS)
             and self.flow.get_inputs(AGENT + name) & self.flow.find_upstream_topics(feeds)
-            for name in context.starting_agents
+            for name in context.starting_agents.union(context.awaited_agents)
         )
 
     def _may_repartition(self, agent: str) -> bool:
@@ -316,10 +316,10 @@ class DataflowGraph:
                 if each.access is Access.SENDS and inherits_always
             ]
             flow = self._build_flow(edges, (), awaited)
-            # Sends come first, because they show which agents only get a table's results.
-            for edge in sorted(expected.possible, key=lambda e: (e.access is Access.USES, e)):
-                if not flow.is_feedback(edge):
-                    flow = self._build_flow(edges, {edge, *flow.possible}, awaited)
+            # Sends sort first. They show which agents only get a table's results.
+            for end in sorted({each[1:] for each in expected.possible}):
+                added = flow.exclude_feedback(e for e in expected.possible if e[1:] == end)
+                flow = self._build_flow(edges, flow.possible.union(added), awaited)
             self._flow = flow
             self._order = self._build_order_plan(flow)
             self.sorted.clear()

@@ -21,7 +21,7 @@ from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from contextvars import Context, ContextVar
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from inspect import getattr_static
 from itertools import islice
 from logging import Handler, Logger
@@ -186,11 +186,12 @@ class _WideSearch(CodeSearch):
         self.roots = roots
         self._app = app
         self._topic_prefixes: set[str] = set()
+        self._codes: set[CodeType] = set()
         self._cells: set[str] = set()
         self._held: dict[int, Any] = {}
         self._waiting += roots
         self.found = self._drain()
-        self.is_complete = all(type(each) in _DATA for each in self._waiting)
+        self.is_complete = all(type(e) in _DATA or id(e) in self._seen for e in self._waiting)
         if "agents" in self.names:
             self.found += [each for name, each in app.agents.items() if name in self._strings]
         if self.names & _REFLECTION:
@@ -199,7 +200,16 @@ class _WideSearch(CodeSearch):
 
     def may_set_up(self, other: _WideSearch) -> bool:
         """Return whether this code may replace or extend something that ``other`` reads."""
-        return bool(self.registries & other.registries or self.assigned & other.variables)
+        shared = self.registries & other.registries
+        if not self._has_handler:  # It only shares something like a client or a logger.
+            shared &= self._seen.keys()
+        return bool(shared or self.assigned & other.variables)
+
+    @cached_property
+    def _has_handler(self) -> bool:
+        """Whether the code has a function or an object of its own to give to a library."""
+        objects = (each for each in self._seen.values() if not callable(each))
+        return len(self._codes) > 1 or any(map(self._is_own, objects))
 
     def may_send_by_name(self, topic: str) -> bool:
         return topic.startswith((*self._topic_prefixes,)) and _can_join(topic, self._strings)
@@ -220,12 +230,16 @@ class _WideSearch(CodeSearch):
         if code.co_name != "__init__" or "app" in code.co_names:  # Otherwise the object is new.
             self.assigned |= effects.assigned
         self._topic_prefixes |= effects.topic_prefixes
+        self._codes.add(code)
         self._cells.update(code.co_cellvars)
         summary = scan_bytecode(code)
         if "app" in code.co_names or "app" in code.co_varnames:  # Events and streams have it.
             self._waiting.append(self._app)
         for name, *rest in effects.app_paths:  # It may be a record's field, so nothing is missing.
             self._note_read(name, getattr_static(self._app, name, None), is_used=bool(rest))
+            if name == "conf":  # Programs add their own attributes to Faust's settings.
+                self.variables.update(rest)
+                self._waiting += map(vars(self._app.conf).get, rest)
         for name, *path in summary.loads:
             if scope and name not in self._cells:
                 self._note_read(name, scope.get(name, _MISSING), is_used=bool(path))
@@ -301,7 +315,7 @@ class _WideSearch(CodeSearch):
         value = value.__func__ if type(value) is MethodType else value
         cls: type[Any] = type(value)
         owner = value if issubclass(cls, (FunctionType, type)) else cls
-        return not self._is_library(owner.__module__)
+        return not self._is_library(str(getattr(owner, "__module__", None) or "builtins"))
 
     def _enter_library(self, start: Any) -> None:
         """Add the application's objects that an object or function of a library holds."""
