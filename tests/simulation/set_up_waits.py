@@ -182,6 +182,30 @@ def bounded_run(waiting, protocol, shop):
     shop.expect_output([0])
 
 
+def shared_topic_after_an_abort(shop):
+    """The set-up runs again, while the other agent already gets the records again."""
+    errors = [OSError("unavailable")] * 2
+
+    def declare(app, wait, source, out):
+        @app.agent(app.topic("b"))
+        async def charge(_):
+            await wait()
+            async for event in source.stream().events():
+                await out.send(value=event.offset)
+
+        @app.agent(source)
+        async def ship(stream):
+            async for event in stream.events():
+                await out.send(value=10 + event.offset)
+                if event.offset == 1 and errors:
+                    raise errors.pop()
+
+    shop.deploy(declare, lambda _: partial(asyncio.sleep, 1))
+    shop.append("a", 0, 1, 2)
+    shop.worker.start()
+    shop.expect_output([0, 1, 2, 10, 11, 12])
+
+
 def endless_wait(shop):
     """The readers of a topic wait only for a limited time for an agent that may open it."""
 
@@ -268,6 +292,7 @@ SCENARIOS = {
     for protocol in ("classic", "consumer")
 } | {each.__name__: each for each in (endless_wait, lost_rows_of_a_late_agent)}
 SCENARIOS |= {
+    "shared_topic_after_an_abort": shared_topic_after_an_abort,
     "merge_in_a_deadlock": partial(merged_set_up, lambda _: None, False, 5),
     "merge_with_a_load": partial(merged_set_up, lambda _: partial(asyncio.sleep, 25), False, 0),
     "merge_with_a_repartition": partial(merged_set_up, _for_task, True, 0),

@@ -10,6 +10,7 @@ REGULAR = (
     "windows_of_two_topics_for_task-consumer",
     "bounded_run_for_partitions-classic",
     "endless_wait",
+    "shared_topic_after_an_abort",
     "merge_in_a_deadlock",
     "merge_with_a_load",
     "merge_with_a_repartition",

@@ -28,6 +28,7 @@ from mode.utils.types.trees import NodeT
 
 from onceflow.decisions.order.order_plan import RecordOrder
 from onceflow.engine.adapter.deduplication import declare_state
+from onceflow.engine.adapter.opened_subscriptions import OpenedSubscriptions, opened_subscriptions
 from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.api_types import Delivery
@@ -221,6 +222,7 @@ class Agent(faust.Agent):
         self.order = _parse_order(order)
         if self.order is RecordOrder.TIME:  # Sorting needs the watermarks of the sources.
             get_runtime(self.app).context.has_event_time = True
+        self._opened: dict[object, OpenedSubscriptions] = {}
         self._subscriptions: dict[str, Any] = {}
         # Aborts and rebalances replace actors in different tasks.
         self._changing_actors = asyncio.Lock()
@@ -409,6 +411,7 @@ class Agent(faust.Agent):
             return
         _current_agent.set(self)
         _current_actor.set(aref)
+        opened_subscriptions.set(self._get_opened_subscriptions(aref))
         mark_agent_task()
         runtime = get_runtime(self.app)
         undo_until_s = runtime.failures.undo_until_s.get(self.name, 0.0)
@@ -473,7 +476,7 @@ class Agent(faust.Agent):
         records will be read again. No record is then blamed for the error.
         """
         runtime, stream = get_runtime(self.app), cast("Stream", aref.stream.get_active_stream())
-        _keep_subscriptions_for_new_actor(stream)
+        self._keep_subscriptions_for_new_actor(aref)
         try:
             runtime.failures.on_agent_error(stream.reader, error, aborts)
             if self._on_error is not None:
@@ -539,7 +542,7 @@ class Agent(faust.Agent):
     async def _replace_actors(self, old: list[ActorRef]) -> None:
         channels = [aref.stream.get_root_stream().channel for aref in old]
         for aref in old:
-            _keep_subscriptions_for_new_actor(cast("Stream", aref.stream))
+            self._keep_subscriptions_for_new_actor(aref)
         await self._cancel_actors([aref.actor_task for aref in old])
         for aref in old:
             self._discard_actor(aref)
@@ -552,6 +555,16 @@ class Agent(faust.Agent):
             await replacement.maybe_start()
             for tp in aref.active_partitions or ():
                 self._actor_by_partition[tp] = replacement
+
+    def _get_opened_subscriptions(self, aref: ActorRef) -> OpenedSubscriptions:
+        place = aref.index, frozenset(aref.active_partitions or ())
+        return self._opened.setdefault(place, OpenedSubscriptions(self.app.topics))
+
+    def _keep_subscriptions_for_new_actor(self, aref: ActorRef) -> None:
+        """Keep an instance's subscriptions in place when it stops, for the one that replaces it."""
+        for each in cast("Stream", aref.stream.get_root_stream()).chain():
+            each.is_replaced = True
+        self._get_opened_subscriptions(aref).keep_all(excluded=self._subscriptions.values())
 
     def _discard_actor(self, aref: ActorRef) -> None:
         """Drop all references to a replaced agent instance (actor).
@@ -850,17 +863,6 @@ class Agent(faust.Agent):
                 "topic, or use ask(..., delivery='at_least_once'), which sends outside the "
                 "transaction."
             )
-
-
-def _keep_subscriptions_for_new_actor(stream: Stream) -> None:
-    """Keep a stream's topic subscriptions in place when the stream stops.
-
-    Call this when an instance (actor) of an agent is about to be replaced, as after a
-    failure. The new instance takes over the subscriptions. The call also covers the streams
-    that are linked to ``stream`` by ``group_by`` or ``through``.
-    """
-    for each in cast("Stream", stream.get_root_stream()).chain():
-        each.is_replaced = True
 
 
 def _is_cancelled() -> bool:

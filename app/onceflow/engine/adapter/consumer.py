@@ -26,6 +26,7 @@ from mode.utils.futures import notify
 
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.adapter.faust_settings import log_ignored_settings
+from onceflow.engine.adapter.opened_subscriptions import opened_subscriptions
 from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.delivery.prepared_txn_resolution import resolve_orphaned_txns_periodically
 from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
@@ -499,6 +500,8 @@ class Conductor(FaustConductor):
             return
         is_late = topic not in self._topics
         super().add(topic)
+        if (opened := opened_subscriptions.get(None)) is not None:
+            opened.add(cast("Topic", topic))
         if (agent := current_agent()) is not None:
             get_runtime(self.app).set_up.on_topics_opened(agent.name, topic.topics)
         if is_late and topic.active_partitions is None:
@@ -551,6 +554,8 @@ class Conductor(FaustConductor):
         """Remove a subscription that has no readers, so that commits do not wait for it."""
         deliveries, agent = get_runtime(self.app).intake.progress.deliveries, topic.cursor.owner
         self._deliveries_at_end |= {(agent, name): deliveries[name] for name in topic.topics}
+        for unread in topic.cursor.list_unfinished_batches():
+            self._deliveries_at_end.pop((agent, unread.partition.topic), None)
         self._topics.discard(topic)
         for channels in self._tp_index.values():
             channels.discard(topic)

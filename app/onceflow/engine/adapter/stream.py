@@ -33,6 +33,7 @@ from onceflow.engine.adapter.deduplication import (
     deduplicate_stream,
 )
 from onceflow.engine.adapter.keyword_argument_checks import with_checked_arguments
+from onceflow.engine.adapter.opened_subscriptions import OpenedSubscriptions, opened_subscriptions
 from onceflow.engine.adapter.repartition import Repartitioner, derive_repartition_topic
 from onceflow.engine.adapter.sensor_hooks import SensorHooks
 from onceflow.engine.adapter.stream_take import TakeBuffer
@@ -58,6 +59,7 @@ from onceflow.engine.execution.stream_reader import (
     StreamReader,
 )
 from onceflow.engine.execution.task_interruption_check import reraise_interruption
+from onceflow.engine.failures.failure_handler import get_task_exception
 from onceflow.engine.runtime.runtime import get_punctuator, get_runtime
 from onceflow.engine.serde.schema_codec import check_forwarding_serializers
 from onceflow.environment import env
@@ -156,6 +158,8 @@ class Stream(faust.Stream[V_co]):
     pinned_processors = 0
     named_after: Stream | None = None
     _repartitioner: Repartitioner | None = None
+    _opened: OpenedSubscriptions | None = None
+    _handovers = 0
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **{**options, "loop": None})  # use the running event loop
@@ -247,6 +251,8 @@ class Stream(faust.Stream[V_co]):
                 get_runtime(self.app).intake.merged.reset()
             if not self.reader.is_restarted:
                 self.app.topics.add(self.channel)
+                self._opened = opened_subscriptions.get(None)
+                self._handovers = self.channel.handovers
         return bool(await self.maybe_start())
 
     @property
@@ -256,15 +262,17 @@ class Stream(faust.Stream[V_co]):
     def _report_reader_exit(
         self, held: list[RecordEvent], acks: AckMode, task: asyncio.Task[Any] | None
     ) -> None:
-        cursor = cast("Topic", self.channel).cursor
-        get_runtime(self.app).failures.on_reader_exit(cursor, self.reader, held, acks, task)
+        channel = cast("Topic", self.channel)
+        if self._opened and self._handovers == channel.handovers and get_task_exception(task):
+            self._opened.keep(channel)  # The agent may see the failure only after this loop's end.
+        get_runtime(self.app).failures.on_reader_exit(channel.cursor, self.reader, held, acks, task)
 
     async def _stop_reading(self, channel: Topic, *, started_here: bool) -> None:
         if self.reader in channel.cursor.readers:
             channel.cursor.readers.remove(self.reader)
         if not self.is_replaced:
             self._channel_stop_iteration(channel)
-        if not self.reader.is_restarted:
+        if not self.reader.is_restarted and self._handovers == channel.handovers:
             cast("Conductor", self.app.topics).remove_subscription(channel)
         if started_here:
             await self.stop()

@@ -10,12 +10,13 @@ from threading import get_ident
 from types import NoneType
 from typing import Any, NamedTuple, cast
 
-from faust.types import AppT, EventT, FutureMessage, RecordMetadata
+from faust.types import AppT, ChannelT, EventT, FutureMessage, RecordMetadata
 from mode.utils.times import want_seconds
 
 from onceflow.columns.record_batch import RecordBatch
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.compatibility import KeptBehavior
+from onceflow.engine.adapter.opened_subscriptions import opened_subscriptions
 from onceflow.engine.adapter.record_field_columns import build_record_batch
 from onceflow.engine.api_types import Delivery, K, V
 from onceflow.engine.clients.json_key_quoting import get_key_quoting
@@ -335,6 +336,13 @@ class Topic(SubscribedTopic[K, V]):
         """
         send, loop = partial(super().send_soon, **record), self.sender.gate.loop
         return cast("FutureMessage", loop.relay_future(send)) if loop.is_other_thread else send()
+
+    def __aiter__(self) -> ChannelT:
+        opened = None if self.is_iterator else opened_subscriptions.get(None)
+        if opened is None or (kept := opened.find_kept(self)) is None:
+            return super().__aiter__()
+        opened.add(kept)
+        return kept
 
     def columns(self, event: RecordEvent, stop: int) -> tuple[int, RecordBatch]:
         """Copy a slice of one polled batch into a `RecordBatch`.

@@ -98,6 +98,8 @@ class SubscribedTopic(FaustTopic, Generic[K, V]):
 
     _cursor: SubscriptionCursor | None = None
     _owner = ""
+    handovers = 0
+    """How often this subscription has been kept for the next instance of an agent."""
 
     def __init__(self, app: AppT, **options: Any) -> None:
         super().__init__(app, **options)

@@ -521,7 +521,7 @@ class FailureHandler(EpochListener):
                 return
             if reader.is_restarted:
                 return  # The agent may acknowledge them yet.
-        elif (failure := _get_task_exception(task)) and cursor.owner and unfinished:
+        elif (failure := get_task_exception(task)) and cursor.owner and unfinished:
             # A task that the agent started to read: perhaps nothing else sees its error.
             self._on_reader_task_failed(reader, unfinished, failure)
             return
@@ -907,7 +907,7 @@ def _has_untracked_records(cursor: SubscriptionCursor) -> bool:
     return cursor.in_progress > sum(held.culprits.records for held in tracked)
 
 
-def _get_task_exception(task: asyncio.Task[Any] | None) -> BaseException | None:
+def get_task_exception(task: asyncio.Task[Any] | None) -> BaseException | None:
     """Return a task's exception, or None if it is running, succeeded or was cancelled."""
     return None if task is None or not task.done() or task.cancelled() else task.exception()
 
