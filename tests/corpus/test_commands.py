@@ -96,7 +96,7 @@ def test_simulate_accepts_a_correct_program(sources, tmp_path, cents):
     lines = [json.dumps({"customer": f"c{n % 2}", "cents": n}) for n in cents]
     (tmp_path / "orders.jsonl").write_text("\n".join(lines))
     line = "simulate shop:app orders.jsonl --key customer --seeds 1"
-    with running(sources, tmp_path, line) as process:
+    with running(sources, tmp_path, line, ONCEFLOW_COMPATIBILITY=RELEASE) as process:
         assert process.wait() == 0, (tmp_path / "log").read_text()
 
 

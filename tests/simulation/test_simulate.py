@@ -321,8 +321,7 @@ def write_windowed_program(line: str, options: str = "") -> None:
         ),
     ],
 )
-def test_a_broken_program_with_windows_has_a_finding(line, options, kind, monkeypatch):
-    monkeypatch.setenv("ONCEFLOW_STRICT", "1")
+def test_a_broken_program_with_windows_has_a_finding(line, options, kind):
     write_windowed_program(line, options)
     report = onceflow.simulate("billing:app", {"orders": ORDERS}, key="customer", seeds=1)
     assert [each.kind for each in report.findings] == [kind]
@@ -337,7 +336,8 @@ def test_a_broken_program_with_windows_has_a_finding(line, options, kind, monkey
         ("await invoices.send(value=next(numbers))", "", FindingKind.DIFFERENCE),
     ],
 )
-def test_a_program_that_may_be_right_gets_a_note_without_strict_mode(line, options, kind):
+def test_a_program_of_0_2_0_that_may_be_right_gets_a_note(line, options, kind, monkeypatch):
+    monkeypatch.setenv("ONCEFLOW_COMPATIBILITY", "0.2.0")
     write_windowed_program(line, options)
     report = onceflow.simulate("billing:app", {"orders": ORDERS}, key="customer", seeds=2)
     report.assert_no_findings()
@@ -345,8 +345,7 @@ def test_a_program_that_may_be_right_gets_a_note_without_strict_mode(line, optio
 
 
 @pytest.mark.long
-def test_an_unexplained_difference_is_a_finding_unless_it_is_accepted(monkeypatch):
-    monkeypatch.setenv("ONCEFLOW_STRICT", "1")
+def test_an_unexplained_difference_is_a_finding_unless_it_is_accepted():
     write_windowed_program("await invoices.send(value=next(numbers))")
     command = ["simulate", "billing:app", "orders.jsonl", "--key", "customer", "--seeds", "2"]
     for accepted, code in [("sums", 1), ("invoices", 0)]:

@@ -41,6 +41,7 @@ class KeptBehavior(StrEnum):
     LATE_EDGES_ACCEPTED = "late_edges_accepted"
     REPARTITION_NAMES_WITHOUT_ID = "repartition_names_without_id"
     ARRIVAL_ORDER = "arrival_order"
+    SIMULATE_ONLY_WARNS = "simulate_only_warns"
     FAUST_APPS_MERGED = "faust_apps_merged"
     TOMBSTONES_DEDUPLICATED = "tombstones_deduplicated"
     READY_DURING_OUTPUT_OUTAGE = "ready_during_output_outage"
@@ -154,6 +155,9 @@ DIFFERENCES: Final[Mapping[KeptBehavior, Difference]] = {
     ),
     KeptBehavior.READY_DURING_OUTPUT_OUTAGE: Difference(
         "0.1.0", "0.2.0", "a stalled outbox and aborted transactions are only readiness warnings"
+    ),
+    KeptBehavior.SIMULATE_ONLY_WARNS: Difference(
+        "0.2.0", "0.2.0", "onceflow simulate fails for a probable mistake only in strict mode"
     ),
     KeptBehavior.FAUST_APPS_MERGED: Difference(
         "0.3.0", "0.3.0", "the agents of a plain faust.App are merged if they share a table"

@@ -17,6 +17,7 @@ import msgspec
 
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError
+from onceflow.observe.log_events import LogEvent
 from onceflow.operate.records.input_line_reader import read_line_batches
 from onceflow.operate.simulation.difference_diagnosis import (
     FindingWithAffectedOutputs,
@@ -327,7 +328,11 @@ class _SeedOutcomeCollector:
         for each in reference.diagnostics:
             summary = f"{each.selector}: {each.message}."
             finding = Finding(FindingKind.DIAGNOSTIC, summary, f"{each.fix}.", each.code)
-            if each.is_error_if_strict:
+            is_often_right = each.name in (
+                LogEvent.TABLE_ROWS_ELSEWHERE,
+                LogEvent.VALUE_NOT_ASSIGNED,
+            )
+            if each.is_error_if_strict and (reference.is_strict or not is_often_right):
                 self._add_suspicion(finding, findings, notes)
             else:
                 notes.append(str(finding))
@@ -341,8 +346,8 @@ class _SeedOutcomeCollector:
             self._add_suspicion(finding, findings, notes)
 
     def _add_suspicion(self, finding: Finding, findings: list[Finding], notes: list[str]) -> None:
-        """Add something that a correct program can cause too: as a finding only in strict mode."""
-        if self._reference.is_strict:
+        """Add a probable mistake, for which release 0.2.0 did not fail."""
+        if self._reference.is_strict or not self._reference.only_warns:
             findings.append(finding)
         else:
             notes.append(f"{finding}\n  This warning is a finding with ONCEFLOW_STRICT=1.")

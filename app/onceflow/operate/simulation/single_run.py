@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, Final, cast
 
 from onceflow.decisions.commit.crash_points import CrashPoint
+from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.engine.runtime.runtime import EngineRuntime, get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
@@ -184,6 +185,7 @@ class SimulationScenario:
         self._runtime, kafka = get_runtime(app), self._simulation.kafka
         context = self._runtime.context
         self._outcome.is_strict = context.settings.strict
+        self._outcome.only_warns = KeptBehavior.SIMULATE_ONLY_WARNS in context.compatibility.kept
         context.settings = context.settings.model_copy(update={"strict": False})  # to find them all
         context.diagnostics.is_sampling = False
         self._runtime.failures.dead_letters.on_given_up = self._results.record_failure
