@@ -6,7 +6,7 @@ table's *suppliers* go ahead, and `execution.input_merge` stops them as soon as 
 
 The entry may never come. In a backlog, the suppliers would then run to its end, and all later
 lookups would see rows from the future. So they go only about as far as they would have got in live
-processing, or up to a fetched record that may have the missing key.
+processing. They go further only for a fetched record that may hold the entry.
 """
 
 from __future__ import annotations
@@ -32,6 +32,13 @@ log = EventLogger(__name__)
 
 _LEAD_MS_MIN: Final = 100
 """The lead after the first failure if the backoff is shorter. Each failure doubles the lead."""
+
+_KEY_LEAD_MS_MAX: Final = 60_000
+"""How much newer a record with the missing key may be, if reaching it overtakes further records.
+
+It covers the skew between producers. Beyond it, one dead letter does less harm than many lookups
+that see the future.
+"""
 
 _KNOWN_WRITERS_FAILURES_MAX: Final = 6
 """After more failures, an agent that has only read the table so far counts as a writer too."""
@@ -112,8 +119,8 @@ class EntryWaitPlanner:
                 **where,
                 meaning=f'{cause}, and with order="time", {others} wait for its retries; if one of '
                 "them writes the entry, no retry can succeed",
-                action='handle the missing entry in the agent, or remove order="time" from '
-                + ", ".join(strict_agents),
+                action="keep such records in a table until the entry comes, or, if no repartition "
+                'has to be sorted, remove order="time" from ' + ", ".join(strict_agents),
             )
         else:
             log.warning(
@@ -130,10 +137,18 @@ def _find_limit_ms(merged: MergedInput, record: RecordEvent, wait: EntryWait) ->
     run = record.batch.run
     if (record_ms := merged.get_times(run)[record.index]) < 0:
         return math.inf
-    keys = {run.keys[record.index], None, *_guess_record_keys(e.key for e, _ in wait.suppliers)}
     topics = wait.find_awaited_topics()
     suppliers = [peer for peer, _ in merged.peers if peer.partition.topic in topics]
-    return max([record_ms + wait.lead_ms, *[_find_last_match_ms(e, keys) for e in suppliers]])
+    others = [merged, *[peer for peer, _ in merged.peers if peer not in suppliers]]
+    times_ms = (ms for e in others for each in e.list_unfinished_runs() for ms in e.get_times(each))
+    next_ms = min((each for each in times_ms if each > record_ms), default=math.inf)
+    missing = {*_guess_record_keys(each.key for each, _ in wait.suppliers)}
+    related = {*missing, run.keys[record.index], None}
+    return max(
+        record_ms + wait.lead_ms,
+        *[_find_last_match_ms(each, missing, record_ms + _KEY_LEAD_MS_MAX) for each in suppliers],
+        *[_find_last_match_ms(each, related, next_ms) for each in suppliers],
+    )
 
 
 def _guess_record_keys(table_keys: Iterable[object]) -> Iterable[bytes]:
@@ -142,12 +157,16 @@ def _guess_record_keys(table_keys: Iterable[object]) -> Iterable[bytes]:
         yield from (text, b'"%b"' % text)
 
 
-def _find_last_match_ms(supplier: MergedInput, keys: Collection[bytes | None]) -> float:
-    """Return the merge time that lets all fetched records with one of ``keys`` pass."""
+def _find_last_match_ms(
+    supplier: MergedInput, keys: Collection[bytes | None], limit_ms: float
+) -> float:
+    """Return the merge time of the last fetched record up to a limit that has one of ``keys``."""
     found_ms = highest_ms = -math.inf
     for run in supplier.list_unfinished_runs():
         for key, at_ms in zip(run.keys, supplier.get_times(run), strict=True):
             highest_ms = max(highest_ms, at_ms)
+            if highest_ms > limit_ms:
+                return found_ms
             if key in keys:
                 found_ms = highest_ms
     return found_ms

@@ -141,8 +141,8 @@ class AgentSetUpWaiter:
             agents=[agent],
             meaning=f"the agent has not started to read within {SET_UP_S_MAX:.0f} s; the agents "
             f"that share its tables {outcome}",
-            action='give it order="arrival" if it waits for another agent, or order="time" if the '
-            "others must wait for it",
+            action='give it order="arrival" if it waits for another agent'
+            + ("" if is_strict else ', or order="time" if the others must wait for it'),
         )
 
     async def _wait_until(self, is_done: Callable[[], bool]) -> bool:

@@ -132,11 +132,22 @@ async def test_every_kind_of_lookup_counts(tmp_path, kind):
     assert await shop.run(tmp_path, rows) == (["o1 Lyon"], [])
 
 
-async def test_an_entry_that_never_comes_does_not_bring_rows_from_the_future(tmp_path):
+@pytest.mark.parametrize("later", [[], [("customers", HOUR_S, "new", "Lyon")]])
+async def test_an_entry_that_is_far_away_does_not_bring_rows_from_the_future(tmp_path, later):
     shop = Shop()
     shop.add_reader(shop.add_writer(shop.app.Table("cities")))
-    rows = [("orders", 0, "nobody", "o1"), ("orders", 1, "old", "o2")]
-    rows += [("customers", 2, "old", "Oslo")]
+    rows = [("orders", 0, "new", "o1"), ("orders", 1, "old", "o2"), ("customers", 2, "old", "Oslo")]
+    assert await shop.run(tmp_path, FIRST + rows + later) == (["o2 Rome"], ["o1"])
+
+
+async def test_an_optional_entry_of_a_bad_record_does_not_bring_rows_from_the_future(tmp_path):
+    shop, amounts = Shop(), iter("xxxx1")
+
+    def read(table, key):
+        return table.get(f"vip {key}", table[key]) * int(next(amounts))
+
+    shop.add_reader(shop.add_writer(shop.app.Table("cities")), read=read)
+    rows = [("orders", 0, "old", "o1"), ("orders", 1, "old", "o2"), ("customers", 2, "old", "Oslo")]
     assert await shop.run(tmp_path, FIRST + rows) == (["o2 Rome"], ["o1"])
 
 
