@@ -314,6 +314,8 @@ def test_an_agent_is_paused_and_resumed(shop, set_up):
     path, head = shop.program.directory / "program.py", "async def add(stream):"
     assert head in path.read_text()
     path.write_text(path.read_text().replace(head, f"{head}\n    {set_up}"))
+    code, _, err = shop.run("agent", "pause", "APP", "add")
+    assert (code, "does not exist" in " ".join(err.split())) == (3, True)
     shop.program.send(shop.source, ROWS)
     shop.work("w", 3)
     code, _, err = shop.run("agent", "pause", "APP", "nobody")

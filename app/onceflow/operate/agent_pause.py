@@ -16,7 +16,7 @@ from onceflow.engine.clients.offset_backup import encode_pause_record
 from onceflow.engine.clients.upgrade_metadata import find_manifest
 from onceflow.engine.clients.worker_context import offset_backup_topic_name
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.errors import ConfigError
+from onceflow.errors import ConfigError, Unreachable
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
 
 
@@ -32,22 +32,25 @@ class DeployedAgents(NamedTuple):
 
     published: frozenset[str] = frozenset()
     paused: frozenset[str] = frozenset()
+    has_topic: bool = True
 
 
 def fetch_deployed_agents(app: Any) -> DeployedAgents:
     """Read the agents' names from Kafka; return none if ACLs deny that. Blocks."""
     runtime = get_runtime(app)
-    backup = runtime.offset_backup
+    backup, has_topic = runtime.offset_backup, True
 
     async def read() -> None:
-        if await runtime.clients.admin.describe_topics([backup.topic]):
+        nonlocal has_topic
+        if has_topic := bool(await runtime.clients.admin.describe_topics([backup.topic])):
             await backup.read_stable_metadata()
 
     with suppress(ConfigError), closing(runtime.clients.admin):
         asyncio.run(read())
     runtime.clients.discard_closed_admin_client()
     manifest = find_manifest(backup.cached_records)
-    return DeployedAgents(frozenset(manifest.agents if manifest else ()), backup.paused_agents)
+    published = frozenset(manifest.agents if manifest else ())
+    return DeployedAgents(published, backup.paused_agents, has_topic)
 
 
 def pause_or_resume_agent(
@@ -60,6 +63,11 @@ def pause_or_resume_agent(
     """
     names = resolve_agent_names(agent, {*map(str, app.agents)}, deployed or DeployedAgents())
     topic, is_paused = offset_backup_topic_name(app.conf.id), pause is PauseAction.PAUSE
+    if deployed is not None and not deployed.has_topic:
+        raise Unreachable(
+            f"The topic {topic}, which stores pauses, does not exist. Nothing was changed. Start a "
+            "worker of the application first, or check its id and the broker address."
+        )
     records = [encode_pause_record(name, by) for name in names]
     config = get_runtime(app).clients.config
     with CliTransactionWriter(config, transactional_id(app.conf.id, "pause")) as writer:
