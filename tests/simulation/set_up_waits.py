@@ -231,7 +231,7 @@ def merged_set_up(waiting, regroups, expected, shop):
     """A price is newer than an order, and overtakes it only if the order's agent waits for it."""
 
     def declare(app, wait, source, out):
-        prices, loaded = app.Table("prices", default=int), asyncio.Event()
+        prices, loaded = app.Table("prices", default=int, ttl=60), asyncio.Event()
 
         @app.agent(app.topic("b"))
         async def load(stream):
@@ -249,7 +249,7 @@ def merged_set_up(waiting, regroups, expected, shop):
             async for _ in stream.group_by(str, name="all"):
                 yield prices["0"]
 
-        app.agent(source, sink=[out], order="time" if regroups else None)((bill, regroup)[regroups])
+        app.agent(source, sink=[out])((bill, regroup)[regroups])
 
     shop.deploy(declare, waiting)
     shop.append("a", 0)

@@ -93,17 +93,16 @@ class AgentSetUpWaiter:
         if await self._wait_until(lambda: not starting or self._count_blocked_poll()):
             self.context.awaited_agents = {name: set() for name in starting}
             self._held_readers = {name: self._find_other_readers(name) for name in starting}
-            self._held_peers = {each.agent for name in starting for each in self._get_merge(name)}
-            self.set_paused_agents(self.paused_by_operator)
+            self._update_held_agents()
         self._inspectors.clear()
 
     async def wait_after_joining(self) -> None:
         """Wait until the awaited agents read, and their topics have joined the tasks."""
         # A restore does not count towards the timeout, because no @app.task runs during it.
         while self.membership.is_takeover_pending:
-            self._release_readers()
+            self._update_held_agents()
             await asyncio.sleep(_POLL_S)
-        if await self._wait_until(self._release_readers):
+        if await self._wait_until(self._update_held_agents):
             await self._wait_until(self._has_opened_topics)
         self.context.awaited_agents.clear()
         self._held_readers.clear()
@@ -187,11 +186,14 @@ class AgentSetUpWaiter:
         topics = {topic for each in named if isinstance(each, TopicT) for topic in each.topics}
         return {each for each in others if topics & {*get_topic_names(agents[each].channel)}}
 
-    def _release_readers(self) -> bool:
-        """Resume the agents that waited for a finished set-up. Return whether all have finished."""
-        for name in sorted(self._held_readers.keys() - self.context.starting_agents):
+    def _update_held_agents(self) -> bool:
+        """Pause the agents that wait for a set-up now. Return whether all set-ups have finished."""
+        for name in self._held_readers.keys() - self.context.starting_agents:
             del self._held_readers[name]
-            self.set_paused_agents(self.paused_by_operator)
+        # A new application knows its behaviour, and so its merges, only just before it joins.
+        merges = map(self._get_merge, self.context.awaited_agents)
+        self._held_peers = {each.agent for merge in merges for each in merge}
+        self.set_paused_agents(self.paused_by_operator)
         return not self._held_readers
 
     def _has_opened_topics(self) -> bool:
