@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import signal
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Coroutine, Generator, Iterable, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -465,9 +465,9 @@ class Conductor(FaustConductor):
             await app.tables.wait_until_tables_registered()
             runtime = get_runtime(app)
             await runtime.set_up.wait_before_joining()
-            self.add_future(runtime.set_up.watch_merges())
+            self._spawn(runtime.set_up.watch_merges())
             if runtime.context.awaited_agents:
-                self.add_future(runtime.set_up.wait_after_joining())
+                self._spawn(runtime.set_up.wait_after_joining())
         changed = self._subscription_changed = asyncio.Event()
         while not self.should_stop:
             changed.clear()
@@ -477,6 +477,10 @@ class Conductor(FaustConductor):
             await self.sleep(self._resubscribe_sleep_lock_seconds)
             while app.rebalancing and not self.should_stop:
                 await self.sleep(self._resubscribe_sleep_lock_seconds)
+
+    def _spawn(self, job: Coroutine[Any, Any, None]) -> None:
+        # mode never awaits the coroutine if the service stops before its task has begun.
+        self.add_future(job).add_done_callback(lambda _: job.close())
 
     async def _update_indices(self) -> Iterable[str]:
         """Rebuild Faust's index of subscribed topics, and return the topics to subscribe to."""

@@ -136,7 +136,7 @@ _EVENT_TIME = (
     Mutation(
         "joins-before-set-up",
         "A stream that an agent opens after an await misses the records of a backlog.",
-        Edit("engine.adapter.consumer", "await self._wait_for_further_topics()", "pass"),
+        Edit("engine.adapter.consumer", "await runtime.set_up.wait_before_joining()", "pass"),
         scenario="stream_opened_after_a_short_set_up",
     ),
     Mutation(
