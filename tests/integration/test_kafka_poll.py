@@ -506,6 +506,7 @@ async def test_a_static_member_leaves_the_group_only_on_request(kafka, admin, un
             await until(lambda: second.of("assigned"))
             await second.thread.leave_group()
             assert second.kinds() == ["assigned", "revoked", "released"]
+            await until(lambda: proxy.counts[Api.LEAVE_GROUP])  # It may still be on its way.
             assert proxy.counts[Api.LEAVE_GROUP] == 1
 
 
