@@ -133,7 +133,7 @@ _LISTED_NAME_CHARS_MAX = 100
 
 
 def clear_declared_partition_counts(
-    app: AppT, names: Iterable[Any], like: Iterable[str] = ()
+    app: AppT, names: Iterable[Any], like: str | Iterable[str] = ()
 ) -> None:
     """Remove the requirement that some topics have their declared partition counts.
 
@@ -143,12 +143,13 @@ def clear_declared_partition_counts(
     Args:
         app: The app that declared the topics.
         names: The names of the topics.
-        like: The other topics whose partition count these topics must match. If
+        like: The topic, or topics, whose partition count these topics must match. If
             it is empty, an existing topic may keep the count that it has.
     """
     plans = get_topic_plans(app)
+    others = tuple(filter(None, [like] if isinstance(like, str) else like))
     for name in map(str, names):
-        plans[name] = plans[name]._replace(partitions=None, like=tuple(like))
+        plans[name] = plans[name]._replace(partitions=None, like=others)
 
 
 DEAD_LETTER_PLAN = TopicCreationPlan(1, None, _RETAIN_FOREVER)
