@@ -81,6 +81,13 @@ async def test_the_table_goes_ahead_until_the_entry_exists(
     assert "retry_overtaken" in caplog.text
 
 
+async def test_the_table_stops_at_the_entry_although_it_may_go_further(tmp_path):
+    shop = Shop()
+    shop.add_reader(shop.add_writer(shop.app.Table("cities")))
+    rows = [("orders", 0, "a", "o1"), ("customers", 1, "a", "Lyon"), ("customers", 2, "a", "Oslo")]
+    assert await shop.run(tmp_path, rows) == (["o1 Lyon"], [])
+
+
 def require(condition):
     if not condition:
         raise RuntimeError("unknown customer")
