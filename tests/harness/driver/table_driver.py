@@ -40,7 +40,7 @@ def make_app(**options):
     options = {"topic_partitions": PARTITIONS, "web_enabled": False, **options}
     app = faust.App("tables", broker="onceflow://localhost:1", **options)
     app.finalize()
-    get_runtime(app).context.partition_counts[SOURCE] = PARTITIONS
+    get_runtime(app).context.topology.set_partition_count(SOURCE, PARTITIONS)
     return app
 
 

@@ -133,7 +133,7 @@ class Operator:
             await ending.run_to_end()
 
         self._simulation.wait_until(
-            lambda: is_up(worker) and worker.runtime.context.subscribed_partitions, STOP_S
+            lambda: is_up(worker) and worker.runtime.context.topology.subscribed_partitions, STOP_S
         )
         process, is_finished = worker.process, False
         try:

@@ -240,7 +240,7 @@ def _start_late_grouping(
         worker.start()
 
     def is_subscribing() -> bool:
-        topics = worker.runtime.context.partition_counts if worker.runtime else ()
+        topics = worker.runtime.context.topology.partition_counts if worker.runtime else ()
         return any("repartition" in each for each in topics)
 
     simulation.wait_until(is_subscribing, PATIENCE_S)
@@ -292,7 +292,9 @@ def _restart_with_backlog(
     kafka.append("b", None, b"1")
     worker.start()
     simulation.sleep(SET_UP_S)
-    [topic] = [each for each in worker.runtime.context.partition_counts if "repartition" in each]
+    [topic] = [
+        each for each in worker.runtime.context.topology.partition_counts if "repartition" in each
+    ]
     worker.shut_down()
     simulation.wait_until(lambda: worker.process is None, PATIENCE_S)
     [record] = kafka.records(topic)

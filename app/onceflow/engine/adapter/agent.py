@@ -220,14 +220,16 @@ class Agent(faust.Agent):
             if isinstance(sink, _EXACTLY_ONCE_SINKS):
                 self.add_sink(sink)
         self.order = _parse_order(order)
+        topology = get_runtime(self.app).context.topology
         if self.order is RecordOrder.TIME:  # Sorting needs the watermarks of the sources.
-            get_runtime(self.app).context.has_event_time = True
+            topology.has_event_time = True
         self._opened: dict[object, OpenedSubscriptions] = {}
         self._subscriptions: dict[str, Any] = {}
         # Aborts and rebalances replace actors in different tasks.
         self._changing_actors = asyncio.Lock()
         declare_state(self, find_deduplicate_call(fun))
         self._check_name_unused()
+        topology.on_change()
 
     def _check_name_unused(self) -> None:
         context, line = get_runtime(self.app).context, find_calling_line()
@@ -436,7 +438,7 @@ class Agent(faust.Agent):
             await self._report_failure(aref, error, aborts)
         else:
             # Perhaps it never read, because it is switched off: then it repartitions nothing.
-            runtime.context.on_agent_started(self.name)
+            runtime.context.topology.on_agent_started(self.name)
             if type(current_event_ref.get(None)) is not AgentContextMarker and not self.should_stop:
                 self.add_future(self._replace_ended_actors([aref]))
 

@@ -109,7 +109,7 @@ def attach_table_sinks(table: Table, sinks: Any) -> None:
         internal=True,
         config=REPARTITION_CONFIG,
     )
-    get_runtime(app).context.repartition_topics.update(rows.topics)
+    get_runtime(app).context.topology.repartition_topics.update(rows.topics)
     compatibility = get_compatibility(app)
     has_window = not isinstance(table, Timers) and table.kind.ttl_ms is None
 

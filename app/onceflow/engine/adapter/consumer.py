@@ -166,7 +166,7 @@ class Consumer(FaustConsumer):
         return {TP(p.topic, p.number) for p in self.runtime.membership.assigned}
 
     def topic_partitions(self, topic: str) -> int | None:
-        return self.runtime.context.partition_counts.get(topic)
+        return self.runtime.context.topology.partition_counts.get(topic)
 
     async def wait_empty(self) -> None:
         """Commit and release all partitions when the app stops."""
@@ -466,7 +466,7 @@ class Conductor(FaustConductor):
             runtime = get_runtime(app)
             await runtime.set_up.wait_before_joining()
             self._spawn(runtime.set_up.watch_merges())
-            if runtime.context.awaited_agents:
+            if runtime.context.topology.awaited_agents:
                 self._spawn(runtime.set_up.wait_after_joining())
         changed = self._subscription_changed = asyncio.Event()
         while not self.should_stop:
@@ -538,7 +538,7 @@ class Conductor(FaustConductor):
         runtime, reader = get_runtime(self.app), current_agent()
         agent = "" if reader is None else reader.name
         deliveries = runtime.intake.progress.deliveries[topic]
-        if not deliveries and agent in runtime.context.awaited_agents:
+        if not deliveries and agent in runtime.context.topology.awaited_agents:
             return
         # An abandoned stream is often closed only after its successor has been opened.
         is_overlapping = any(each.owner == agent for each in others)

@@ -139,7 +139,7 @@ def _declare_topics(table: DeduplicationTable, source: Any) -> DeduplicationTopi
         **internal,
     )
     clear_declared_partition_counts(app, by_id.topics, like=source.topics[:1])
-    table.context.repartition_topics.update(by_id.topics)
+    table.context.topology.repartition_topics.update(by_id.topics)
     get_dataflow_graph(app).sortable.update(by_id.topics)
     return DeduplicationTopics(by_id, _declare_unique_topic(table, source))
 
@@ -149,7 +149,7 @@ def _declare_unique_topic(table: DeduplicationTable, source: Any) -> Any:
     name = f"{source.app.conf.id}-{table.name.removesuffix('-deduplicate')}{DEDUPLICATED_SUFFIX}"
     unique = source.derive(topics=[name], internal=True, config=REPARTITION_CONFIG)
     clear_declared_partition_counts(source.app, [name], like=source.topics)
-    table.context.repartition_topics.add(name)
+    table.context.topology.repartition_topics.add(name)
     get_dataflow_graph(source.app).sortable.add(name)
     return unique
 

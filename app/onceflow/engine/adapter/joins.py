@@ -24,13 +24,14 @@ from mode.utils.times import want_seconds
 
 from onceflow.columns.record_batch import RecordBatch
 from onceflow.columns.record_field_decoding import decode_column
+from onceflow.decisions.app_topology import DeclaredJoin
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.joins.stream_join import JoinInterval, JoinKind, JoinSide
 from onceflow.engine.adapter.record_field_columns import build_record_batch
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.api_types import K, V
 from onceflow.engine.clients.topic_creation import PAIRS_SUFFIX, REPARTITION_CONFIG
-from onceflow.engine.clients.worker_context import DeclaredJoin, get_context
+from onceflow.engine.clients.worker_context import get_context
 from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.output.oversized_records import find_size_errors
 from onceflow.engine.output.sender import can_send_batch
@@ -233,6 +234,7 @@ class Pairs(Topic[K, V]):
         """
         # The agent that would send the pairs to their topic.
         self.app.agents.pop(f"{self.inputs.waiting.name}-join", None)
+        get_context(self.app).topology.on_change()
         return self.inputs
 
     @property
@@ -353,7 +355,7 @@ def declare_join(app: AppT, left: Any, right: Any, arguments: JoinArguments) -> 
     )
     join_table.context.declaration_checks.append(partial(_check_key_formats, join_table, topics))
     left_nodes, right_nodes = (tuple([f"topic:{name}" for name in each.topics]) for each in topics)
-    get_runtime(app).context.joins.append(
+    get_runtime(app).context.topology.joins.append(
         DeclaredJoin(
             name,
             left_nodes,
@@ -438,7 +440,7 @@ def _create_pairs_topic(
         config=REPARTITION_CONFIG,
     )
     runtime = get_runtime(app)
-    runtime.context.repartition_topics.update(pairs.topics)
+    runtime.context.topology.repartition_topics.update(pairs.topics)
     runtime.graph.add_forwarding_edges(
         map(str, pairs.topics), map(str, [*left.topics, *right.topics])
     )

@@ -213,7 +213,7 @@ class Repartitioner:
         target = self.target
         if not isinstance(target, Topic) or not target.is_stock:
             return None
-        is_own = str(target) in get_runtime(target.app).context.repartition_topics
+        is_own = str(target) in get_runtime(target.app).context.topology.repartition_topics
         return _RepartitionKeyEncoder(target) if is_own else None
 
     async def forward(self, event: Any, value: Any) -> None:
@@ -408,7 +408,7 @@ def _derive_prefixed_topic(source: Any, name: str, partitions: int | None, prefi
     )
     if not partitions:  # the topic may keep any partition count that it has
         clear_declared_partition_counts(app, derived.topics)
-    get_runtime(app).context.repartition_topics.update(derived.topics)
+    get_runtime(app).context.topology.repartition_topics.update(derived.topics)
     get_runtime(app).graph.sortable.update(derived.topics)
     return derived
 
@@ -439,7 +439,9 @@ def declare_group_by(app: Any, source: Any, key: Any, name: str, partitions: int
     prefix, other_prefix = get_group_by_topic_prefixes(runtime.context)
     target = _derive_prefixed_topic(topic, name, partitions, prefix)
     if not topic.has_prefix:
-        runtime.context.other_names[str(target)] = other_prefix + str(target).removeprefix(prefix)
+        runtime.context.topology.other_names[str(target)] = other_prefix + str(target).removeprefix(
+            prefix
+        )
     if is_declared:  # by another module
         return target
     runtime.graph.groupings[agent] = grouping

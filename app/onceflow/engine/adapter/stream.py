@@ -244,7 +244,7 @@ class Stream(faust.Stream[V_co]):
             if agent is not None and not self.reader.agent:
                 self.reader.agent = agent.name
             self.channel.set_owner(self.reader.agent)
-            get_runtime(self.app).context.on_agent_started(self.reader.agent)
+            get_runtime(self.app).context.topology.on_agent_started(self.reader.agent)
             self.channel.cursor.readers.append(self.reader)
             self.channel.cursor.is_ordered = is_ordered and self.concurrency_index is None
             if get_runtime(self.app).inbox.is_running:

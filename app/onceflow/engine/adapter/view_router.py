@@ -161,7 +161,7 @@ class Router(FaustRouter):
             KeyOwnerUnknown: The application does not read the topic.
             ServiceUnavailable: The partition is being reassigned.
         """
-        count = get_runtime(self.app).context.partition_counts.get(topic.get_topic_name())
+        count = get_runtime(self.app).context.topology.partition_counts.get(topic.get_topic_name())
         await topic.resolve_key_quoting()
         try:
             self.external_topic_key_store(topic, key)

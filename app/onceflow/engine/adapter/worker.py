@@ -390,7 +390,7 @@ def resolve_repartition_topic_names(
     if app.conf.broker[0].scheme != SCHEME:
         return
     runtime = get_runtime(app)
-    if runtime.context.other_names and may_need_other_repartition_names(runtime.context):
+    if runtime.context.topology.other_names and may_need_other_repartition_names(runtime.context):
         if broker is not None:
             runtime.clients.config = replace(runtime.clients.config, bootstrap_servers=broker)
         adopt_repartition_names(runtime, command)

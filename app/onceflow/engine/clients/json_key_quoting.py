@@ -158,7 +158,7 @@ class KeyQuotingResolver:
             return False  # An application may lack the ACL to read its output topics.
         forms = {key.startswith(b'"') for key in keys}
         was_used = any(at.high for at in marks.values())
-        is_own = topic in self._context.repartition_topics
+        is_own = topic in self._context.topology.repartition_topics
         if is_own and was_used and len(forms) != 1 and not self._compatibility.has_backup:
             error = TopologyError(
                 f"It is not known whether the keys of {topic} were written with quotes, because "

@@ -5,15 +5,14 @@ from __future__ import annotations
 import signal
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from mode import Worker
 
+from onceflow.decisions.app_topology import AppTopology
 from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
 from onceflow.decisions.compatibility import Compatibility, KeptBehavior
-from onceflow.decisions.event_time.watermarks import PartitionIdleTimeout
 from onceflow.decisions.rescale_plan import RescaleStage, RescaleState
 from onceflow.decisions.upgrade.policy import UpgradePolicy
 from onceflow.engine.clients.component_registry import get_component_registry
@@ -27,7 +26,7 @@ from onceflow.errors import (
     OnceflowError,
     Unreachable,
 )
-from onceflow.ids import POSITIONS_SUFFIX, Incarnation, Partition
+from onceflow.ids import POSITIONS_SUFFIX, Incarnation
 from onceflow.limits import ORDER_AHEAD_MS_MAX
 from onceflow.observe import metric_definitions
 from onceflow.observe.diagnostics import DiagnosticReporter
@@ -133,26 +132,6 @@ class TransientErrorTracker:
         return error if env.monotonic() - at_s < RECENT_ERROR_S else None
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class DeclaredJoin:
-    """Describes a join that the application declares, for display.
-
-    Attributes:
-        name: The name of the join.
-        left, right: The joined topics or tables, each as ``topic:name`` or ``table:name``.
-        how: The join type, such as ``inner``. It decides whether unmatched records are emitted.
-        by: The join condition, in words.
-        parts: The internal agents, tables and topics of the join, each as ``kind:name``.
-    """
-
-    name: str
-    left: tuple[str, ...]
-    right: tuple[str, ...]
-    how: str
-    by: str
-    parts: tuple[str, ...]
-
-
 class _HasName(Protocol):
     @property
     def name(self) -> str: ...
@@ -171,24 +150,9 @@ class WorkerContext:
         incarnation: The random id of this worker instance. It is part of the worker's
             transactional ids, and of the metadata of its committed offsets.
         former_incarnations: The instance ids that this process used earlier.
-        partition_counts: The partition count that each topic had when the worker subscribed
-            to it.
-        joins: Descriptions of all joins, for display.
-        repartition_topics: The internal topics whose records are deleted once they are
-            processed.
-        idle_timeouts: The idle timeout of each topic that declares ``idle_after``.
-        other_names: An `App.group_by` topic has two possible names. This dict maps the name
-            in use to the other name. See `repartition_topic_names`.
+        topology: The topics and joins that are known so far, and the agents that may add more.
         has_shared_topic_names: Whether Kafka shows that the topics of `Stream.group_by` lack the
             application id. None until that has been looked up.
-        pending_repartitions: The agents that have not started yet and may repartition
-            records. Until they start, it is unknown which topics they feed.
-        starting_agents: The agents that have not started to read yet, and whose code may still
-            subscribe to further topics.
-        awaited_agents: The agents whose set-up continues after the worker has joined the group,
-            each with the topics that it has opened. Emptied when the tasks have those topics.
-        joined_topics: The topics that were added to a task while the task was already
-            running. The name has nothing to do with stream joins.
         placement_checked: The topics for which the worker has checked that records are
             partitioned by key.
         described: Maps each topic name to the first `Topic` object that the application
@@ -196,8 +160,6 @@ class WorkerContext:
         changed_in_transit: The (topic, class name) of each ``value_changes_in_transit`` warning.
         unpublished: Maps each topic to the private fields that were omitted from values sent
             to it.
-        has_event_time: Whether any table or aggregate depends on the watermark, for example
-            to close windows or fire timers.
         upgrade: This version's role in a blue/green upgrade.
         rescale: The application's most recent rescale, or None if it was never rescaled.
         is_bounded: Whether the worker exits at the end of its input.
@@ -237,27 +199,18 @@ class WorkerContext:
         self.health = WorkerHealth(compatibility=self.compatibility)
         self.status_board = WorkerStatusTracker(self.health)
         self.status_board.get_diagnostics = lambda: self.diagnostics.found
-        self.partition_counts: dict[str, int] = {}
-        self.joins: list[DeclaredJoin] = []
-        self.repartition_topics: set[str] = set()
-        self.idle_timeouts: dict[str, PartitionIdleTimeout] = {}
-        self.other_names: dict[str, str] = {}
+        self.topology = AppTopology()
         self.has_shared_topic_names: bool | None = None
-        self.pending_repartitions: set[str] = set()
-        self.starting_agents: set[str] = set()
-        self.awaited_agents: dict[str, set[str]] = {}
-        self.joined_topics: set[str] = set()
         self.placement_checked: set[str] = set()
         self.described: dict[str, TopicT] = {}
         self.changed_in_transit: set[tuple[str, str]] = set()
         self.unpublished: dict[str, set[str]] = {}
-        self.has_event_time = False
         self.get_order_limits_ms: Callable[[], tuple[int, int]] = lambda: (
             wall_ms() + ORDER_AHEAD_MS_MAX,
             wall_ms() + self.settings.clock_ahead_ms,
         )
         """Returns the latest time by which a record is ordered, and the latest that counts."""
-        self.upgrade = UpgradeState(self.repartition_topics)
+        self.upgrade = UpgradeState(self.topology.repartition_topics)
         self.rescale: RescaleState | None = None
         self.is_bounded = False
         self.is_stopping = False
@@ -352,11 +305,6 @@ class WorkerContext:
             settings.schema_registry, settings.schema_registry_token, settings.schema_registry_tls
         )
 
-    @property
-    def subscribed_partitions(self) -> frozenset[Partition]:
-        counts = self.partition_counts.items()
-        return frozenset(Partition(topic, number) for topic, n in counts for number in range(n))
-
     def exclude_read_only_tables(self, sources: list[_NamedT]) -> list[_NamedT]:
         """Return the tables, aggregates and joins in ``sources`` that this worker may write to.
 
@@ -387,7 +335,7 @@ class WorkerContext:
         changelogs = self._changelog_topics()
         others = self.dead_letter_topic, offset_backup_topic_name(self.app.conf.id)
         return frozenset(
-            {*self.repartition_topics, *self.upgrade.private_topics, *changelogs, *others}
+            {*self.topology.repartition_topics, *self.upgrade.private_topics, *changelogs, *others}
         )
 
     @property
@@ -406,11 +354,6 @@ class WorkerContext:
         self.health.worker(state)
         for each in WorkerState:
             self.metrics.update(metric_definitions.WORKER_STATE, each is state, each)
-
-    def on_agent_started(self, name: str) -> None:
-        """Record that an agent has started to read, or has ended, so that its topics are known."""
-        self.pending_repartitions.discard(name)
-        self.starting_agents.discard(name)
 
     def fail(self, error: BaseException | None) -> None:
         """Log a fatal error, and stop the worker with the error's exit code.

@@ -95,7 +95,7 @@ class EdgeGuard:
     @property
     def _has_all_partitions(self) -> bool:
         owned = sum([len(each.partitions) for each in self.tasks.open.values()])
-        return owned == sum(self.context.partition_counts.values())
+        return owned == sum(self.context.topology.partition_counts.values())
 
     # -- new edges --
 
@@ -224,7 +224,7 @@ class EdgeGuard:
         own_ms = self._find_horizon_ms(link, number) or UNKNOWN_MS
         if not self._is_indirect(link):
             return own_ms
-        numbers = range(self.context.partition_counts[link.target])
+        numbers = range(self.context.topology.partition_counts[link.target])
         upstream_ms = [self._find_horizon_ms(link._replace(table=""), each) for each in numbers]
         return max(own_ms, max(filter(None, upstream_ms), default=math.inf))
 
@@ -266,7 +266,7 @@ class EdgeGuard:
             StaleAttempt: The epoch must be repeated.
             TopologyError: An edge was observed too late.
         """
-        if not self.context.has_event_time:
+        if not self.context.topology.has_event_time:
             return
         if self.offset_backup.is_enabled and not self._has_all_partitions and self._needs_edges():
             await self._read_manifest()

@@ -265,7 +265,7 @@ class GroupMembership:
 
     def _get_partition_counts(self, topics: Collection[str]) -> dict[str, int]:
         """Return the partition count of each of these topics."""
-        return {name: self.context.partition_counts[name] for name in topics}
+        return {name: self.context.topology.partition_counts[name] for name in topics}
 
     @property
     def _static_member_id(self) -> str | None:
@@ -322,7 +322,7 @@ class GroupMembership:
         """
         if not self.context.is_rescale_settling:
             return partitions
-        counts = self.context.partition_counts
+        counts = self.context.topology.partition_counts
         return frozenset(each for each in partitions if each.number < counts[each.topic])
 
     def on_assigned(self, assignment: PartitionAssignment) -> None:
@@ -353,7 +353,7 @@ class GroupMembership:
             self.context.report_state(WorkerState.RUNNING)
         added = assignment.added | (self.incomplete & assignment.partitions)
         self._assigned_s = env.monotonic()
-        counts = self.context.partition_counts
+        counts = self.context.topology.partition_counts
         try:
             if self.context.settings.group_protocol is GroupProtocol.CLASSIC:
                 self._check_copartitioning(assignment.partitions)
@@ -382,7 +382,7 @@ class GroupMembership:
         if any(common[each.topic] == 1 for each in read):
             # All subscribe to the leader's topic too: another worker gets it if subscriptions
             # differ.
-            counts = self.context.partition_counts
+            counts = self.context.topology.partition_counts
             common |= {topic: 1 for topic in counts if topic.endswith(LEADER_SUFFIX)}
             check_tasks_not_split(_filter_by_topics(assigned, common), common)
 
@@ -394,7 +394,7 @@ class GroupMembership:
         """
         agents = self.context.app.agents.values()
         named = {name for agent in agents for name in get_topic_names(agent.channel)}
-        counts = self.context.partition_counts
+        counts = self.context.topology.partition_counts
         return {topic: count for topic, count in counts.items() if topic in named}
 
     def on_gate_opened(self) -> None:
@@ -486,7 +486,7 @@ class GroupMembership:
         """
         self.assigned -= partitions
         self.is_member = bool(self.assigned)
-        counts = self.context.partition_counts
+        counts = self.context.topology.partition_counts
         absent = find_missing_partitions(self.assigned, counts)
         self.incomplete = frozenset(
             p for p in self.assigned if TaskId(counts[p.topic], p.number) in absent

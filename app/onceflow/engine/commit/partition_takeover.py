@@ -196,7 +196,7 @@ class PartitionTakeoverDriver:
                 await intake.merged.take_over(starts, followed, self.offset_backup)
                 intake.sorted.take_over({each: self._markers[each] for each in starts})
                 restart_stale_backfills(
-                    self.state_registry.table_joins, self.context.partition_counts, starts
+                    self.state_registry.table_joins, self.context.topology.partition_counts, starts
                 )
                 self.tasks.liveness_files.register(self.context.incarnation)
                 self.exits.has_claimed = True
@@ -351,7 +351,7 @@ class PartitionTakeoverDriver:
             if partition.topic in self.state_registry.materialized_topics
             or start.is_new
             or start.attempts >= PROBATION_ATTEMPTS  # for the recorded exits
-            or (self.context.has_event_time and not start.is_first)
+            or (self.context.topology.has_event_time and not start.is_first)
         )
         # The first takeover always reads the topic, for its topic ids and partition counts.
         while partitions or not self.offset_backup.has_read_topic:
@@ -407,7 +407,9 @@ class PartitionTakeoverDriver:
         written = sorted({partition.topic for partition, end in ends.items() if end})
         if not written:
             return
-        read = _list_partitions(await clients.admin.describe_topics(context.partition_counts))
+        read = _list_partitions(
+            await clients.admin.describe_topics(context.topology.partition_counts)
+        )
         try:
             found = await clients.read_offsets(read, OffsetReadConsistency.STABLE)
         except OffsetsPending:

@@ -347,7 +347,7 @@ class ReplayCheckpointer(EpochListener):
             n: (at.topic_id, at.partition_count) for n, at in self._offset_backup.topics.items()
         }
         # A task's `partitions` lack those of a topic that was subscribed to after it had opened.
-        grouped = group_by_task(committed.keys(), self._context.partition_counts)
+        grouped = group_by_task(committed.keys(), self._context.topology.partition_counts)
         offsets = {each: committed[each] for task in tasks for each in sorted(grouped[task.id])}
         reached = {task.id: task.checkpointed for task in tasks}
         return encode_checkpoint(

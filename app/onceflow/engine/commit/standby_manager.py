@@ -79,11 +79,11 @@ class StandbyManager:
         return True
 
     def _find_stateful_counts(self) -> set[int]:
-        counts = self._context.partition_counts.values()
+        counts = self._context.topology.partition_counts.values()
         return {count for count in counts if self._stores.list_sources(TaskId(count, 0))}
 
     def _find_tasks(self, partitions: Iterable[Partition]) -> frozenset[TaskId]:
-        counts = self._context.partition_counts
+        counts = self._context.topology.partition_counts
         return frozenset(TaskId(counts[each.topic], each.number) for each in partitions)
 
     @property

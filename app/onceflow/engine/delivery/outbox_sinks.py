@@ -134,7 +134,7 @@ class OutboxSinks(EpochListener):
         outbox. The candidates are the topics read by the agents that write to the sink
         ``name``. The topic with the most partitions is chosen.
         """
-        counts = self.context.partition_counts
+        counts = self.context.topology.partition_counts
         known = [
             _OutboxAssignmentTopic(topic, counts[topic])
             for topic in self._topics[name]

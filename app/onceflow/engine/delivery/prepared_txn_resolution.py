@@ -169,7 +169,7 @@ class InDoubtTransactionResolver:
         included, because their markers may be the only evidence that a transaction committed.
         """
         # A broker may not yet know about newly created topics.
-        ours, clients = self.context.subscribed_partitions, self.clients
+        ours, clients = self.context.topology.subscribed_partitions, self.clients
         # Reading each worker's partitions at a different time is safe, because a marker stays until
         # all sinks have finished its transaction. A worker that could commit between the reads is
         # either fenced, or visible through the marker of its takeover.

@@ -286,7 +286,7 @@ class SinkLossDetector:
 
     async def stop_if_rows_are_lost(self) -> None:
         """Check all partitions of the application, and stop the worker if commits are lost."""
-        partitions = self.context.subscribed_partitions
+        partitions = self.context.topology.subscribed_partitions
         if self.participants.handles and (losses := await self._find_losses(partitions)):
             await self._stop(losses | await self._find_application_losses())
 
@@ -322,8 +322,11 @@ class SinkLossDetector:
         context, clients = self.context, self.clients
         subscriptions: Any = context.app.topics
         opened = {name for each in subscriptions for name in each.topics}
-        partitions = context.subscribed_partitions
-        if context.starting_agents or not opened <= context.partition_counts.keys():
+        partitions = context.topology.subscribed_partitions
+        if (
+            context.topology.starting_agents
+            or not opened <= context.topology.partition_counts.keys()
+        ):
             # Only those with committed offsets of this application have a history.
             partitions |= await clients.retry_transient_errors(clients.admin.list_partitions)
         return await self._find_losses(partitions)

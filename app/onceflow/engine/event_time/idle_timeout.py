@@ -26,7 +26,7 @@ def set_idle_timeout(context: WorkerContext, topics: Iterable[str], idle_after: 
             "seconds or a timedelta."
         )
     for name in topics:
-        known = context.idle_timeouts.setdefault(name, idle_timeout)
+        known = context.topology.idle_timeouts.setdefault(name, idle_timeout)
         if known != idle_timeout:
             both = f"{known.idle_after_ms / 1000:g} and {idle_timeout.idle_after_ms / 1000:g}"
             raise ConfigError(

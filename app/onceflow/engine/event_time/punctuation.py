@@ -568,7 +568,7 @@ class DueCallbackPunctuator:
         between the records of this partition.
         """
         if partition not in self._schedules:
-            count = self.context.partition_counts.get(partition.topic, 0)
+            count = self.context.topology.partition_counts.get(partition.topic, 0)
             task = self.watermarks.tasks.get(TaskId(count, partition.number))
             self._schedules[partition] = None
             if (

@@ -162,7 +162,7 @@ class TaskWatermarks(EpochListener):
     # -- task lookup --
 
     def _find_task(self, partition: Partition) -> Task | None:
-        count = self._context.partition_counts[partition.topic]
+        count = self._context.topology.partition_counts[partition.topic]
         return self.tasks.get(TaskId(count, partition.number))
 
     def tasks_with_watermarks(self) -> list[Task]:
@@ -283,7 +283,7 @@ class TaskWatermarks(EpochListener):
         """
         topic, context = at.partition.topic, self._context
         is_own = topic in self._graph.origins or topic in self._graph.find_internal_topic_sources()
-        return not (is_own or context.pending_repartitions or context.is_event_time_frozen)
+        return not (is_own or context.topology.pending_repartitions or context.is_event_time_frozen)
 
     def get_latest_valid_ms(self) -> int:
         """Return the time beyond which a timestamp counts as wrong; see ``clock_ahead_ms``."""
@@ -345,7 +345,7 @@ class TaskWatermarks(EpochListener):
 
     def _get_idle_timeout(self, topic: str) -> PartitionIdleTimeout:
         """Return a topic's idle timeout."""
-        configured = self._context.idle_timeouts.get(topic)
+        configured = self._context.topology.idle_timeouts.get(topic)
         return (
             PartitionIdleTimeout(self._context.settings.idle_after_ms)
             if configured is None
@@ -386,7 +386,7 @@ class TaskWatermarks(EpochListener):
         ``starts`` has each partition's watermark, taken from the metadata of its committed offset.
         ``backups`` adds the values for which that metadata has no room.
         """
-        if not self._context.has_event_time:
+        if not self._context.topology.has_event_time:
             return
         self._adopt_pending_watermarks()
         for partition, start in starts.items():
@@ -402,9 +402,9 @@ class TaskWatermarks(EpochListener):
             task = self._find_task(partition)
             if task is not None:
                 task.has_marked_due |= start.watermark is not None and start.watermark.has_due_left
-                awaited = self._context.awaited_agents.values()
+                awaited = self._context.topology.awaited_agents.values()
                 if task.is_running and not any(partition.topic in each for each in awaited):
-                    self._context.joined_topics.add(partition.topic)
+                    self._context.topology.joined_topics.add(partition.topic)
                 restored = replace(
                     InputWatermark.from_takeover(at_ms, age_ms, delay_ms), base_ms=base_ms
                 )
@@ -418,7 +418,7 @@ class TaskWatermarks(EpochListener):
         A task is normally revoked as a whole. This method matters when the worker loses only some
         of a task's partitions, and keeps the task.
         """
-        if self._context.has_event_time:
+        if self._context.topology.has_event_time:
             self._adopt_pending_watermarks()
             # A task is normally revoked as a whole. But it can gain a partition of another topic,
             # and lose that partition again before reading it.
@@ -434,7 +434,7 @@ class TaskWatermarks(EpochListener):
         ``offsets`` are the offsets that the transaction will commit. Call this method only when
         all records below these offsets are processed.
         """
-        if not self._context.has_event_time:
+        if not self._context.topology.has_event_time:
             return
         now_ms = self.process_ms()
         limit_ms = self.wall_ms() + self._context.settings.clock_ahead_ms
@@ -621,7 +621,7 @@ class TaskWatermarks(EpochListener):
         if at.withheld_ms is not None:
             self._counted.append((at, at.withheld_ms))
             latest_ms, at.withheld_ms = max(at.withheld_ms, latest_ms or 0), None
-        if self._context.pending_repartitions:
+        if self._context.topology.pending_repartitions:
             at.withheld_ms = latest_ms
             return Progress()
         return Progress(
@@ -725,7 +725,7 @@ class TaskWatermarks(EpochListener):
 
         The tables use these watermarks to decide which records are late.
         """
-        if not self._context.has_event_time:
+        if not self._context.topology.has_event_time:
             return
         self._adopt_pending_watermarks()
         for task in self.tasks_with_watermarks():
@@ -767,7 +767,7 @@ class TaskWatermarks(EpochListener):
 
         This method is called about once a second.
         """
-        if self._context.has_event_time:
+        if self._context.topology.has_event_time:
             await self.upstream.poll_sources(
                 self._input_watermarks_ms, self.process_ms(), self.age_ms
             )
@@ -798,8 +798,8 @@ class TaskWatermarks(EpochListener):
     def _describe_watermark_blocker(
         self, watermarks: WatermarkState, feeds: FeedingTopics, now_ms: int
     ) -> str:
-        if self._context.pending_repartitions:
-            return f"agent {min(self._context.pending_repartitions)}"
+        if self._context.topology.pending_repartitions:
+            return f"agent {min(self._context.topology.pending_repartitions)}"
         holder = watermarks.find_slowest_partition(feeds, now_ms, self._get_idle_timeout)
         if holder is not None:
             holder = self.upstream.find_blocking_source(holder.partition.topic, holder)

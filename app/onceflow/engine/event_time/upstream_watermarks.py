@@ -188,7 +188,7 @@ class UpstreamWatermarks:
 
         The list is empty until the partition counts of all these topics are known.
         """
-        counts = self._context.partition_counts
+        counts = self._context.topology.partition_counts
         names = (
             self._graph.origins.get(topic)
             or self._graph.find_internal_topic_sources()[topic].topics

@@ -235,7 +235,7 @@ class WindowAndTimerCallbackRunner:
             inputs = self.tasks[TaskId(table.partition_count, part.number)].partitions
             # Avoid topics that joined a running task: tables with grace reject their records, and
             # the window may belong to another topic.
-            avoided = self.context.joined_topics
+            avoided = self.context.topology.joined_topics
             partition = min(inputs, key=lambda each: (each.topic in avoided, each))
             source = self._sources[part] = partition, self.context.app.topic(partition.topic)
         return source

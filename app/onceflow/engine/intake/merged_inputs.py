@@ -106,7 +106,7 @@ class MergedInputs:
         return self._inputs.setdefault(partition, None)
 
     def _build_merge(self, partition: Partition, members: frozenset[AgentInput]) -> None:
-        counts, followed = self._context.partition_counts, self._graph.followed_topics
+        counts, followed = self._context.topology.partition_counts, self._graph.followed_topics
         # At equal times, a table's change comes before the records that look it up.
         topics = sorted(
             {each.topic for each in members},

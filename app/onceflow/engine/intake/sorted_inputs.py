@@ -145,7 +145,10 @@ class SortedInputs(EpochListener):
     # -- the progress of the sources --
 
     def _list_stages(self, topic: str) -> list[list[Partition]]:
-        counts, sources = self._context.partition_counts, sorted(self._graph.origins.get(topic, ()))
+        counts, sources = (
+            self._context.topology.partition_counts,
+            sorted(self._graph.origins.get(topic, ())),
+        )
         stage = [Partition(each, n) for each in sources for n in range(counts.get(each, 0))]
         is_chained = len(sources) == 1 and sources[0] in self._graph.sortable
         return [*(self._list_stages(sources[0]) if is_chained else ()), *filter(None, [stage])]
@@ -153,7 +156,7 @@ class SortedInputs(EpochListener):
     def _get_quiet_s(self, topic: str) -> float:
         if self._context.is_bounded or not self.waits_for_producers:
             return 0
-        declared = self._context.idle_timeouts.get(topic)
+        declared = self._context.topology.idle_timeouts.get(topic)
         return QUIET_S if declared is None else declared.idle_after_ms / 1000
 
     async def _poll(self) -> bool:

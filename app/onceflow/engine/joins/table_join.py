@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from faust.serializers.codecs import Codec
 
+from onceflow.decisions.app_topology import DeclaredJoin
 from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
 from onceflow.decisions.joins.stream_join import JoinKind
 from onceflow.decisions.joins.table_join import JoinedPair, join_values
@@ -35,7 +36,6 @@ from onceflow.engine.clients.topic_creation import (
     REPARTITION_CONFIG,
     clear_declared_partition_counts,
 )
-from onceflow.engine.clients.worker_context import DeclaredJoin
 from onceflow.engine.execution.side_effect_guard import mark_attempt_uncommittable
 from onceflow.engine.output.oversized_records import build_size_error, find_size_errors
 from onceflow.engine.serde.table_codec import UnwindowedTableCodec
@@ -262,7 +262,9 @@ class TableJoin(ABC):
         """
         left, right = ((f"table:{each.name}",) for each in (self.left, self.right))
         parts = *(f"topic:{topic}" for topic in self.topics), *self.parts
-        self.context.joins.append(DeclaredJoin(self.name, left, right, self.kind.value, by, parts))
+        self.context.topology.joins.append(
+            DeclaredJoin(self.name, left, right, self.kind.value, by, parts)
+        )
         self._terms = f"how={self.kind.value}, by {by}".encode()
 
     def _create_state_partition(self, codec: Any, number: int, store: Any) -> JoinStatePartition:
@@ -281,7 +283,7 @@ class TableJoin(ABC):
             **options,
         )
         clear_declared_partition_counts(app, topic.topics, like.changelog_topic_name)
-        self.context.repartition_topics.update(topic.topics)
+        self.context.topology.repartition_topics.update(topic.topics)
         self.topics.append(topic)
         return topic
 
@@ -376,7 +378,7 @@ class TableJoin(ABC):
         # Perhaps only subscriptions or responses of other workers were read since the start.
         topics = {*self.sources, *map(str, self.topics)}
         if self._has_unknown_sources:
-            counts = self.context.partition_counts
+            counts = self.context.topology.partition_counts
             topics.update(topic for topic in counts if counts[topic] == task.partition_count)
         topics.discard(str(self.pairs))
         read = [last_s(Partition(topic, task.number)) for topic in topics]

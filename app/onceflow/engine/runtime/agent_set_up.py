@@ -46,7 +46,7 @@ _BLOCKED_POLLS_MAX: Final = 25
 
 @dataclass(eq=False)
 class AgentSetUpWaiter:
-    """Decides when a starting worker joins its group, and maintains ``context.awaited_agents``.
+    """Decides when a starting worker joins its group, and maintains ``awaited_agents``.
 
     Fields:
         paused_by_operator: The agents that ``onceflow agent pause`` has paused.
@@ -71,8 +71,8 @@ class AgentSetUpWaiter:
     def is_subscribing(self) -> bool:
         """Whether an awaited agent has opened a topic that is not fully in use yet."""
         context = self.context
-        return bool(context.awaited_agents) and not (
-            context.starting_agents and self._has_opened_topics()
+        return bool(context.topology.awaited_agents) and not (
+            context.topology.starting_agents and self._has_opened_topics()
         )
 
     def set_paused_agents(self, agents: frozenset[str]) -> None:
@@ -82,16 +82,16 @@ class AgentSetUpWaiter:
 
     def on_topics_opened(self, agent: str, topics: Iterable[str]) -> None:
         """Make watermarks wait for an awaited agent's new topics before their first record."""
-        for topic in topics if agent in self.context.awaited_agents else ():
-            self.context.awaited_agents[agent].add(topic)
-            if topic not in self.context.repartition_topics:
+        for topic in topics if agent in self.context.topology.awaited_agents else ():
+            self.context.topology.awaited_agents[agent].add(topic)
+            if topic not in self.context.topology.repartition_topics:
                 self.edge_observer.announce(Edge(AGENT + agent, Access.READS, topic))
 
     async def wait_before_joining(self) -> None:
         """Wait until the agents have started to read, or seem to need a running worker for that."""
-        starting = self.context.starting_agents
+        starting = self.context.topology.starting_agents
         if await self._wait_until(lambda: not starting or self._count_blocked_poll()):
-            self.context.awaited_agents = {name: set() for name in starting}
+            self.context.topology.awaited_agents = {name: set() for name in starting}
             self._held_readers = {name: self._find_other_readers(name) for name in starting}
             self._update_held_agents()
         self._inspectors.clear()
@@ -104,7 +104,7 @@ class AgentSetUpWaiter:
             await asyncio.sleep(_POLL_S)
         if await self._wait_until(self._update_held_agents):
             await self._wait_until(self._has_opened_topics)
-        self.context.awaited_agents.clear()
+        self.context.topology.awaited_agents.clear()
         self._held_readers.clear()
         self._held_peers.clear()
         self.set_paused_agents(self.paused_by_operator)
@@ -149,7 +149,7 @@ class AgentSetUpWaiter:
         deadline_s = env.monotonic() + SET_UP_S_MAX
         while not (is_done() or self.context.app.should_stop):
             if env.monotonic() > deadline_s:
-                if late := sorted(self.context.starting_agents):
+                if late := sorted(self.context.topology.starting_agents):
                     log.warning(
                         LogEvent.AGENT_STARTS_LATE,
                         agents=late,
@@ -163,7 +163,9 @@ class AgentSetUpWaiter:
 
     def _count_blocked_poll(self) -> bool:
         """Inspect the set-ups, and return whether they have waited for other code long enough."""
-        self._blocked_polls += all(map(self._is_blocked, sorted(self.context.starting_agents)))
+        self._blocked_polls += all(
+            map(self._is_blocked, sorted(self.context.topology.starting_agents))
+        )
         return self._blocked_polls >= _BLOCKED_POLLS_MAX
 
     def _is_blocked(self, name: str) -> bool:
@@ -188,18 +190,18 @@ class AgentSetUpWaiter:
 
     def _update_held_agents(self) -> bool:
         """Pause the agents that wait for a set-up now. Return whether all set-ups have finished."""
-        for name in self._held_readers.keys() - self.context.starting_agents:
+        for name in self._held_readers.keys() - self.context.topology.starting_agents:
             del self._held_readers[name]
         # A new application knows its behaviour, and so its merges, only just before it joins.
-        merges = map(self._get_merge, self.context.awaited_agents)
+        merges = map(self._get_merge, self.context.topology.awaited_agents)
         self._held_peers = {each.agent for merge in merges for each in merge}
         self.set_paused_agents(self.paused_by_operator)
         return not self._held_readers
 
     def _has_opened_topics(self) -> bool:
-        counts, membership = self.context.partition_counts, self.membership
+        counts, membership = self.context.topology.partition_counts, self.membership
         return (
-            all(topics <= counts.keys() for topics in self.context.awaited_agents.values())
+            all(topics <= counts.keys() for topics in self.context.topology.awaited_agents.values())
             and not membership.is_takeover_pending
             and not find_missing_partitions(membership.assigned, counts)
         )

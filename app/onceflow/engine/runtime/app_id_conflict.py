@@ -126,7 +126,7 @@ class AppIdConflictDetector:
 
         A program conflicts if it has the same app id and writes to the same table partitions.
         """
-        counts = self.context.partition_counts
+        counts = self.context.topology.partition_counts
         tables = list_non_global_changelogs(self.state_registry)
         read = {topic for topic in counts if not topic.endswith(LEADER_SUFFIX)}
         tasks = {TaskId(counts[each.topic], each.number) for each in self.membership.assigned}

@@ -187,7 +187,7 @@ class EngineComponents:
             gate=self.gate,
             plain=clients.get_plain_producer,
             topic_creator=self.topic_creator,
-            read=context.partition_counts,
+            read=context.topology.partition_counts,
         )
         self.graph = DataflowGraph(
             context=context,
@@ -483,7 +483,7 @@ class EngineComponents:
 
     def _list_written_topics(self) -> set[str]:
         """Return the topics that this worker's transactions may have written to."""
-        outputs = self.topic_creator.existing - self.context.partition_counts.keys()
+        outputs = self.topic_creator.existing - self.context.topology.partition_counts.keys()
         return {*outputs, *self.context.own_topics, *self.produced, *self.sender.produced}
 
     def create_epoch_driver(self, *others: EpochListener) -> EpochDriver:

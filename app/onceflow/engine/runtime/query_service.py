@@ -179,7 +179,7 @@ class QueryService(EpochListener):
     def is_ready(self) -> bool:
         """Whether the worker is running and knows its topics."""
         is_running = self.inbox.is_running and self.context.ended is None
-        return is_running and bool(self.context.partition_counts)
+        return is_running and bool(self.context.topology.partition_counts)
 
     async def execute(self, query: StateQuery) -> ResponseJson:
         """Execute a query from a client, or one that another worker forwarded."""
@@ -300,7 +300,9 @@ class QueryService(EpochListener):
         is_versioned = isinstance(target.shape, VersionedRowDecoder)
         if query.at_ms is not None and (not is_versioned or query.key is None):
             raise Unanswered(400, "at= requires a key and a versioned table (history=).")
-        unknown = {each.topic for each in query.after} - self.context.partition_counts.keys()
+        unknown = {
+            each.topic for each in query.after
+        } - self.context.topology.partition_counts.keys()
         if unknown:
             raise Unanswered(400, "after= specifies a topic that the application does not read.")
         if query.after and query.read is ReadConsistency.EVENTUAL:
@@ -678,7 +680,7 @@ class QueryService(EpochListener):
         The owners are read from the metadata of the committed offsets. Tasks with a cached owner
         are skipped.
         """
-        counts = self.context.partition_counts.items()
+        counts = self.context.topology.partition_counts.items()
         inputs = {
             Partition(topic, task.number): task
             for task in tasks

@@ -47,8 +47,8 @@ async def check_names_of_members(
     incomplete or have two owners.
     """
     own = f"{context.app.conf.id}-"
-    others = list_assigned_topics(members) - context.partition_counts.keys()
-    names = sorted(each for each in others if own + each in context.repartition_topics)
+    others = list_assigned_topics(members) - context.topology.partition_counts.keys()
+    names = sorted(each for each in others if own + each in context.topology.repartition_topics)
     if not names:
         return
     with_id = [own + each for each in names]

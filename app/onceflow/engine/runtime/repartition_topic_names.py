@@ -90,8 +90,8 @@ def _find_required_name_form(context: WorkerContext, existing: Collection[str]) 
         "long" (names contain the app id twice), "short" (names contain it once), or "" if the
         current names are right.
     """
-    names = context.other_names
-    others = {*names.values()} - context.repartition_topics
+    names = context.topology.other_names
+    others = {*names.values()} - context.topology.repartition_topics
     if any(each in existing for each in names) or not others.intersection(existing):
         return ""
     return "short" if _uses_long_names(context) else "long"
@@ -104,7 +104,7 @@ async def check_repartition_names(context: WorkerContext, clients: KafkaClients)
     If the topics exist in Kafka only in the form that this worker does not use, the worker
     would leave their records unread.
     """
-    names, existing = context.other_names, dict[str, object]()
+    names, existing = context.topology.other_names, dict[str, object]()
     if names:
         with suppress(ConfigError):  # ACLs that hide the other names prove that they are not used.
             existing |= await clients.admin.describe_topics([*names, *names.values()])
@@ -131,7 +131,7 @@ async def choose_stream_topic_names(components: EngineComponents, known: Collect
     declared = {*components.topic_creator.plans}  # A program may read or configure such a topic.
     names = [
         e
-        for e in declared.union(used) - context.repartition_topics
+        for e in declared.union(used) - context.topology.repartition_topics
         if e.endswith(REPARTITION_SUFFIX)
     ]
     with_id = {name for name in names for agent in agents if name.startswith(own + agent)}
@@ -207,7 +207,9 @@ async def _find_committed_topics(
 async def warn_of_shared_topics(context: WorkerContext, clients: KafkaClients) -> None:
     """Warn if another onceflow application reads a repartition topic of this one."""
     app_id = str(context.app.conf.id)
-    names = sorted(each for each in context.repartition_topics if not each.startswith(f"{app_id}-"))
+    names = sorted(
+        each for each in context.topology.repartition_topics if not each.startswith(f"{app_id}-")
+    )
     for topic, other in await _find_other_readers(clients, app_id, names):
         context.diagnostics.report(
             LogEvent.REPARTITION_TOPIC_SHARED,
@@ -249,7 +251,7 @@ def adopt_repartition_names(components: EngineComponents, command: Sequence[str]
     This function blocks while it queries Kafka. If Kafka does not respond, the names stay
     unchanged.
     """
-    own, names = f"{components.app.conf.id}-", components.context.other_names
+    own, names = f"{components.app.conf.id}-", components.context.topology.other_names
     agents = () if components.context.has_other_version else components.app.agents.values()
     shared = [
         name for agent in agents for name in get_group_by_topics(components, agent, prefix="")

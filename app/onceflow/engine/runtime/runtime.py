@@ -206,7 +206,7 @@ class EngineRuntime(EngineComponents):
             self.context.dead_letter_topic,
         }
         await self.clients.start(
-            topics.union(self._leader_topics, self.context.other_names.values())
+            topics.union(self._leader_topics, self.context.topology.other_names.values())
         )
         await check_repartition_names(self.context, self.clients)
         await self._load_rescale_state()
@@ -279,10 +279,10 @@ class EngineRuntime(EngineComponents):
             policy.options[name] = resolve_failure_options(
                 self.context.settings, agent.policy, agent.retries_max, agent.retry_backoff_ms
             )
-            if self.context.has_event_time and _may_repartition(agent):
-                self.context.pending_repartitions.add(name)
+            if self.context.topology.has_event_time and _may_repartition(agent):
+                self.context.topology.pending_repartitions.add(name)
             if self.graph.may_subscribe_later(name):
-                self.context.starting_agents.add(name)
+                self.context.topology.starting_agents.add(name)
             if agent.after:
                 make_agent_wait_for_tables(
                     agent, self.state_registry.list_state_sources(), self.intake.waits
@@ -462,10 +462,12 @@ class EngineRuntime(EngineComponents):
         if self.failures.policy.writes_dead_letters or self.outbox_sinks.writes_dead_letters:
             await topic_creator.require_dead_letter_topic(self.context.dead_letter_topic)
         for name in names:
-            self.context.partition_counts[name] = self.topic_creator.partition_counts[name]
+            self.context.topology.set_partition_count(
+                name, self.topic_creator.partition_counts[name]
+            )
             self.context.metrics.update(metric_definitions.RECORD_FAILURES, 0, name)
             self.context.metrics.update(metric_definitions.DEAD_LETTERS, 0, name)
-        self.intake.waits.check_copartitioning(self.context.partition_counts)
+        self.intake.waits.check_copartitioning(self.context.topology.partition_counts)
         outboxes = await self.outbox_sinks.create_topics()
         await self.offset_backup.declare_topic()
         await self.topic_watcher.pin_topic_ids(names, outboxes)
@@ -538,7 +540,9 @@ class EngineRuntime(EngineComponents):
         if now_s - self._trimmed_s < TRIM_INTERVAL_S:
             return
         self._trimmed_s = now_s
-        knows_inputs = self.context.partition_counts and not self.context.starting_agents
+        knows_inputs = (
+            self.context.topology.partition_counts and not self.context.topology.starting_agents
+        )
         if knows_inputs and not self._has_checked_orphans:
             self._has_checked_orphans = True
             for warn in (warn_of_orphaned_records, warn_of_shared_topics):
@@ -547,7 +551,7 @@ class EngineRuntime(EngineComponents):
         done = {
             partition: self.intake.sorted.get_first_needed_offset(partition, offset)
             for partition, offset in self.inbox.machine.committed_offsets.items()
-            if partition.topic in self.context.repartition_topics and offset > 0
+            if partition.topic in self.context.topology.repartition_topics and offset > 0
         }
         if done:
             task = asyncio.ensure_future(self.replay_checkpointer.delete_processed_records(done))

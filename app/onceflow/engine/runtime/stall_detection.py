@@ -245,7 +245,7 @@ class WorkerStallMonitor:
         """
         try:
             await self.clients.admin.fetch_end_offsets(
-                self.membership.assigned or self.context.subscribed_partitions
+                self.membership.assigned or self.context.topology.subscribed_partitions
             )
         except Unreachable as error:
             self.context.transient_errors.record(error)

@@ -193,7 +193,7 @@ class StatusCollector(EpochListener):
                 if isinstance(error, ConfigError):  # The brokers lack or deny the request.
                     await asyncio.sleep(DENIED_BACKOFF_S)
             else:
-                subscribed = runtime.context.subscribed_partitions
+                subscribed = runtime.context.topology.subscribed_partitions
                 subscribed = {each for each in subscribed if not each.topic.endswith(LEADER_SUFFIX)}
                 urls = {at.name: at.url for at in self._queries.directory.workers.values()}
                 own = runtime.membership.assigned
@@ -295,8 +295,9 @@ class StatusCollector(EpochListener):
         committed, inputs = runtime.inbox.machine.committed_offsets, runtime.intake.inputs
         for partition in runtime.membership.assigned:
             # Skip the leader topic, and topics that were only just subscribed.
-            if partition.topic in runtime.context.partition_counts and not partition.topic.endswith(
-                LEADER_SUFFIX
+            if (
+                partition.topic in runtime.context.topology.partition_counts
+                and not partition.topic.endswith(LEADER_SUFFIX)
             ):
                 known = inputs.get(partition) or InputPartition(partition)
                 yield known, compute_lag(known, committed.get(partition))
@@ -311,7 +312,9 @@ class StatusCollector(EpochListener):
         }
         for known, waits in self._iter_partition_lags():
             partition = known.partition
-            task = TaskId(runtime.context.partition_counts[partition.topic], partition.number)
+            task = TaskId(
+                runtime.context.topology.partition_counts[partition.topic], partition.number
+            )
             state, why = self._describe_partition_state(
                 known, states.get(task, TaskState.TAKING_OVER)
             )

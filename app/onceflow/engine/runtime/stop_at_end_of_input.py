@@ -104,7 +104,7 @@ class DownstreamWindowFinder:
         A topic is left out if its records reach no window.
         """
         self._readers = defaultdict(set)
-        for partition in self.context.subscribed_partitions:
+        for partition in self.context.topology.subscribed_partitions:
             # The graph lacks streams that had no record, and a revoked partition has no cursors.
             known = self.graph.flow.get_processors(Access.READS, partition.topic)
             self._readers[partition.topic].update(
@@ -219,7 +219,9 @@ class BoundedRunDriver:
         self.context.is_bounded = True
         await self._wait_until_input_is_read()
         # A standby must not advance its stream time: the records after the cutover would be late.
-        may_close = self.context.has_event_time and not self.context.upgrade_policy.is_shadow
+        may_close = (
+            self.context.topology.has_event_time and not self.context.upgrade_policy.is_shadow
+        )
         if self.until is WorkerExitCondition.CLOSED and may_close:
             await self._close_all_windows()
         while left := await self._find_pending_sinks():
@@ -245,10 +247,10 @@ class BoundedRunDriver:
     ) -> Mapping[Partition, int]:
         while True:
             try:
-                partitions = self.context.subscribed_partitions
+                partitions = self.context.topology.subscribed_partitions
                 if topics is not None:
                     partitions = frozenset([each for each in partitions if each.topic in topics])
-                if partitions and not self.context.awaited_agents:
+                if partitions and not self.context.topology.awaited_agents:
                     return await self.clients.admin.fetch_end_offsets(partitions)
             except OnceflowError as error:
                 self.context.transient_errors.record_or_raise(error)
@@ -360,7 +362,10 @@ class BoundedRunDriver:
 
     def _find_unowned_partitions(self) -> frozenset[Partition]:
         """Return the subscribed partitions that this worker has not taken over yet."""
-        return self.context.subscribed_partitions - self.inbox.machine.committed_offsets.keys()
+        return (
+            self.context.topology.subscribed_partitions
+            - self.inbox.machine.committed_offsets.keys()
+        )
 
     async def _close_local_windows(self) -> None:
         """Close all of this worker's windows at the end of a bounded run.
@@ -391,7 +396,12 @@ class BoundedRunDriver:
         # A result can go only into a later window, so windows eventually run out. The limit on
         # rounds is for timers that keep rescheduling themselves.
         for _ in range(
-            2 * (1 + len(self.context.partition_counts) + len(self.state_registry.list_tables()))
+            2
+            * (
+                1
+                + len(self.context.topology.partition_counts)
+                + len(self.state_registry.list_tables())
+            )
         ):
             last = watermarks.due_time_range(*watermarks.tasks_with_watermarks())
             if last is None:
@@ -406,7 +416,7 @@ class BoundedRunDriver:
                 and (due_range := watermarks.due_time_range(*watermarks.tasks_with_watermarks()))
                 and due_range.first_ms <= last_ms
             ):
-                flow, own = self.graph.flow, self.context.partition_counts.keys()
+                flow, own = self.graph.flow, self.context.topology.partition_counts.keys()
                 chained = DownstreamWatermarkLimiter(self.context, watermarks, self.graph)
                 awaited = downstream.find_closing_schedules(
                     own if has_feedback else own - self.graph.origins.keys()
@@ -449,7 +459,7 @@ class BoundedRunDriver:
         if not chained.has_downstream_tables or not awaited:
             return {}
         before = dict[FeedingTopics, int]()
-        for _ in self.context.partition_counts:  # No chain has more topics.
+        for _ in self.context.topology.partition_counts:  # No chain has more topics.
             before = chained.compute_watermark_limits_ms()
             self.produced.clear()
             await self._wait_until_input_is_read(awaited)
@@ -519,7 +529,8 @@ class BoundedRunDriver:
         Repartition topics do not count.
         """
         return bool(
-            self.produced & self.context.partition_counts.keys() - self.graph.origins.keys()
+            self.produced
+            & self.context.topology.partition_counts.keys() - self.graph.origins.keys()
         )
 
     async def _wait_for_progress(self, left: Mapping[str, int]) -> None:

@@ -188,7 +188,7 @@ class TopicChangeWatcher:
 
     async def _check_topic_configs(self) -> None:
         """Validate the configs of the internal topics, if they have changed."""
-        repartition_topics = self._read & self.context.repartition_topics
+        repartition_topics = self._read & self.context.topology.repartition_topics
         names = self._changelogs | self._outboxes | repartition_topics
         configs = await self.clients.features.fetch_topic_configs(names)
         self.on_changelog_configs({n: configs[n] for n in self._changelogs & configs.keys()})

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
+from onceflow.decisions.app_topology import DeclaredJoin
 from onceflow.decisions.dataflow import STREAM, Access, Edge, EdgeOrigin
 from onceflow.engine.clients.offset_backup import OFFSET_BACKUP_PLAN
 from onceflow.engine.clients.topic_creation import (
@@ -26,7 +27,6 @@ from onceflow.engine.clients.topic_creation import (
     format_source_name,
     outbox_topic_name,
 )
-from onceflow.engine.clients.worker_context import DeclaredJoin
 from onceflow.engine.commit.replay_checkpointer import COMPACTION_LAG_CONFIG, plan_checkpoint_topic
 from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
 from onceflow.engine.stores.table_base import StoredTable
@@ -340,7 +340,7 @@ class _TopologyBuilder:
             self._add_topic(
                 leader_topic, TopicRole.LEADER, TopicCreationPlan(1, None, {}, is_internal=True)
             )
-        for name in self._runtime.context.repartition_topics:
+        for name in self._runtime.context.topology.repartition_topics:
             self._add_topic(name, TopicRole.REPARTITION)
         for join in self._runtime.state_registry.table_joins:
             for table in (join.left, join.right):
@@ -358,7 +358,7 @@ class _TopologyBuilder:
             tuple(self._sinks[name] for name in sorted(self._sinks)),
             tuple(sorted(self._edges)),
             tuple(self._notes),
-            tuple(sorted(self._runtime.context.joins)),
+            tuple(sorted(self._runtime.context.topology.joins)),
         )
 
     def _add_edge(self, edge: Edge, origin: EdgeOrigin) -> None:
@@ -509,7 +509,7 @@ async def warn_of_orphaned_records(context: WorkerContext, clients: KafkaClients
     """
     own, partitions = f"{context.app.conf.id}-", await clients.admin.list_partitions()
     # The worker subscribes to the topic of a new stream only after a delay.
-    read = {*context.partition_counts}.union(*[each.topics for each in context.app.topics])
+    read = {*context.topology.partition_counts}.union(*[each.topics for each in context.app.topics])
     others = {
         partition
         for partition in partitions

@@ -269,7 +269,9 @@ def _get_key_serializer(app: AppT, schema: SchemaT) -> Any:
 def _is_repartition_topic(app: AppT, topic: str) -> bool:
     if topic.endswith(DEDUPLICATED_SUFFIX):
         return False  # Its records have the keys of the source topic.
-    return topic.endswith(REPARTITION_SUFFIX) and topic in get_context(app).repartition_topics
+    return (
+        topic.endswith(REPARTITION_SUFFIX) and topic in get_context(app).topology.repartition_topics
+    )
 
 
 def _build_declared_key_decoder(

@@ -205,7 +205,7 @@ class ChangelogGuard:
         recorded = self.offset_backup.cached_records
         due = {p: each for p, each in [*self.owned.items()] if is_due or p.number in numbers}
         # A global table that another program writes may have no task that records checkpoints.
-        counts = {*self.context.partition_counts.values()}
+        counts = {*self.context.topology.partition_counts.values()}
         sizes = Counter(partition.topic for partition in self.replicated)
         due |= {
             partition: each

@@ -116,7 +116,7 @@ def check_topic_subscribed_at_start(context: WorkerContext, name: str, topic: st
     delayed subscription, other topics may have advanced the table's watermark. The older
     records of ``topic`` would then be treated as late.
     """
-    if topic in context.joined_topics:
+    if topic in context.topology.joined_topics:
         error = ConfigError(
             f"{name} has a grace period and is written for records of {topic}, but the worker "
             "subscribed to that topic after it had started reading others. This happens with a "
@@ -276,7 +276,7 @@ class StoredTable(TableMapping[K, V]):
                 "grace= or expires=. See 'onceflow docs state-ttl'."
             )
         self.kind = kind
-        self.context.has_event_time |= self.follows_clock
+        self.context.topology.has_event_time |= self.follows_clock
 
     def validate_declaration(self) -> None:
         """Validate the options that can be checked only after the whole application is declared."""
@@ -460,7 +460,7 @@ class StoredTable(TableMapping[K, V]):
         from its own agent.
         """
         context, topic = self.context, record.batch.partition.topic
-        source_count = context.partition_counts[topic]
+        source_count = context.topology.partition_counts[topic]
         if source_count != self.partition_count:
             raise TopologyError(
                 f"The source topic {topic!r} for table {self.name!r} has {source_count} "
@@ -474,7 +474,7 @@ class StoredTable(TableMapping[K, V]):
         self._async_read_guard.check_write(topic)
         if topic not in context.placement_checked and record.channel.is_read:
             context.placement_checked.add(topic)
-            if topic not in context.repartition_topics:  # there we choose the partitions
+            if topic not in context.topology.repartition_topics:  # there we choose the partitions
                 warn_if_keys_in_wrong_partition(record.batch.run, source_count, context.diagnostics)
         if self.follows_clock:
             check_topic_subscribed_at_start(context, self.name, topic)

@@ -228,7 +228,7 @@ class WindowedAggregate(LookupMixin):
         self._context.diagnostics.record_declaration(name)
         self._split_keys = MultiPartitionKeyDetector(name, self._context.diagnostics)
         get_component_registry(app)[AggregateRegistry].append(self)
-        self._context.has_event_time |= self.follows_clock
+        self._context.topology.has_event_time |= self.follows_clock
 
     def _partition_factory(self, spec: AggregateSpec) -> Callable[[int, TaskStore], Any]:
         """Return a function that creates the object that manages one partition's state.
@@ -267,7 +267,7 @@ class WindowedAggregate(LookupMixin):
             )
         was_untouched = record.has_no_sends_or_writes
         admit_send_or_write(self._gate, record, AGGREGATE_UPDATE, self.name)
-        topic_count = self._context.partition_counts[batch.topic]
+        topic_count = self._context.topology.partition_counts[batch.topic]
         if topic_count != self.partition_count:
             raise TopologyError(
                 f"Aggregate {self.name} has {self.partition_count} partitions, but the topic "

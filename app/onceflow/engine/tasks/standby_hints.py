@@ -135,7 +135,7 @@ class HintExchange:
         self._check_prediction(self.placement, group)
 
     def _check_prediction(self, placement: StandbyPlacement, group: ConsumerGroupInfo) -> None:
-        counts = self.context.partition_counts
+        counts = self.context.topology.partition_counts
         own = [
             p for each in group.members if each.instance_id == self.name for p in each.partitions
         ]

@@ -138,7 +138,7 @@ class TaskManager:
     def _group_partitions_by_task(
         self, partitions: Iterable[Partition]
     ) -> dict[TaskId, frozenset[Partition]]:
-        found = group_by_task(frozenset(partitions), self._context.partition_counts)
+        found = group_by_task(frozenset(partitions), self._context.topology.partition_counts)
         return {task: frozenset(inputs) for task, inputs in found.items()}
 
     def report_takeover_started(self, partitions: Iterable[Partition]) -> None:
@@ -161,7 +161,7 @@ class TaskManager:
             )
 
     def _get_materialized_tables(self, partition: Partition) -> list[StoredTable]:
-        count = self._context.partition_counts[partition.topic]
+        count = self._context.topology.partition_counts[partition.topic]
         return [
             table
             for table in self._state_registry.list_tables()
@@ -189,7 +189,7 @@ class TaskManager:
         - Its changelog is empty, because the table is new or the changelog was deleted.
         - Its name is missing from ``complete``. This check is skipped if ``complete`` is None.
         """
-        count = self._context.partition_counts[partition.topic]
+        count = self._context.topology.partition_counts[partition.topic]
         store = self.get_store(TaskId(count, partition.number))
         if store is None:
             return []

@@ -92,12 +92,13 @@ class DataflowGraph:
         self._order: OrderPlan
         self.groupings: dict[str, tuple[object, int | None]] = {}
         self._context = context
+        self._topology = context.topology
+        self._topology.on_change = self._invalidate
         self._state = state
         self.stored: set[StoredEdge] = set()
         self._derived: set[Edge] = set()
         self._expected: ExpectedEdges | None = None
         self._flow: Dataflow | None = None
-        self._sizes = (0, 0)
         self._kept: object = None
         self._names: dict[str, frozenset[str]] = {}
 
@@ -198,7 +199,7 @@ class DataflowGraph:
         """Return the agents that are known to read a topic, or that may be about to open it."""
         known = self.flow.get_processors(Access.READS, topic)
         names = (each.removeprefix(AGENT) for each in known if each.startswith(AGENT))
-        return self._context.starting_agents.union(names)
+        return self._topology.starting_agents.union(names)
 
     def may_subscribe_later(self, name: str) -> bool:
         """Return whether an agent that starts with the worker may open further topics."""
@@ -214,14 +215,14 @@ class DataflowGraph:
 
     def awaits_repartition(self, table: TableDeclaration, topics: frozenset[str]) -> bool:
         """Return whether a task with these input topics may still lack one that feeds a table."""
-        feeds, context = self.get_topics_that_update_table(table), self._context
-        counts, count = context.partition_counts, table.partition_count
+        feeds = self.get_topics_that_update_table(table)
+        counts, count = self._topology.partition_counts, table.partition_count
         if any(counts.get(each, count) == count for each in (feeds - topics) & self.origins.keys()):
             return True
         return any(
-            (name in context.awaited_agents or self._find_names(name) & _REPARTITION_CALLS)
+            (name in self._topology.awaited_agents or self._find_names(name) & _REPARTITION_CALLS)
             and self.flow.get_inputs(AGENT + name) & self.flow.find_upstream_topics(feeds)
-            for name in context.starting_agents.union(context.awaited_agents)
+            for name in self._topology.starting_agents.union(self._topology.awaited_agents)
         )
 
     def _may_repartition(self, agent: str) -> bool:
@@ -233,11 +234,12 @@ class DataflowGraph:
     @property
     def expected(self) -> ExpectedEdges:
         """The edges that are known without processing a record."""
-        sizes = len(self._context.partition_counts), len(self._agents)
-        if self._expected is None or sizes != self._sizes:
+        if self._expected is None:
             self._expected = ExpectedEdges(self._context.app, self._state.list_state_sources())
-            self._sizes, self._flow = sizes, None
         return self._expected
+
+    def _invalidate(self) -> None:
+        self._expected = self._flow = None
 
     def add_stored_edges(self, edges: Iterable[StoredEdge]) -> None:
         if new := {*edges} - self.stored:
@@ -246,7 +248,7 @@ class DataflowGraph:
 
     def list_valid_stored_edges(self) -> list[StoredEdge]:
         """Return the stored edges whose ends still exist, and whose ``uses=`` is unchanged."""
-        declarations, read = self.expected.declarations, self._context.partition_counts
+        declarations, read = self.expected.declarations, self._topology.partition_counts
         tables = {each.name for each in self._state.list_state_sources()}
 
         def is_valid(stored: StoredEdge) -> bool:
@@ -308,7 +310,7 @@ class DataflowGraph:
             self._kept = context.compatibility.kept
             edges = self.map_edges_to_origins()
             is_kept = KeptBehavior.SENDS_GET_CURRENT_TIME in context.compatibility.kept
-            inherits_always = context.has_event_time and not is_kept
+            inherits_always = self._topology.has_event_time and not is_kept
             # Where the sender was unknown, the use of a table by the receiver may still be.
             awaited = [
                 each.target
@@ -327,14 +329,16 @@ class DataflowGraph:
             self.caused.clear()
             self.caused.update(flow.sources)
             if inherits_always:
-                others = flow.feedback_topics.union(self.origins, context.repartition_topics)
-                self.caused.update(context.partition_counts.keys() - others)
+                others = flow.feedback_topics.union(self.origins, self._topology.repartition_topics)
+                self.caused.update(self._topology.partition_counts.keys() - others)
         return self._flow
 
     def _build_flow(
         self, edges: Iterable[Edge], possible: Iterable[Edge], awaited: Sequence[str] = ()
     ) -> Dataflow:
-        read = [each for each in self._context.partition_counts if not each.endswith(LEADER_SUFFIX)]
+        read = [
+            each for each in self._topology.partition_counts if not each.endswith(LEADER_SUFFIX)
+        ]
         tables = {e.name: self._describe_table(e) for e in self._state.list_state_sources()}
         origins = {topic: frozenset(sources) for topic, sources in self.origins.items()}
         sends = [e for e in self.list_valid_stored_edges() if e.edge.access is Access.SENDS]
@@ -346,7 +350,7 @@ class DataflowGraph:
 
     def _describe_table(self, source: TableDeclaration) -> TableFacts:
         if source in self._state.aggregates:
-            read, aggregate = self._context.partition_counts, cast("AggregateDeclaration", source)
+            read, aggregate = self._topology.partition_counts, cast("AggregateDeclaration", source)
             results = frozenset(each for each in read if aggregate.sends_results_to({each}))
             return TableFacts(source.follows_clock, results=results)
         fed_by = source.materialized_topics.union(source.fed_by or ()) or None
@@ -438,7 +442,7 @@ class DataflowGraph:
             self.origins.setdefault(topic, set()).update(added)
             if (
                 topic in self.find_origin_topics(self.origins[topic])
-                and self._context.has_event_time
+                and self._topology.has_event_time
             ):
                 raise ConfigError(
                     f"The topology has a cycle: records of {topic} return to that topic through "

@@ -68,10 +68,10 @@ class EdgeObserver:
             return False  # The engine's own agents and callbacks have only structural edges.
         if access is not Access.SENDS:
             return processor != CALLBACK + target
-        is_implied = target in context.repartition_topics or target in expected.late_topics
+        is_implied = target in context.topology.repartition_topics or target in expected.late_topics
         if is_implied or target.startswith(context.app.conf.reply_to_prefix):
             return False
-        return target in context.partition_counts or len(self._graph.stored) < _EDGES_MAX
+        return target in context.topology.partition_counts or len(self._graph.stored) < _EDGES_MAX
 
     def inherit(self, edges: Iterable[StoredEdge], names: Mapping[str, str]) -> None:
         """Adopt what another version of the application could learn only by observation.

@@ -184,7 +184,7 @@ class StandbyEpochListener(EpochListener):
         The report shows the other application version which windows this version has closed.
         The call does nothing if the app does not use event time.
         """
-        self._is_reporting = self._is_reporting or self.context.has_event_time
+        self._is_reporting = self._is_reporting or self.context.topology.has_event_time
 
     def list_cutover_blockers(self) -> list[str]:
         """Describe the work that this worker must finish before the cutover can proceed."""
@@ -216,7 +216,7 @@ class StandbyEpochListener(EpochListener):
     def build_progress_report(self) -> WorkerUpgradeReport:
         """Build the report that shows this worker's progress in a blue/green upgrade."""
         upgrade, closed = self._upgrade, self.tasks.watermarks.get_window_closing_progress()
-        between = sorted(self.context.repartition_topics | upgrade.intermediate_topics)
+        between = sorted(self.context.topology.repartition_topics | upgrade.intermediate_topics)
         upgrade.waiting_for = self.list_cutover_blockers()
         number, is_done = upgrade.role.number, not upgrade.waiting_for
         return WorkerUpgradeReport(

@@ -55,7 +55,7 @@ def build_table_definitions(
 ) -> dict[str, TableDefinition]:
     """Return the definitions of all tables and aggregates, by name."""
     owners = _map_table_owners(context, state)
-    terms = {join.name: f"{join.how} by {join.by}" for join in context.joins}
+    terms = {join.name: f"{join.how} by {join.by}" for join in context.topology.joins}
     found: dict[str, TableDefinition] = {}
     for source in state.list_state_sources():
         name, owner = str(source.name), owners.get(source.name, "")
@@ -122,7 +122,7 @@ def _map_table_owners(context: WorkerContext, state: StatefulOperatorRegistry) -
     """Map each internal table to the join or table that owns it."""
     owners = {
         name: join.name
-        for join in context.joins
+        for join in context.topology.joins
         for name in _filter_names_by_kind("table", join.parts)
     }
     indexes = ((table.key_index_table, table) for table in state.list_tables())
@@ -141,7 +141,7 @@ def _get_topic_label(topic: str, context: WorkerContext) -> str:
     The label is normally the topic's name. Repartition topics are named differently in each
     version, so they all get the label "an internal topic".
     """
-    return "an internal topic" if topic in context.repartition_topics else topic
+    return "an internal topic" if topic in context.topology.repartition_topics else topic
 
 
 def _describe_table_kind(table: StoredTable, context: WorkerContext) -> dict[str, str]:
@@ -228,7 +228,7 @@ def build_dataflow_processors(
     found = [_build_agent_processor(name, agent, state, graph) for name, agent in agents.items()]
     found += _build_callback_processors(state, graph)
     names = frozenset(str(source.name) for source in state.list_state_sources())
-    for join in context.joins:
+    for join in context.topology.joins:
         used = (_filter_names_by_kind("table", join.parts) & names) | _filter_names_by_kind(
             "table", (*join.left, *join.right)
         )

@@ -156,10 +156,12 @@ class PeerVersionTracker:
 
     async def _fetch_committed_offsets(self, other: str) -> dict[Partition, OffsetAndMetadata]:
         """Return the other application version's committed offsets for the shared input topics."""
-        names = self.context.partition_counts.keys() - self.context.repartition_topics
+        names = (
+            self.context.topology.partition_counts.keys() - self.context.topology.repartition_topics
+        )
         requested = [
             partition
-            for partition in self.context.subscribed_partitions
+            for partition in self.context.topology.subscribed_partitions
             if partition.topic in names
         ]
         if self._offsets is None:

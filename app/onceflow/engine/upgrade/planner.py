@@ -228,8 +228,8 @@ class StandbyPlanner:
         context = self._context
         counts = {
             name.removeprefix(f"{self._app_id}-"): count
-            for name, count in context.partition_counts.items()
-            if name in context.repartition_topics
+            for name, count in context.topology.partition_counts.items()
+            if name in context.topology.repartition_topics
         }
         outboxes, _ = collect_sinks(context.app, lambda agent: agent.outbox_sinks)
         self._upgrade.manifest = replace(
@@ -237,7 +237,7 @@ class StandbyPlanner:
             tables=build_table_definitions(context, self._state_registry),
             repartition_counts=counts,
             agents=tuple(sorted(context.app.agents)),
-            repartition_topics=tuple(sorted(context.repartition_topics)),
+            repartition_topics=tuple(sorted(context.topology.repartition_topics)),
             outbox_topics=tuple(outbox_topic_name(self._app_id, name) for name in sorted(outboxes)),
         )
 
@@ -291,7 +291,11 @@ class StandbyPlanner:
                 already filled under an earlier plan that the new plan contradicts.
         """
         context, upgrade = self._context, self._upgrade
-        topics = context.partition_counts.keys() - context.repartition_topics - {*shared}
+        topics = (
+            context.topology.partition_counts.keys()
+            - context.topology.repartition_topics
+            - {*shared}
+        )
         topics = frozenset(name for name in topics if not name.endswith(LEADER_SUFFIX))
         intermediate = upgrade.version_info.sends & topics
         written_by_other = find_version_info(other_metadata).sends

@@ -416,7 +416,7 @@ class UpgradeRoleWatcher:
         """
         fetched = [
             p
-            for p in self.context.subscribed_partitions
+            for p in self.context.topology.subscribed_partitions
             if self._upgrade.should_consume_topic(p.topic)
         ]
         return await self.clients.admin.fetch_end_offsets(sorted(fetched)) if fetched else {}

@@ -79,7 +79,7 @@ async def check_no_input_before_rescale(
         for each in context.exclude_read_only_tables(state_registry.list_tables())
         if not each.is_global
     ]
-    feeding = context.partition_counts.keys() & frozenset().union(
+    feeding = context.topology.partition_counts.keys() & frozenset().union(
         *map(graph.get_topics_that_update_table, tables)
     )
     rescaled = {**rescale.earlier, **rescale.topics}

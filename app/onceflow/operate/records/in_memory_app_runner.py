@@ -169,7 +169,7 @@ class InMemoryAppRun:
         The internal tables of joins are skipped.
         """
         runtime = get_runtime(self._app)
-        join_tables = {part for join in runtime.context.joins for part in join.parts}
+        join_tables = {part for join in runtime.context.topology.joins for part in join.parts}
         for source in runtime.state_registry.list_state_sources():
             if f"table:{source.name}" in join_tables:
                 continue

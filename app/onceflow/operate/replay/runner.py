@@ -312,7 +312,7 @@ class ReplayRunner:
             each.name
             for each in describe_topology(get_runtime(self._app)).topics
             if between & {*each.roles} and TopicRole.SOURCE in each.roles
-        ) | frozenset(get_runtime(self._app).context.repartition_topics)
+        ) | frozenset(get_runtime(self._app).context.topology.repartition_topics)
 
     async def _create_in_memory_topics(self, recomputed_topics: frozenset[str]) -> None:
         """Create the application's topics in memory, with their real partitions and settings.

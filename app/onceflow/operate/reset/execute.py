@@ -122,7 +122,7 @@ async def collect_app_state(
             backup.positions,
             backup.topic_ids,
             runtime.state_registry.materialized_topics,
-            frozenset(runtime.context.repartition_topics),
+            frozenset(runtime.context.topology.repartition_topics),
             frozenset(
                 str(topic)
                 for join in runtime.state_registry.table_joins

@@ -99,7 +99,7 @@ class RunResultCollector:
 
     def list_failed_topics(self, runtime: EngineRuntime, inputs: set[str]) -> list[str]:
         """Return the topics whose records were all given up, or all inputs if none is read."""
-        if inputs.isdisjoint(runtime.context.partition_counts):
+        if inputs.isdisjoint(runtime.context.topology.partition_counts):
             return sorted(inputs)
         failed = self._failed.items()
         return sorted(
@@ -108,7 +108,7 @@ class RunResultCollector:
 
     def collect_tables(self, runtime: EngineRuntime) -> None:
         """Add the final entries of each table to ``results``, skipping internal join tables."""
-        join_tables = {part for join in runtime.context.joins for part in join.parts}
+        join_tables = {part for join in runtime.context.topology.joins for part in join.parts}
         for table in runtime.state_registry.list_state_sources():
             if f"table:{table.name}" in join_tables:
                 continue
@@ -159,7 +159,7 @@ def is_order_independent(runtime: EngineRuntime) -> bool:
     return not (
         has_tasks
         or has_shared_state
-        or runtime.context.has_event_time
+        or runtime.context.topology.has_event_time
         or runtime.state_registry.aggregates
         or agent.concurrency > 1
         or not hasattr(agent.fun, "__code__")

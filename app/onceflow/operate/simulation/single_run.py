@@ -205,7 +205,7 @@ class SimulationScenario:
             self._results.exclude_own_topics(each)
         is_complete = len(runtimes) == len(workers) and bool(claimed)
         return is_complete and all(
-            each.context.subscribed_partitions <= claimed for each in runtimes
+            each.context.topology.subscribed_partitions <= claimed for each in runtimes
         )
 
     def _abort_on_unexpected_exit(self, ended: WorkerExit) -> None:
@@ -322,7 +322,7 @@ class SimulationScenario:
     def _wait_for_commits(self) -> None:
         """Wait until all records are committed, or the lag has stopped changing."""
         kafka = self._simulation.kafka
-        self._topics.update(self._runtime.context.partition_counts)
+        self._topics.update(self._runtime.context.topology.partition_counts)
         lag = partial(kafka.lag, str(self._runtime.app.conf.id), self._topics)
         for _ in range(int(_START_S_MAX / _STALL_S)):
             before = lag()

@@ -177,7 +177,7 @@ _EVENT_TIME = (
         Edit(
             "engine.tasks.task_manager",
             "if task not in self.open}",
-            "if len(inputs) == [*self._context.partition_counts.values()].count(task[0])}",
+            "if len(inputs) == [*self._context.topology.partition_counts.values()].count(task[0])}",
         ),
         scenario="takeover_during_late_subscription",
     ),

@@ -77,7 +77,8 @@ _TRANSACTIONS = (
         Edit(
             JOBS,
             "        await self.clients.replace_unusable_producer()\n",
-            "        asked = self.context.subscribed_partitions, OffsetReadConsistency.LATEST\n"
+            "        asked = self.context.topology.subscribed_partitions, "
+            "OffsetReadConsistency.LATEST\n"
             "        read = lambda: self.clients.read_offsets(*asked)\n"
             "        self.early = await self.clients.retry_transient_errors(read)\n"
             "        await self.clients.replace_unusable_producer()\n",

@@ -91,7 +91,7 @@ def plan(standby, active, rebuild=(), *, is_rollback=False, carries_state=True, 
     )
     processors = build_dataflow_processors(standby.context, standby.state_registry, standby.graph)
     read = {topic for each in processors for topic in each.reads}
-    added = frozenset(read - SHARED - standby.context.repartition_topics)
+    added = frozenset(read - SHARED - standby.context.topology.repartition_topics)
     timed = frozenset(
         each.name for each in standby.state_registry.list_state_sources() if each.follows_clock
     )

@@ -347,7 +347,7 @@ async def test_a_filter_runs_before_the_check_and_group_by_after_it(tmp_path, sc
     async with TopologyDriver(app, tmp_path) as driver:
         await process(driver, (0, "a", 0), (1, "a", 1), (2, "a", 2), (4, "b", 3), (7, "c", 4))
         assert driver.table("totals") == {"1": 8, "0": 4}
-        assert declared == get_runtime(app).context.partition_counts.keys() - {
+        assert declared == get_runtime(app).context.topology.partition_counts.keys() - {
             "shop-__assignor-__leader"
         }
 

@@ -90,7 +90,7 @@ async def test_the_topology_names_the_one_topic_that_workers_use(tmp_path):
     topics = describe_topology(get_runtime(app)).topics
     assert [each.name for each in topics if each.name.endswith("-repartition")] == [name]
     async with TopologyDriver(app, tmp_path):
-        assert get_runtime(app).context.repartition_topics == {name}
+        assert get_runtime(app).context.topology.repartition_topics == {name}
 
 
 def test_a_long_list_gives_a_short_name():

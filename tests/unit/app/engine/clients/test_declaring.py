@@ -345,7 +345,7 @@ async def test_a_topic_name_that_kafka_rejects_stalls_only_the_agents_that_use_i
         await driver.feed("numbers", 1)
         await driver.settle()
         assert [each.value for each in driver.outputs("out")] == [b"1"]
-        assert {"others", "c_d"}.isdisjoint(get_runtime(app).context.partition_counts)
+        assert {"others", "c_d"}.isdisjoint(get_runtime(app).context.topology.partition_counts)
     assert "topic=a_b" in caplog.text
     assert "unread=['others']" in caplog.text
     assert "unread=['c_d']" in caplog.text

@@ -218,7 +218,7 @@ async def test_logged_transactions_stay_open_while_their_owner_may_be_alive(tmp_
             update={"coordinator": f"127.0.0.1:{port}", "coordinator_cluster": CLUSTER}
         )
         await closing.enter_async_context(driver)
-        runtime.context.partition_counts["others"] = 1
+        runtime.context.topology.set_partition_count("others", 1)
         driver._log.create("others", 1, {})
         held = CommitMarker(Incarnation("holding"), CommitEpoch(8), CommitEpoch(8)).encode()
         driver._log.add([], {Partition("others", 0): OffsetAndMetadata(0, held)})
@@ -275,7 +275,7 @@ async def test_a_report_that_arrives_after_its_owner_was_settled_is_still_record
     scope = Scope.of("memory", "sinks").scope
     begun = [Begun("dead", each, [("words", [0])], ["lite"]) for each in (3, 4)]
     async with recorded_by(app, driver, tmp_path / "group", scope, begun) as client:
-        get_runtime(app).context.partition_counts["others"] = 1
+        get_runtime(app).context.topology.set_partition_count("others", 1)
         driver._log.create("others", 1, {})
         proof = OffsetAndMetadata(0, marker(5, PartitionReleaseState.RELEASED).encode())
         driver._log.add([], {Partition("others", 0): proof})
@@ -320,7 +320,7 @@ async def test_a_scan_leaves_what_a_living_worker_has_prepared(tmp_path, path, f
     left_behind(path, 4, committed=3)
     app, _ = new_app(path)
     async with await worker(app, tmp_path) as driver:
-        get_runtime(app).context.partition_counts["others"] = 1
+        get_runtime(app).context.topology.set_partition_count("others", 1)
         driver._log.create("others", 1, {})
         driver._log.add([], {Partition("others", 0): OffsetAndMetadata(0, marker(3).encode())})
         assert await resolve_orphaned_sink_txns(get_runtime(app).branches) == 0

@@ -58,7 +58,7 @@ async def test_input_with_records_from_before_a_rescale_is_rejected(monkeypatch,
 
     reading(app, total)
     runtime = get_runtime(app)
-    runtime.context.partition_counts["orders"] = 4
+    runtime.context.topology.set_partition_count("orders", 4)
 
     async def growth(_):
         grown = {topic: RescaledTopic("id", before=2, count=4, first=2)}

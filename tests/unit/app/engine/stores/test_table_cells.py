@@ -140,7 +140,7 @@ def test_a_write_of_an_aborted_attempt_is_dropped(app, tmp_path):
 def test_a_source_with_another_partition_count_is_rejected(app, tmp_path):
     table = app.Table("t")
     driver = TableDriver(app, tmp_path).open()
-    get_runtime(app).context.partition_counts[SOURCE] = 7
+    get_runtime(app).context.topology.set_partition_count(SOURCE, 7)
     with driver.record(), pytest.raises(TopologyError, match="7 partitions"):
         table["k"] = 1
 

@@ -144,7 +144,8 @@ def declare(set_up, statement, uses=None, **settings):
 
 def find_awaited_topics(app):
     runtime = get_runtime(app)
-    runtime.context.partition_counts.update(sales=1, returns=1, totals=1)
+    for topic in ("sales", "returns", "totals"):
+        runtime.context.topology.set_partition_count(topic, 1)
     flow = runtime.graph.flow
     return flow.find_upstream_topics(flow.get_feeds("minute"))
 

@@ -1,0 +1,87 @@
+"""The facts about an application's topics and agents on which its dataflow graph is built."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from onceflow.decisions.event_time.watermarks import PartitionIdleTimeout
+from onceflow.ids import Partition
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class DeclaredJoin:
+    """Describes a join that the application declares, for display.
+
+    Attributes:
+        name: The name of the join.
+        left, right: The joined topics or tables, each as ``topic:name`` or ``table:name``.
+        how: The join type, such as ``inner``. It decides whether unmatched records are emitted.
+        by: The join condition, in words.
+        parts: The internal agents, tables and topics of the join, each as ``kind:name``.
+    """
+
+    name: str
+    left: tuple[str, ...]
+    right: tuple[str, ...]
+    how: str
+    by: str
+    parts: tuple[str, ...]
+
+
+class AppTopology:
+    """An application's topics and joins as far as they are known, and the agents that may add more.
+
+    Fields:
+        partition_counts: The partition count that each topic had when the worker subscribed
+            to it.
+        joins: Descriptions of all joins, for display.
+        repartition_topics: The internal topics whose records are deleted once they are
+            processed.
+        idle_timeouts: The idle timeout of each topic that declares ``idle_after``.
+        other_names: An `App.group_by` topic has two possible names. This dict maps the name
+            in use to the other name. See `repartition_topic_names`.
+        pending_repartitions: The agents that have not started yet and may repartition
+            records. Until they start, it is unknown which topics they feed.
+        starting_agents: The agents that have not started to read yet, and whose code may still
+            subscribe to further topics.
+        awaited_agents: The agents whose set-up continues after the worker has joined the group,
+            each with the topics that it has opened. Emptied when the tasks have those topics.
+        joined_topics: The topics that were added to a task while the task was already
+            running. The name has nothing to do with stream joins.
+        has_event_time: Whether any table or aggregate depends on the watermark, for example
+            to close windows or fire timers.
+        on_change: Must be called when an agent or a subscribed topic is added or removed.
+            `DataflowGraph` sets it.
+    """
+
+    def __init__(self) -> None:
+        self._partition_counts: dict[str, int] = {}
+        self.partition_counts: Mapping[str, int] = self._partition_counts
+        self.joins: list[DeclaredJoin] = []
+        self.repartition_topics: set[str] = set()
+        self.idle_timeouts: dict[str, PartitionIdleTimeout] = {}
+        self.other_names: dict[str, str] = {}
+        self.pending_repartitions: set[str] = set()
+        self.starting_agents: set[str] = set()
+        self.awaited_agents: dict[str, set[str]] = {}
+        self.joined_topics: set[str] = set()
+        self.has_event_time = False
+        self.on_change: Callable[[], None] = lambda: None
+
+    @property
+    def subscribed_partitions(self) -> frozenset[Partition]:
+        counts = self.partition_counts.items()
+        return frozenset(Partition(topic, number) for topic, n in counts for number in range(n))
+
+    def on_agent_started(self, name: str) -> None:
+        """Record that an agent has started to read, or has ended, so that its topics are known."""
+        self.pending_repartitions.discard(name)
+        self.starting_agents.discard(name)
+
+    def set_partition_count(self, topic: str, count: int) -> None:
+        """Record that the worker subscribes to a topic that has ``count`` partitions."""
+        is_new = topic not in self._partition_counts
+        self._partition_counts[topic] = count
+        if is_new:
+            self.on_change()
