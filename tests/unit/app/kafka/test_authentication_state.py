@@ -51,6 +51,15 @@ class Clock:
             target()
 
 
+@pytest.fixture(autouse=True)
+def join_token_fetches():
+    """A fetch logs its failure after it has woken the caller, which may be in the next test."""
+    yield
+    for thread in threading.enumerate():
+        if thread.name == "onceflow-token":
+            thread.join()
+
+
 @pytest.fixture
 def clock(monkeypatch):
     clock = Clock()
@@ -134,7 +143,7 @@ def test_a_failed_refresh_keeps_the_token_and_is_retried_with_backoff(
         assert leased(config) == "token-1"
         clock.now_s += 1
     assert 10 < service.calls < 20
-    assert caplog.text.count("token_refresh_failed") <= 4
+    assert caplog.text.count("token_refresh_failed") == 4
     assert "fetching an OAuth token failed" in config.authentication.describe_failure()
     assert "hunter2" not in caplog.text + config.authentication.describe_failure()
     service.instead = None
