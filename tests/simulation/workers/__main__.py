@@ -22,6 +22,7 @@ from simulation.workers import coverage, mutations
 from simulation.workers.features import FEATURES, feature_of, feature_seeds
 from simulation.workers.line_coverage import LineCoverage
 from simulation.workers.mutations import generated
+from simulation.workers.outage_design import NAMES, select_seeds
 from simulation.workers.plan import describe, draw_plan
 from simulation.workers.shrink import SHRINK_S, Shrinker
 from simulation.workers.sweep import (
@@ -49,6 +50,10 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     add("--feature", choices=FEATURES, metavar="NAME", help="run only the seeds of: %(choices)s")
     add("--refactorings", action="store_true", help="compare spellings; see refactoring.py")
     add("--outages", action="store_true", help="compare live and backlog; see outages.py")
+    names = {"nargs": "+", "default": [], "choices": sorted(NAMES), "metavar": "NAME"}
+    add("--with", dest="required", help="run only outage seeds with all of: %(choices)s", **names)
+    add("--without", help="run only outage seeds with none of these routes and features", **names)
+    add("--design", help="give the outage seeds this design, written as a failure prints it")
     add("--coverage", action="store_true", help="measure the executed lines and branches")
     add("--mutants", type=int, help="try so many random faults on the last measured sweep's seeds")
     add("--mutant-s", type=float, default=60, help="the CPU time for each of them")
@@ -141,8 +146,11 @@ def sweep(options: argparse.Namespace, engine: dict) -> bool:
 
 def sweep_property(options: argparse.Namespace, target: str) -> bool:
     """Run the seeds of `refactoring` or `outages`, and return whether all passed."""
-    seeds, totals = range(options.first, options.first + options.seeds), Counter()
-    requests = [{"seed": seed, "is_verbose": options.log} for seed in seeds[: options.log or None]]
+    seeds, totals = count(options.first), Counter()
+    if options.outages:
+        seeds = select_seeds(options.first, options.required, options.without)
+    request = {"is_verbose": options.log, "design": options.design}
+    requests = [request | {"seed": seed} for seed in islice(seeds, options.log or options.seeds)]
     for outcome in run_requests(requests, target, jobs=options.jobs):
         print_problems(outcome)
         totals.update(outcome.paths, seeds=1, failed=bool(outcome.problems), cpu_s=outcome.cpu_s)
