@@ -546,12 +546,20 @@ class FailurePolicy:
             `AbortAndRetry` to retry the record or stop the worker. Despite the name, the retry
             needs no abort, because there is nothing to undo.
         """
+        verdict = self.choose_retry_or_action(failure, tried)
+        if isinstance(verdict, ApplyFailureActionNow):
+            self._mark_retries_exhausted(failure)
+        return verdict
+
+    def choose_retry_or_action(
+        self, failure: RecordFailure, tried: int
+    ) -> ApplyFailureActionNow | AbortAndRetry:
+        """Decide what follows the failure number ``tried``, without remembering the record."""
         options = self.get_options(failure.agent)
         if self.get_action_if_not_retried(failure) is None and tried <= options.retries_max:
             return AbortAndRetry(after_s=_compute_backoff_s(options, tried))
         if options.action is OnRetriesExhausted.STOP:
             return AbortAndRetry(stop_message=_format_stop_message(failure))
-        self._mark_retries_exhausted(failure)
         return ApplyFailureActionNow(options.action)
 
     def on_retry_succeeded(self, agent: str) -> None:

@@ -581,6 +581,7 @@ class TopologyDriver:
             and (inbox.is_open or not self._get_owned_partitions())
             and not self._compute_lag(committed)
             and not sender.waiting
+            and not runtime.epochs.paused.tasks
             and not any(task.has_due_left for task in runtime.tasks.open.values())
             and not runtime.epochs.work.has_effects()
         )

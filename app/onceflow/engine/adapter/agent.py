@@ -69,6 +69,7 @@ from onceflow.sinks.participant import Participant
 if TYPE_CHECKING:
     from onceflow.engine.adapter.consumer import Conductor
     from onceflow.engine.adapter.stream import Stream
+    from onceflow.engine.execution.stream_reader import StreamReader
 
     ActorRef = Any
 
@@ -310,12 +311,24 @@ class Agent(faust.Agent):
         if (self.participants or self.outbox_sinks) and not await self._add_rows_to_sinks(value):
             await get_runtime(self.app).failures.skipper.yield_periodically()
             return
+        if self._sinks:
+            await self.send_to_faust_sinks(value)
+
+    @property
+    def sink_ids(self) -> set[object]:
+        """Values that identify the agent's sinks, to find other agents with the same sinks."""
+        sinks = (*self.participants, *self.outbox_sinks, *self._sinks)
+        return {tuple(each.topics) if isinstance(each, Topic) else id(each) for each in sinks}
+
+    async def send_to_faust_sinks(self, value: Any, reader: StreamReader | None = None) -> None:
+        """Pass a value to the sinks that are topics, agents or functions."""
+        record = current_record()
         if record is None or not self._sinks or not should_inherit_metadata(record):
             await super()._delegate_to_sinks(value)
             return
-        stream = cast("Stream", _current_actor.get().stream.get_active_stream())
+        reader = reader or cast("Stream", _current_actor.get().stream.get_active_stream()).reader
         send_args = get_inherited_send_args(record)
-        if stream.reader.delivered_range is not None:
+        if reader.delivered_range is not None:
             # A result of several records gets the timestamp of one of them, and no key.
             send_args = {"timestamp": send_args["timestamp"]}
         for sink in self._sinks:

@@ -38,7 +38,7 @@ from onceflow.engine.adapter.faust_settings import check_argument_spelling
 from onceflow.engine.adapter.keyword_argument_checks import with_checked_arguments
 from onceflow.engine.adapter.repartition import declare_group_by
 from onceflow.engine.adapter.stream import Stream
-from onceflow.engine.adapter.topic import Topic
+from onceflow.engine.adapter.topic import Topic, encode_topic_key
 from onceflow.engine.api_types import (
     Clock,
     DeclaredType,
@@ -61,8 +61,8 @@ from onceflow.engine.execution.topic_subscription import SubscribedTopic
 from onceflow.engine.intake.async_io import AsyncCallSpec
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.sink_row_codec import (
+    EncodedCallbackRow,
     SinkRowCodec,
-    build_row_headers,
     restore_row,
     split_yielded_rows,
 )
@@ -90,9 +90,9 @@ The decorated function reads a stream of values of type ``V``.
 def attach_table_sinks(table: Table, sinks: Any) -> None:
     """Set up a table's ``sink=``: write the rows that its callback yields to ``sinks``.
 
-    The callback runs when a window closes, a timer fires or an entry expires. Its rows are
-    sent to an internal topic, and an agent writes them from there to the sinks. This function
-    declares that topic and that agent. ``sinks`` is one sink or a list of sinks.
+    The callback runs when a window closes, a timer fires or an entry expires. This function
+    also declares the rows topic and its agent, which deliver replayed dead letters and the rows of
+    earlier releases; see `callback_rows`. ``sinks`` is one sink or a list of sinks.
     """
     callback, app, name = table.callback_function, table.app, f"{table.name}-rows"
     if callback is None or inspect.iscoroutinefunction(callback):
@@ -113,20 +113,24 @@ def attach_table_sinks(table: Table, sinks: Any) -> None:
     compatibility = get_compatibility(app)
     has_window = not isinstance(table, Timers) and table.kind.ttl_ms is None
 
-    async def send_callback_rows(key: Any, value: Any) -> None:
-        async for found in each_of(callback(key, value)):
-            for row in split_yielded_rows(found, compatibility):
-                await rows.send(
-                    key=key[0] if has_window else key, value=row, headers=build_row_headers(row)
-                )
+    async def write_callback_rows(key: Any, value: Any) -> None:
+        # Each row is encoded immediately, because the callback may change the object afterwards.
+        encoded = [
+            EncodedCallbackRow.from_row(row)
+            async for found in each_of(callback(key, value))
+            for row in split_yielded_rows(found, compatibility)
+        ]
+        if encoded:
+            key_bytes = await encode_topic_key(cast("Topic", rows), key[0] if has_window else key)
+            await get_runtime(app).callback_rows.write(agent, rows, key_bytes, encoded)
 
     async def write(stream: StreamT[Any]) -> AsyncIterator[Any]:
         async for event in cast("Stream[Any]", stream).events():
             yield restore_row(event.value, event.headers)
 
-    table.route_callback_rows(rows, send_callback_rows)
+    table.route_callback_rows(rows, write_callback_rows)
     sink_list = list(sinks) if isinstance(sinks, list | tuple) else [sinks]
-    app.agent(rows, name=name, sink=sink_list)(write)
+    agent = cast("Agent", app.agent(rows, name=name, sink=sink_list)(write))
 
 
 def _resolve_call_timeout(call_timeout_s: float | None, call_bound_s: float | None) -> float:

@@ -620,3 +620,14 @@ def _is_already_encoded(column: list[Any], encode: Callable[[Any], bytes | None]
 
 _PROBE_BYTES = b"bytes"
 """Sample bytes that are passed to an encoder, to test whether it returns bytes unchanged."""
+
+
+async def encode_topic_key(topic: Topic[Any, Any], key: Any) -> bytes | None:
+    """Return the bytes that `Topic.send` would write for ``key``."""
+    if topic._is_format_unknown:  # noqa: SLF001 - a method would be public
+        await topic.resolve_format()
+    if not topic.is_stock:
+        return topic.prepare_key(key, None)[0]
+    if topic.codecs.schemas is not None:
+        await topic._ensure_schemas(topic.codecs.schemas, key, None)  # noqa: SLF001 - likewise
+    return topic.codecs.encode_key(key)

@@ -39,6 +39,7 @@ from onceflow.engine.clients.upgrade_metadata import (
     get_horizon_key,
     read_json_record,
 )
+from onceflow.engine.delivery.callback_rows import CallbackRowBatch
 from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS
 from onceflow.engine.event_time.punctuation import DueCallbackPunctuator, has_timers_or_ttl
 from onceflow.engine.event_time.window_and_timer_callbacks import CallbackBatch
@@ -106,6 +107,8 @@ class EdgeGuard:
         channel, before, merges = record.channel, self.graph.flow, self.graph.order.merges
         if isinstance(record.batch, CallbackBatch):
             processor = CALLBACK + record.batch.table.name
+        elif isinstance(record.batch, CallbackRowBatch):
+            processor = AGENT + record.batch.agent
         else:
             owner = channel.cursor.owner if channel.is_read else ""
             processor = AGENT + owner if owner else STREAM + record.batch.partition.topic

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.commit.group_membership import GroupMembership
+    from onceflow.engine.delivery.callback_pausing import CallbackPauser
     from onceflow.engine.delivery.prepared_txn_resolution import InDoubtTransactionResolver
     from onceflow.engine.failures.exit_records import ExitRecorder
     from onceflow.engine.intake.topic_registry import TopicRegistry
@@ -72,6 +73,7 @@ class PartitionTakeoverDriver:
     offset_backup: OffsetBackup
     exits: ExitRecorder
     branch_resolver: InDoubtTransactionResolver
+    callback_pauser: CallbackPauser
     checks: Sequence[Callable[[], Awaitable[None]]]
     effect: BeginPartitionTakeover
 
@@ -192,6 +194,7 @@ class PartitionTakeoverDriver:
                     return
                 await self.branch_resolver.losses.take_over(starts, self._markers)
                 await self._backfill_tables(starts, backups)
+                await self.callback_pauser.take_over(starts)
                 intake, followed = self.membership.intake, self.state_registry.materialized_topics
                 await intake.merged.take_over(starts, followed, self.offset_backup)
                 intake.sorted.take_over({each: self._markers[each] for each in starts})
@@ -203,6 +206,7 @@ class PartitionTakeoverDriver:
                 starts = self._discount_recorded_exits(starts)
                 self.context.crash_if_configured(CrashPoint.BEFORE_CLAIM)
                 self.membership.failures.policy.on_partitions_taken_over(starts)
+                self.tasks.watermarks.upstream.quiet.restore(self.offset_backup.cached_records)
                 self.tasks.watermarks.restore_watermarks(starts, backups)
                 self.offset_backup.first_offsets |= {
                     each: at.offset if at.is_first else None for each, at in starts.items()

@@ -7,7 +7,8 @@ machine.
 
 While a sink is down, the worker behaves as follows:
 
-- Only the partitions with rows for two-phase sinks are paused.
+- Only the partitions with rows for two-phase sinks are paused. For the rows of callbacks, see
+  `callback_pausing`.
 - A worker that releases a partition does not wait for the sink. The next owner can finish
   the prepared transaction, using the metadata of the committed offset (the commit
   marker).
@@ -39,10 +40,11 @@ from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.crash_points import CrashPoint
 from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.decisions.error_policy import PERMANENT_AFTER_FAILURES
+from onceflow.engine.delivery.callback_rows import CallbackRowBatch, CallbackRowWriter
 from onceflow.engine.failures.skip_without_abort import AgentRecordFailure
 from onceflow.environment import env
 from onceflow.errors import ParticipantUnavailable, RowsRefused, Superseded
-from onceflow.ids import BranchId, CommitEpoch, Offset, Partition
+from onceflow.ids import BranchId, CommitEpoch, Offset, Partition, TaskId
 from onceflow.limits import (
     AWAIT_BRANCHES_S_MAX,
     PARTICIPANT_RETRY_S,
@@ -91,6 +93,7 @@ class SinkPausedPartitions:
     Fields:
         is_due: whether the backoff delay has passed. If it has, the partitions resume as soon
             as no abort is in progress.
+        tasks: the tasks whose callbacks are paused. They resume with the partitions.
     """
 
     def __init__(self, inputs: InputPartitions, on_due: Callable[[], None]) -> None:
@@ -99,6 +102,8 @@ class SinkPausedPartitions:
         ``on_due`` is called whenever a pause has elapsed and the partitions may resume.
         """
         self.is_due = False
+        self.tasks: set[TaskId] = set()
+        self._pinned: dict[TaskId, frozenset[Partition]] = {}
         self._inputs = inputs
         self._on_due = on_due
         self._wait_s = PARTICIPANT_RETRY_S
@@ -112,6 +117,27 @@ class SinkPausedPartitions:
         called.
         """
         return frozenset([each for each, at in self._inputs.items() if at.is_held_by_sink])
+
+    @property
+    def _unpinned(self) -> frozenset[Partition]:
+        return self.partitions.difference(*self._pinned.values())
+
+    def pin(self, task: TaskId, partitions: frozenset[Partition]) -> None:
+        """Pause a task's callbacks, and partitions that are not fetched yet, until `unpin`."""
+        self.tasks.add(task)
+        self._pinned[task] = partitions.union(self._pinned.get(task, ()))
+        self._mark_paused(partitions)
+
+    def unpin(self, task: TaskId) -> None:
+        """Resume a pinned task, immediately or at the end of a running backoff."""
+        del self._pinned[task]
+        if self._timer is None:
+            self._on_backoff_elapsed()
+
+    def include_idle_partitions(self) -> None:
+        """Make the current abort also stop fetching the paused partitions that have no records."""
+        if self.tasks:
+            self._inputs.busy.update({self._inputs[each]: None for each in sorted(self._unpinned)})
 
     def _mark_paused(self, partitions: frozenset[Partition]) -> None:
         for each in partitions:
@@ -148,7 +174,7 @@ class SinkPausedPartitions:
         If some partitions are already waiting for an unavailable sink, ``for_s`` is ignored,
         and all paused partitions resume together.
         """
-        is_sink_down = bool(self.partitions) and self._timer is None and not self.is_due
+        is_sink_down = bool(self._unpinned) and self._timer is None and not self.is_due
         self._mark_paused(partitions)
         if not is_sink_down:
             self.is_due = False
@@ -166,7 +192,8 @@ class SinkPausedPartitions:
         The delay doubles each time the timer starts, up to `PARTICIPANT_RETRY_S_MAX`.
         `reset_backoff` resets the delay.
         """
-        if self.partitions and self._timer is None and not self.is_due:
+        is_paused = self._unpinned or self.tasks - self._pinned.keys()
+        if is_paused and self._timer is None and not self.is_due:
             self._timer = asyncio.get_running_loop().call_later(
                 self._wait_s, self._on_backoff_elapsed
             )
@@ -190,7 +217,8 @@ class SinkPausedPartitions:
         ``committed`` holds the committed offsets of the partitions that this worker owns. A paused
         partition that the worker no longer owns is left out of the result.
         """
-        held, self.is_due = self.partitions, False
+        held, self.is_due = self._unpinned, False
+        self.tasks.intersection_update(self._pinned)
         for each in held:
             self._inputs[each].is_held_by_sink = False
         return {partition: at for partition, at in committed.items() if partition in held}
@@ -214,11 +242,11 @@ class TwoPhaseCommitter:
     losses: SinkLossDetector
     reports: CoordinatorEpochReporter
     failures: FailureHandler
-    inputs: InputPartitions
+    callback_rows: CallbackRowWriter
     phases: MutableMapping[str, float]
 
     def __post_init__(self) -> None:
-        self.paused = SinkPausedPartitions(self.inputs, self.inbox.awake.set)
+        self.paused = self.callback_rows.pauser.paused
         self.in_doubt: dict[CommitEpoch, float] = {}
         self._rejection_counts: Counter[str] = Counter()
         """For each sink, how many input records it has rejected since it last accepted a row."""
@@ -299,9 +327,9 @@ class TwoPhaseCommitter:
             except RowsRefused as error:
                 rejected = _find_rejected_rows(rows, error)
                 if not rejected and (
-                    own := await self._find_rejected_agent_rows(handle, branch, rows)
+                    found := await self._find_culprit(handle, branch, rows, error)
                 ):
-                    raise _RejectedRowsError([*excluded, (own, error)], error) from error
+                    raise _RejectedRowsError([*excluded, *found], error) from error
                 excluded += rejected
                 has_time = env.monotonic() - started_s < REJECTED_SEARCH_S_MAX
                 if not (has_time and self._try_exclude_rejected_rows(handle.name, rows, rejected)):
@@ -313,6 +341,22 @@ class TwoPhaseCommitter:
         self.context.metrics.update(
             metric_definitions.BRANCH_PREPARE_DURATION, env.monotonic() - started_s, handle.name
         )
+
+    async def _find_culprit(
+        self,
+        handle: TwoPhaseSinkCaller,
+        branch: BranchId,
+        rows: list[BufferedRows],
+        error: RowsRefused,
+    ) -> list[tuple[BufferedRows, RowsRefused]]:
+        """Search for rows that a sink rejected without naming them. An abort must follow."""
+        of_agents = [each for each in rows if not _is_from_callback(each)]
+        if len(of_agents) < len(rows) and (
+            found := await _bisect_callback_rows(handle, branch, rows, error)
+        ):
+            return found
+        own = await self._find_rejected_agent_rows(handle, branch, of_agents)
+        return [(own, error)] if own else []
 
     async def _find_rejected_agent_rows(
         self, handle: TwoPhaseSinkCaller, branch: BranchId, rows: list[BufferedRows]
@@ -364,6 +408,12 @@ class TwoPhaseCommitter:
         others = [each for each in self.participants.handles if each != name]
         other_sink_rows = chain.from_iterable(map(self.participants.rows.get_rows, others))
         if any(each.record in records for each in other_sink_rows):
+            return False
+        if any(
+            isinstance(each.batch, CallbackRowBatch)
+            and self.callback_rows.find_dead_letter_size_error(each.batch)
+            for each, _ in rejected
+        ):
             return False
         # If a record has several rejected rows, the last one is used.
         faults = {
@@ -423,6 +473,15 @@ class TwoPhaseCommitter:
         these records may then be paused for a while.
         """
         rejected = error.rejected if isinstance(error, _RejectedRowsError) else []
+        for each, why in rejected:
+            if not isinstance(each.batch, CallbackRowBatch):
+                break  # Later rows may be invalid only because of this record's table writes.
+            self.callback_rows.count_failure(each.batch, why)
+        had_culprits = bool(rejected)
+        rows = [each for each in rows if not _is_from_callback(each)]
+        rejected = [pair for pair in rejected if not _is_from_callback(pair[0])]
+        if had_culprits and not rejected:
+            return
         if not (rejected and all(each.culprits.records == 1 for each, _ in rejected)):
             known = [each for each, _ in rejected] or rows
             self.failures.bisect_suspect_records([each.failure_suspects for each in known], error)
@@ -457,9 +516,14 @@ class TwoPhaseCommitter:
             return  # It was aborted for another reason; other records are read by now.
         rows = self.participants.rows
         names = self.participants.handles
-        self.paused.pause_until_available(
-            frozenset(each.batch.partition for name in names for each in rows.get_rows(name))
-        )
+        batches = [each.batch for name in names for each in rows.get_rows(name)]
+        tasks = {each.task for each in batches if isinstance(each, CallbackRowBatch)}
+        partitions = frozenset(e.partition for e in batches if not isinstance(e, CallbackRowBatch))
+        if tasks:
+            self.callback_rows.shrink_epochs()
+            self.paused.tasks.update(tasks)
+            partitions |= self.callback_rows.pauser.find_dependent_inputs(tasks)
+        self.paused.pause_until_available(partitions)
 
     async def wait_for_earlier_transactions(self, effect: fx.AwaitEarlierSinkTxns) -> None:
         """Limit how long the current transaction waits for earlier sink transactions.
@@ -610,6 +674,39 @@ class _RejectedRowsError(RowsRefused):
     ) -> None:
         super().__init__(str(error), culprit=None)
         self.rejected = rejected
+
+
+def _is_from_callback(rows: BufferedRows) -> bool:
+    return isinstance(rows.batch, CallbackRowBatch)
+
+
+async def _bisect_callback_rows(
+    handle: TwoPhaseSinkCaller, branch: BranchId, rows: list[BufferedRows], error: RowsRefused
+) -> list[tuple[BufferedRows, RowsRefused]]:
+    """Find the first rejected row if the sink has not named it. Return [] if it is an agent's.
+
+    Unlike records, the rows of a callback cannot be retried in smaller transactions. So prefixes
+    of ``rows`` are prepared and rolled back. No prefix ends among the rows of agents, which may
+    satisfy a deferred constraint only together.
+    """
+
+    def try_prefix(count: int) -> None:
+        handle.participant.prepare(branch, [each.encoded for each in rows[:count]])
+        handle.participant.roll_back(branch)
+
+    own = [index for index, each in enumerate(rows) if _is_from_callback(each)]
+    cuts = sorted({0, len(rows), *own, *(index + 1 for index in own)})
+    accepted, rejected = 0, len(cuts) - 1
+    while rejected - accepted > 1:
+        middle = (accepted + rejected) // 2
+        try:
+            await handle.call(try_prefix, cuts[middle], timeout_s=PREPARE_S_MAX)
+        except RowsRefused as why:
+            rejected, error = middle, why
+        else:
+            accepted = middle
+    culprit = rows[cuts[accepted]]
+    return [(culprit, error)] if _is_from_callback(culprit) else []
 
 
 def _find_rejected_rows(

@@ -304,6 +304,8 @@ class DueCallbackPunctuator:
         schedule = self._get_task_schedule(partition)
         if schedule is None or (cursor.in_progress and index % _CONCURRENT_EVERY):
             return False
+        if schedule.task.id in self.skipped.paused_tasks:
+            return False
         record_ms = run.event_times[index]
         if record_ms > schedule.limit_ms or (
             run.values[index] is None and run.event_times is not run.kafka_timestamps
@@ -528,7 +530,7 @@ class DueCallbackPunctuator:
             self._awaits_end = True
             # Only an abort undoes the callback's effects.
             self.failures.inbox.post(ev.RecordFailed(self.gate.attempt_id))
-        elif self.skipped.has_skipped_callbacks and not self._awaits_end:
+        elif self.skipped.should_commit_now and not self._awaits_end:
             self._awaits_end = True
             # Commit the retry immediately. A longer transaction could hit a new failure on every
             # retry, and never commit.

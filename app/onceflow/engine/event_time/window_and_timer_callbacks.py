@@ -135,11 +135,14 @@ class FailedCallbackTracker(EpochListener):
             The retry then runs as few callbacks as possible. Any further callback could also
             be slow and fail, which would abort the retry too.
         size_errors: the errors of the skipped callbacks whose window or timer is dead-lettered.
+        paused_tasks: the tasks whose callbacks wait, because their rows cannot be written.
+        is_epoch_full: whether the transaction should commit before further callbacks run.
     """
 
     def __init__(self) -> None:
         self.has_new_failure = False
-        self.ran_out_of_time = False
+        self.ran_out_of_time = self.is_epoch_full = False
+        self.paused_tasks: set[TaskId] = set()
         self._failed: set[WindowOrTimerId] = set()
         self.size_errors: dict[WindowOrTimerId, RecordTooLarge] = {}
         self._skipped: set[WindowOrTimerId] = set()
@@ -149,9 +152,13 @@ class FailedCallbackTracker(EpochListener):
         self._failed.add(target)
 
     @property
-    def has_skipped_callbacks(self) -> bool:
-        """Whether this transaction has skipped a callback that failed in an aborted transaction."""
-        return bool(self._skipped)
+    def should_commit_now(self) -> bool:
+        """Whether this transaction is full, or has skipped a callback that failed before."""
+        return self.is_epoch_full or bool(self._skipped)
+
+    def is_paused(self, table: StoredTable, part: TablePartition) -> bool:
+        """Return whether a table partition's due entries must wait for a later transaction."""
+        return self.is_epoch_full or (table.partition_count, part.number) in self.paused_tasks
 
     def skip_if_failed_before(self, target: WindowOrTimerId) -> bool:
         """Return whether to skip a callback because it failed in an earlier attempt.
@@ -173,12 +180,12 @@ class FailedCallbackTracker(EpochListener):
         for target in self._skipped:
             self.size_errors.pop(target, None)
         self._skipped.clear()
-        self.ran_out_of_time = False
+        self.ran_out_of_time = self.is_epoch_full = False
 
     def on_abort(self, ended: EpochEnded) -> None:
         """Reset the state of the aborted attempt, but remember which callbacks to skip."""
         del ended
-        self.has_new_failure = False
+        self.has_new_failure = self.is_epoch_full = False
         self._skipped.clear()
 
 

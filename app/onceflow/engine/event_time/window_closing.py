@@ -72,7 +72,9 @@ async def close_due_entries(
     await callbacks.expire_overwritten_entries()
     expired = await _close_expired_windows(callbacks)
     timers = get_wall_clock_timers(callbacks.context, callbacks.state)
-    by_wall = _DueWindowAndTimerCloser(list(_iter_due_wall_timers(timers, watermarks.wall_ms())))
+    by_wall = _DueWindowAndTimerCloser(
+        list(_iter_due_wall_timers(callbacks, timers, watermarks.wall_ms()))
+    )
     if by_wall.has_due_entries():
         await _close_due_entries_of_task(by_wall, callbacks, callbacks.call_count)
     if watermarks.closing is None:
@@ -156,13 +158,14 @@ def is_wall_clock_timer_due(timers: Iterable[StoredTable], wall_ms: int) -> bool
 
 
 def _iter_due_wall_timers(
-    tables: Iterable[StoredTable], wall_ms: int
+    callbacks: WindowAndTimerCallbackRunner, tables: Iterable[StoredTable], wall_ms: int
 ) -> Iterator[DueEntryCollector]:
     """Yield the timers that are due by the wall clock, per partition."""
     for table in tables:
         if table.kind.due is not None:
             for part in table.parts.values():
-                yield table.kind.due(table, part, wall_ms)
+                if not callbacks.skipped.is_paused(table, part):
+                    yield table.kind.due(table, part, wall_ms)
 
 
 async def _close_expired_windows(
@@ -224,15 +227,15 @@ class _DueWindowAndTimerCloser:
     async def close_next_due_entry(self, callbacks: WindowAndTimerCallbackRunner) -> bool:
         """Delete the next due window, timer or expired entry, and run its callback.
 
-        Return False if the queue has nothing left to close. The store may still hold due
-        entries that have not been loaded into the queue.
+        Return False if the queue has nothing left to close, or must wait. The store may still
+        hold due entries that have not been loaded into the queue.
         """
         if self.next_position is None:
             return False
-        due_rows, store_key = (
-            self._parts[self.next_position.rank],
-            self.queue.pop(self.next_position),
-        )
+        due_rows = self._parts[self.next_position.rank]
+        if callbacks.skipped.is_paused(due_rows.table, due_rows.part):
+            return False
+        store_key = self.queue.pop(self.next_position)
         self._has_more_stored = store_key == MORE_DUE_KEY
         if self._has_more_stored:
             return False

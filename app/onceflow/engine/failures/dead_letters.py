@@ -70,6 +70,12 @@ NOBODY: Final = frozenset({""})
 An empty set cannot express this, because an empty set means "all agents".
 """
 
+NO_OFFSET: Final = 999_999_999_999_999
+"""The offset in the dead letter of a callback's row, which was never in a topic.
+
+Every release needs a non-negative offset to replay a dead letter.
+"""
+
 TOPIC = "onceflow-topic"
 PARTITION = "onceflow-partition"
 OFFSET = "onceflow-offset"

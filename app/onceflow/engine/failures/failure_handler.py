@@ -544,10 +544,11 @@ class FailureHandler(EpochListener):
 
     def _abort_for_outage(self, attempt_id: AttemptId, error: BaseException) -> None:
         """Abort the transaction because a required service is down. No record is blamed."""
-        self._report_outage(error)
+        self.report_outage(error)
         self.inbox.post(ev.RecordFailed(attempt_id, REFUSED_BACKOFF_S))
 
-    def _report_outage(self, error: BaseException) -> None:
+    def report_outage(self, error: BaseException) -> None:
+        """Log that Kafka or a sink is unavailable."""
         self.context.transient_errors.record(error)
         if isinstance(error, ParticipantUnavailable):
             log.warning(LogEvent.PARTICIPANT_UNAVAILABLE, operation="encode", error=str(error))
@@ -649,7 +650,7 @@ class FailureHandler(EpochListener):
         cause = find_engine_error(error)
         is_excused = is_outage(cause) or self.stores.has_damaged_store
         if is_excused:
-            self._report_outage(cause or error)
+            self.report_outage(cause or error)
         return is_excused
 
     def on_failure_before_writes(
@@ -876,7 +877,7 @@ class FailureHandler(EpochListener):
         if isinstance(error, TransactionAborted) or self.context.transient_errors.is_transient(
             error
         ):
-            self._report_outage(error)
+            self.report_outage(error)
         else:
             self.context.fail(error)
 

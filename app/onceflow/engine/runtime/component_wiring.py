@@ -30,12 +30,15 @@ from onceflow.engine.commit.partition_takeover import PartitionTakeoverDriver
 from onceflow.engine.commit.replay_checkpointer import ReplayCheckpointer
 from onceflow.engine.commit.sends_without_assignment import UnassignedSendCommitter
 from onceflow.engine.commit.standby_manager import StandbyManager
+from onceflow.engine.delivery.callback_pausing import CallbackPauser
+from onceflow.engine.delivery.callback_rows import CallbackRowWriter
 from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
 from onceflow.engine.delivery.outbox_sinks import OutboxSinks
 from onceflow.engine.delivery.prepared_txn_resolution import InDoubtTransactionResolver
+from onceflow.engine.delivery.row_dispatch import RowDispatcher
 from onceflow.engine.delivery.sink_baselines import SinkBaselines
 from onceflow.engine.delivery.sink_loss_detection import SinkLossDetector
-from onceflow.engine.delivery.two_phase_commit import TwoPhaseCommitter
+from onceflow.engine.delivery.two_phase_commit import SinkPausedPartitions, TwoPhaseCommitter
 from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
 from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochListener
@@ -370,6 +373,7 @@ class EngineComponents:
             sender=self.sender,
             offset_backup=self.offset_backup,
         )
+        self.sink_rows = RowDispatcher(self.participants, self.outbox_sinks)
         baselines = SinkBaselines(
             context, self.inbox, self.participants, self.outbox_sinks, self.offset_backup
         )
@@ -516,6 +520,7 @@ class EngineComponents:
             outbox_sinks=self.outbox_sinks,
             txn_errors=self.txn_errors,
         )
+        self.callback_rows = self._create_callback_row_writer()
         two_phase = TwoPhaseCommitter(
             context=context,
             state_registry=state_registry,
@@ -524,7 +529,7 @@ class EngineComponents:
             losses=self.sink_losses,
             reports=self.coordinator_reports,
             failures=self.failures,
-            inputs=self.intake.inputs,
+            callback_rows=self.callback_rows,
             phases=transactions.phases,
         )
         unassigned = UnassignedSendCommitter(
@@ -549,6 +554,15 @@ class EngineComponents:
         self.tasks.get_deferred = lambda: self.epochs.machine.deferred
         return self.epochs
 
+    def _create_callback_row_writer(self) -> CallbackRowWriter:
+        callbacks = self.punctuator.skipped
+        paused = SinkPausedPartitions(self.intake.inputs, self.inbox.awake.set)
+        callbacks.paused_tasks = paused.tasks
+        pauser = CallbackPauser(
+            self.context, self.clients, self.state_registry, self.graph, self.tasks, paused
+        )
+        return CallbackRowWriter(self.sink_rows, self.failures, callbacks, pauser)
+
     def _create_open_epoch(
         self, standby: StandbyEpochListener, others: Iterable[EpochListener]
     ) -> OpenEpoch:
@@ -561,6 +575,8 @@ class EngineComponents:
             self.tasks.watermarks,
             self.tasks.backfill,
             self.punctuator.skipped,
+            self.callback_rows,
+            self.callback_rows.pauser,
             self.participants.rows,
             self.outbox_sinks,
             self.sink_losses.baselines,
@@ -601,6 +617,7 @@ class EngineComponents:
             offset_backup=self.offset_backup,
             exits=self.exits,
             branch_resolver=self.branches,
+            callback_pauser=self.callback_rows.pauser,
             checks=self.claim_checks,
             effect=effect,
         )

@@ -20,7 +20,6 @@ from onceflow.decisions.rescale_plan import RescaleStage, RescaleState
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.concurrent_requests import run_concurrently
 from onceflow.engine.clients.topic_creation import DEAD_LETTER_PLAN
-from onceflow.engine.delivery.row_dispatch import RowDispatcher
 from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
 from onceflow.engine.execution.external_call_guard import ExternalCallGuard
 from onceflow.engine.failures.failure_options import resolve_failure_options
@@ -133,7 +132,6 @@ class EngineRuntime(EngineComponents):
                 bool(self.participants.handles) and self.membership.is_takeover_pending
             ),
         )
-        self.sink_rows = RowDispatcher(self.participants, self.outbox_sinks)
         self.queries = QueryService(
             context=self.context,
             state_registry=self.state_registry,

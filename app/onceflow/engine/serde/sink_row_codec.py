@@ -1,9 +1,8 @@
 """Serializes the rows for a sink, such as a database, as Kafka records.
 
-Window and timer callbacks can yield rows for sinks. These rows travel through a topic to an agent,
-which passes them to the sinks. `SinkRowCodec` restores the rows exactly, including times, decimals
-and deletions, so the sinks treat them like rows from any agent. Earlier versions wrote plain JSON,
-which is still read as plain JSON.
+Window and timer callbacks can yield rows for sinks. A dead letter holds such a row, and so does a
+record of the table's rows topic. `SinkRowCodec` restores the rows exactly, including times,
+decimals and deletions. Earlier versions wrote plain JSON, which is still read as plain JSON.
 
 In tests and `onceflow try`, rows are output as records instead of being written to sinks; see
 `DisplayRowCodec`.
@@ -12,7 +11,7 @@ In tests and `onceflow try`, rows are output as records instead of being written
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from faust.serializers.codecs import Codec
 
@@ -51,11 +50,21 @@ OPTIONAL_FIELDS_HEADER = "onceflow-optional-fields"
 """Lists the optional fields of a `ModelRow`, as a JSON array."""
 
 
-def build_row_headers(row: object) -> dict[str, bytes] | None:
-    """Return the headers with which `restore_row` gets the optional fields of a row back."""
-    if not isinstance(row, ModelRow):
-        return None
-    return {OPTIONAL_FIELDS_HEADER: write_json(sorted(row.optional))}
+class EncodedCallbackRow(NamedTuple):
+    """The value and headers of the record for one row or deletion."""
+
+    value: bytes
+    headers: list[tuple[str, Any]]
+
+    @classmethod
+    def from_row(cls, row: object) -> EncodedCallbackRow:
+        encoded = cls(_CODEC.dumps(row), [])
+        if isinstance(row, ModelRow):
+            encoded.headers.append((OPTIONAL_FIELDS_HEADER, write_json(sorted(row.optional))))
+        return encoded
+
+    def decode(self) -> Any:
+        return restore_row(_CODEC.loads(self.value), dict(self.headers))
 
 
 def restore_row(row: Any, headers: Mapping[str, bytes]) -> Any:
@@ -104,6 +113,9 @@ class SinkRowCodec(Codec):
         if isinstance(found, list) and cast("list[Any]", found)[:1] == [_DELETE]:
             return Delete(found[1])
         return found
+
+
+_CODEC = SinkRowCodec()
 
 
 class DisplayRowCodec(Codec):

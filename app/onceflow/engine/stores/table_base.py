@@ -683,10 +683,10 @@ class StoredTable(TableMapping[K, V]):
         self.callback, self._on_window_close = name, function
 
     def route_callback_rows(self, rows: TopicT, send: Any) -> None:
-        """Use the topic ``rows`` to carry the rows that the table's callback yields for sinks.
+        """Call ``send`` in place of the table's callback, which yields rows for sinks.
 
-        ``send`` is a wrapper that runs the window or timer callback, and sends the yielded rows
-        to that topic. From now on, the table calls ``send`` in place of the callback.
+        ``send`` runs the callback, and passes the rows to the sinks. ``rows`` is the topic through
+        which dead-lettered rows are replayed.
         """
         self.rows = rows
         update_wrapper(send, self.callback_function)

@@ -122,37 +122,47 @@ class TableBackfill(EpochListener):
 
         `write_to_tables` later writes the records to the tables.
         """
-        if not missed:
+        found: dict[Partition, list[BackfillChunk]] = {partition: [] for partition in missed}
+
+        def collect(run: RecordRun) -> None:
+            assign_event_times(run, self._times)
+            until = missed[run.partition].until
+            found[run.partition] += _split_into_backfill_chunks(run, until, self._app_id)
+
+        await self.read_ranges({p: range(at.since, at.until) for p, at in missed.items()}, collect)
+        for partition, each in missed.items():
+            self._inputs[partition].missed = BackfillRecords(each.tables, found[partition])
+
+    async def read_ranges(
+        self, ranges: Mapping[Partition, range], on_run: Callable[[RecordRun], None]
+    ) -> None:
+        """Call ``on_run`` on another thread with these records, and perhaps with later ones."""
+        if not ranges:
             return
         stopping = env.event()
-        thread = asyncio.ensure_future(
-            asyncio.to_thread(self._poll_missed_records, missed, stopping)
-        )
+        thread = asyncio.ensure_future(asyncio.to_thread(self._poll, ranges, on_run, stopping))
         try:
-            batches = await asyncio.shield(thread)
+            await asyncio.shield(thread)
         except asyncio.CancelledError:
             stopping.set()
             await asyncio.wait({thread})
             raise
-        for partition, each in missed.items():
-            self._inputs[partition].missed = BackfillRecords(each.tables, batches[partition])
 
-    def _poll_missed_records(
-        self, missed: Mapping[Partition, BackfillRange], stopping: Event
-    ) -> dict[Partition, list[BackfillChunk]]:
-        found: dict[Partition, list[BackfillChunk]] = {partition: [] for partition in missed}
-        reader = self._open_reader({partition: each.since for partition, each in missed.items()})
+    def _poll(
+        self,
+        ranges: Mapping[Partition, range],
+        on_run: Callable[[RecordRun], None],
+        stopping: Event,
+    ) -> None:
+        reader = self._open_reader({partition: each.start for partition, each in ranges.items()})
         try:
             while not stopping.is_set() and any(
-                reader.position(partition) < each.until for partition, each in missed.items()
+                reader.position(partition) < each.stop for partition, each in ranges.items()
             ):
                 for run in reader.poll(RESTORE_POLL_RECORDS, RESTORE_POLL_S):
-                    assign_event_times(run, self._times)
-                    until = missed[run.partition].until
-                    found[run.partition] += _split_into_backfill_chunks(run, until, self._app_id)
+                    on_run(run)
         finally:
             reader.close()
-        return found
 
     async def write_to_tables(self) -> None:
         """Write the records that new tables have missed into those tables.

@@ -43,6 +43,7 @@ from onceflow.engine.clients.upgrade_metadata import (
 from onceflow.engine.clients.upgrade_role_enforcement import find_role
 from onceflow.engine.delivery.sink_baselines import build_baseline_requests
 from onceflow.engine.delivery.sink_loss_detection import find_recorded_sinks, iter_sink_history_keys
+from onceflow.engine.failures.dead_letters import NO_OFFSET
 from onceflow.engine.runtime.topology_description import may_be_internal_topic
 from onceflow.engine.upgrade.dead_letter_reader import DeadLetterReader
 from onceflow.environment import env
@@ -178,7 +179,7 @@ async def add_version_effects_to_reset_plan(
     replayed = [
         (each.source, each.offset)
         for each in affected
-        if each.was_replayed and (has_repairs or not each.is_shadow)
+        if each.was_replayed and each.offset != NO_OFFSET and (has_repairs or not each.is_shadow)
     ]
     blockers = [*plan.refusals, *await find_standby_copy_blockers(runtime)]
     return replace(plan, notes=records, obsolete_letters=len(obsolete), refusals=blockers), replayed
@@ -225,7 +226,7 @@ def _find_reprocessed_failures(
     return [
         each
         for each in failures
-        if each.offset >= starts.get(each.source, each.offset + 1)
+        if NO_OFFSET > each.offset >= starts.get(each.source, each.offset + 1)
         or (is_rewound and _is_from_internal_topic(each, state))
     ]
 

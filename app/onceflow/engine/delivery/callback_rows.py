@@ -1,0 +1,293 @@
+"""Passes the rows that window, timer and expiry callbacks yield to their table's sinks.
+
+The rows join the callback's transaction through `RowDispatcher`, as the rows of agents do. That is
+why a sink gets the rows of a partition number in the order in which they were yielded.
+
+Each row is treated as a record of the table's *rows topic*, but is not produced to it. So a row is
+dead-lettered by itself, and ``onceflow dlq replay`` sends it to that topic, whose agent writes it
+to the sinks.
+
+If a row has to be retried, or has already reached another sink, the transaction is aborted. The
+callback then runs again, and its row is recognized by its `_RowId`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
+
+from onceflow.decisions.error_policy import AbortAndRetry
+from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
+from onceflow.engine.execution.record_event import (
+    CurrentRecordWeakRef,
+    RecordEvent,
+    current_event_ref,
+    current_record,
+)
+from onceflow.engine.execution.side_effect_guard import SINK_ROWS, admit_send_or_write
+from onceflow.engine.execution.stream_reader import (
+    DeliveredRecords,
+    FailureOffsetRange,
+    InFlightBatch,
+    StreamReader,
+    SuspectedFailureRecords,
+)
+from onceflow.engine.failures.dead_letters import NO_OFFSET
+from onceflow.engine.failures.skip_without_abort import build_record_failure
+from onceflow.engine.output.oversized_records import RecordTooLarge, find_size_error
+from onceflow.engine.serde.sink_row_codec import EncodedCallbackRow
+from onceflow.engine.stores.window_expiry import ExpiryTimeSource
+from onceflow.environment import env
+from onceflow.errors import ParticipantUnavailable, ProcessingError
+from onceflow.ids import OnRetriesExhausted, Partition, TaskId
+from onceflow.kafka.records import RecordRun
+from onceflow.limits import (
+    DEAD_LETTER_HEADER_BYTES_MAX,
+    PARTICIPANT_ROWS_BYTES_MAX,
+    REFUSED_BACKOFF_S,
+)
+from onceflow.text_sanitizing import REASON_BYTES_MAX
+
+if TYPE_CHECKING:
+    from onceflow.engine.delivery.callback_pausing import CallbackPauser
+    from onceflow.engine.delivery.row_dispatch import RowDispatcher
+    from onceflow.engine.event_time.window_and_timer_callbacks import (
+        CallbackBatch,
+        FailedCallbackTracker,
+    )
+    from onceflow.engine.failures.failure_handler import FailureHandler
+    from onceflow.sinks.outbox import OutboxSink
+    from onceflow.sinks.participant import Participant
+
+_EPOCH_BYTES_MAX: Final = PARTICIPANT_ROWS_BYTES_MAX // 8
+"""The size of rows at which a transaction ends, well before a sink would reject more."""
+
+_FORGET_S: Final = 600.0
+"""How long after its retry was due a failure is forgotten. Its timer may have been cancelled."""
+
+_DEAD_LETTER_HEADERS: Final = [("", bytes(DEAD_LETTER_HEADER_BYTES_MAX + 2 * REASON_BYTES_MAX))]
+"""Takes at least as much space as the headers that a dead letter adds."""
+
+
+class RowsAgent(Protocol):
+    """The agent of a rows topic, which has the table's sinks."""
+
+    name: str
+    participants: list[Participant]
+    outbox_sinks: list[OutboxSink]
+
+    async def send_to_faust_sinks(self, value: Any, reader: StreamReader | None = None) -> None:
+        """Pass a value to the sinks that are topics, agents or functions."""
+
+
+class _RowId(NamedTuple):
+    """Identifies a row across attempts, even if its content varies.
+
+    ``position`` counts the transaction's rows with the same key and time.
+    """
+
+    partition: Partition
+    key: bytes | None
+    time_ms: int | None
+    position: int
+
+
+class CallbackRowBatch(InFlightBatch):
+    """A synthetic record of a rows topic, which holds one row of a callback."""
+
+    __slots__ = ("agent", "callback", "row_id")
+
+    def __init__(self, run: RecordRun, callback: CallbackBatch, agent: str, row_id: _RowId) -> None:
+        super().__init__(run, callback.attempt_id, 1)
+        self.callback, self.agent, self.row_id = callback, agent, row_id
+
+    @property
+    def task(self) -> TaskId:
+        return TaskId(self.callback.table.partition_count, self.number)
+
+    @property
+    def suspected(self) -> SuspectedFailureRecords:
+        culprits = FailureOffsetRange.from_offset(self.partition, NO_OFFSET)
+        return SuspectedFailureRecords(self.agent, self.attempt_id, culprits)
+
+    def format_record_id(self, offset: int) -> str:
+        return f"{self.callback.format_record_id(offset)}-{self.row_id.position}"
+
+
+class _RowFailure(NamedTuple):
+    run: RecordRun
+    error: Exception
+    tried: int
+    is_exhausted: bool
+    forget_at_s: float
+    is_varying: bool
+    """Whether the row has failed with another time and content before."""
+
+
+@dataclass(eq=False)
+class CallbackRowWriter(EpochListener):
+    """Adds the rows of callbacks to the transaction, and applies the error policy to each row."""
+
+    dispatcher: RowDispatcher
+    failures: FailureHandler
+    callbacks: FailedCallbackTracker
+    pauser: CallbackPauser
+
+    def __post_init__(self) -> None:
+        self._failed: dict[_RowId, _RowFailure] = {}
+        self._awaited: set[_RowId] = set()
+        """The failed rows that this transaction has not come to yet."""
+        self._positions: Counter[tuple[Partition, bytes | None, int | None]] = Counter()
+        self._rows = self._size_bytes = 0
+        self._rows_max = math.inf
+        """Limits a transaction's rows after a failed PREPARE, which may have been too slow."""
+
+    async def write(
+        self, agent: RowsAgent, topic: Any, key: bytes | None, rows: Sequence[EncodedCallbackRow]
+    ) -> None:
+        """Pass the rows of the running callback to the sinks. ``topic`` is the rows topic."""
+        event = cast("RecordEvent", current_record())
+        admit_send_or_write(self.failures.gate, event, SINK_ROWS, agent.name)
+        event.has_effects = True
+        callback = cast("CallbackBatch", event.batch)
+        partition = Partition(topic.get_topic_name(), callback.number)
+        times_ms = callback.run.kafka_timestamps
+        is_wall = callback.table.kind.time_source is ExpiryTimeSource.WALL
+        call = partition, callback.run.keys[0], None if is_wall else times_ms[0]
+        for row in rows:
+            self._positions[call] += 1
+            run = RecordRun(
+                partition, [NO_OFFSET], [key], [row.value], times_ms, [row.headers], 0, 0
+            )
+            row_id = _RowId(*call, self._positions[call])
+            batch = CallbackRowBatch(run, callback, agent.name, row_id)
+            record = RecordEvent(topic, batch, 0, row.decode())
+            token = current_event_ref.set(CurrentRecordWeakRef(record))
+            try:
+                await self._write_row(agent, batch, record)
+            finally:
+                record.live = False
+                current_event_ref.reset(token)
+            self._size_bytes += len(row.value)
+        self._rows += len(rows)
+        if self._rows >= self._rows_max or self._size_bytes > _EPOCH_BYTES_MAX:
+            self.callbacks.is_epoch_full = True
+
+    async def _write_row(
+        self, agent: RowsAgent, batch: CallbackRowBatch, record: RecordEvent
+    ) -> None:
+        if batch.row_id in self._awaited:
+            self._awaited.remove(batch.row_id)
+            # A longer transaction could meet a new failure in every attempt, and never commit.
+            self.callbacks.is_epoch_full |= not self._awaited
+        if (known := self._find_failure(batch)) and known.is_exhausted:
+            self._apply_failure_action(batch, record, known.error)
+            return
+        in_flight = DeliveredRecords(
+            batch, batch.suspected.culprits, is_finished=False, record=record
+        )
+        reader = StreamReader(lambda: in_flight, agent=agent.name)
+        try:
+            sinks = [*agent.participants, *agent.outbox_sinks]
+            if left := self.dispatcher.try_add(sinks, record.value, reader):
+                await self.dispatcher.add(left, record.value, reader)
+            await agent.send_to_faust_sinks(record.value, reader)
+        except Exception as error:
+            if batch.attempt_id is not self.failures.gate.attempt_id:
+                raise
+            if isinstance(error, ParticipantUnavailable):
+                self.failures.report_outage(error)
+                self.pauser.pause_for(batch.task, REFUSED_BACKOFF_S)
+            elif isinstance(error, RecordTooLarge) or not self.failures.is_caused_by_record(error):
+                raise
+            elif self.count_failure(batch, error) and record.has_no_sends_or_writes:
+                self._apply_failure_action(batch, record, error)
+                return
+            self.callbacks.has_new_failure = True
+
+    def _find_failure(self, batch: CallbackRowBatch) -> _RowFailure | None:
+        known, run = self._failed.get(batch.row_id), batch.run
+        # A reprocessed record sets a wall-clock timer to another time, so the content counts too.
+        if known and (
+            known.is_varying
+            or known.run.event_times == run.event_times
+            or known.run.values == run.values
+        ):
+            return known
+        return None
+
+    def count_failure(self, batch: CallbackRowBatch, error: Exception) -> bool:
+        """Report a failed row, and return whether it is to be dead-lettered or skipped.
+
+        Unless the caller does that immediately, it must abort the transaction.
+        """
+        failures, known = self.failures, self._find_failure(batch)
+        if batch.attempt_id is not failures.gate.attempt_id:
+            return False
+        reason = failures.dead_letters.report_failure(batch.suspected, error).reason
+        tried, after_s = known.tried + 1 if known else 1, 0.0
+        failure = build_record_failure(batch.suspected, error)
+        verdict = failures.policy.choose_retry_or_action(failure, tried)
+        if not isinstance(verdict, AbortAndRetry):
+            failures.policy.on_action_applied(failure)
+        elif verdict.stop_message is None:
+            after_s = verdict.after_s
+            self.pauser.pause_for(batch.task, after_s)
+        else:
+            table = batch.callback.table
+            failures.context.fail(
+                ProcessingError(
+                    f"A sink rejected a row that {table.callback} of table {table.name} yielded: "
+                    f"{reason}. The current transaction was not committed, and the callback is "
+                    "called again when the worker restarts. Fix the callback or the sink, or "
+                    "choose another on_error. See 'onceflow docs sinks'."
+                )
+            )
+        is_exhausted = not isinstance(verdict, AbortAndRetry)
+        forget_at_s = env.monotonic() + after_s + _FORGET_S
+        is_varying = known.is_varying if known else batch.row_id in self._failed
+        self._failed[batch.row_id] = _RowFailure(
+            batch.run, error, tried, is_exhausted, forget_at_s, is_varying
+        )
+        return is_exhausted
+
+    def find_dead_letter_size_error(self, batch: CallbackRowBatch) -> RecordTooLarge | None:
+        """Return an error if a row does not fit into a dead letter, which is its only copy."""
+        failures, run = self.failures, batch.run
+        if failures.policy.get_options(batch.agent).action is not OnRetriesExhausted.DEAD_LETTER:
+            return None
+        limit = failures.dead_letters.sender.size_limits[failures.context.dead_letter_topic]
+        return find_size_error(limit, run.keys[0], run.values[0], [*_DEAD_LETTER_HEADERS])
+
+    def _apply_failure_action(
+        self, batch: CallbackRowBatch, record: RecordEvent, error: Exception
+    ) -> None:
+        if too_large := self.find_dead_letter_size_error(batch):
+            raise too_large from error  # The window or timer is dead-lettered, in parts.
+        self.failures.dead_letters.store_error(batch.partition, NO_OFFSET, batch.agent, error)
+        self.failures.skipper.apply_failure_action(record, batch.agent)
+
+    def shrink_epochs(self) -> None:
+        """Allow the next transaction half as many rows as the current one has."""
+        if self._rows:
+            self._rows_max = self._rows / 2
+
+    def on_commit(self, ended: EpochEnded) -> None:
+        now_s = env.monotonic()
+        self._failed = {
+            row_id: each
+            for row_id, each in self._failed.items()
+            if row_id in self._awaited and each.forget_at_s > now_s
+        }
+        if self._rows >= self._rows_max:
+            self._rows_max = self._rows * 1.25
+        self.on_abort(ended)
+
+    def on_abort(self, ended: EpochEnded) -> None:
+        del ended
+        self._awaited = set(self._failed)
+        self._positions.clear()
+        self._rows = self._size_bytes = 0
