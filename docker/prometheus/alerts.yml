@@ -196,6 +196,18 @@ groups:
           summary: "{{ $labels.app }}: the time lag is above one minute and growing"
           runbook_url: app/docs/alerts.md#onceflowtimelaghigh
 
+      # Ten minutes allow for input that arrives every five. A watermark that catches up, as in a
+      # backfill, does not fire. One that keeps its distance from the wall clock does.
+      - alert: OnceflowWatermarkBehind
+        expr: >-
+          onceflow_watermark_lag_seconds > 600
+          and deriv(onceflow_watermark_lag_seconds[5m]) > -0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: the watermark of {{ $labels.store }} is more than ten minutes behind"
+          runbook_url: app/docs/alerts.md#onceflowwatermarkbehind
+
       # A rebalance aborts one or two transactions. One abort in twenty for ten minutes costs
       # throughput and has a persistent cause.
       - alert: OnceflowAbortRatioHigh

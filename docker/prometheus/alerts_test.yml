@@ -425,6 +425,30 @@ tests:
       - eval_time: 10m
         alertname: OnceflowNoCommit
         exp_alerts: []
+  - name: "OnceflowWatermarkBehind fires: always an hour behind"
+    interval: 1m
+    input_series:
+      - series: 'onceflow_watermark_lag_seconds{job="w", instance="a:1", store="counts"}'
+        values: "3600x20"
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: OnceflowWatermarkBehind
+        exp_alerts:
+          - exp_labels: {severity: "warning", job: "w", instance: "a:1", store: "counts"}
+            exp_annotations:
+              summary: "a:1: the watermark of counts is more than ten minutes behind"
+              runbook_url: "app/docs/alerts.md#onceflowwatermarkbehind"
+  - name: "OnceflowWatermarkBehind is silent: a backfill, and a small lag"
+    interval: 1m
+    input_series:
+      - series: 'onceflow_watermark_lag_seconds{job="w", instance="a:1", store="counts"}'
+        values: "86400-600x20"
+      - series: 'onceflow_watermark_lag_seconds{job="w", instance="a:1", store="visits"}'
+        values: "300x20"
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: OnceflowWatermarkBehind
+        exp_alerts: []
   - name: "OnceflowTimeLagHigh fires: above a minute and growing"
     interval: 1m
     input_series:

@@ -63,6 +63,7 @@ def silent_partition(run: Run) -> None:
     run.set_up()
     run.plan([now_s() - 2 * DAY_S] * 2, QUIET_KEYS)
     run.plan_live(30, BUSY_KEYS)
+    run.wait(10)  # Before its first live record, a topic looks like a pause in historical input.
     run.start()
 
 

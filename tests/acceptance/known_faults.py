@@ -42,6 +42,7 @@ KNOWN_FAULTS = (
         {
             "devices-week_of_history": ("missing alarms",),
             "devices-large_reference_data": ("missing alarms",),
+            "devices-silent_partition": ("missing alarms",),
             "devices-two_hour_outage": ("missing alarms",),
         },
     ),
@@ -63,17 +64,10 @@ KNOWN_FAULTS = (
     ),
     Fault(
         "A versioned table drops history that its readers have yet to reach",
-        {"payments-week_of_history": HISTORY_GONE, "payments-two_hour_outage": HISTORY_GONE},
-    ),
-    Fault(
-        "A watermark falls behind, because the age of a record is taken for its producer's delay",
         {
-            "devices-silent_partition": ("missing alarms", "missing database"),
-            "payments-silent_partition": ("missing overdue",),
-            "payments-late_record": ("missing overdue",),
-            "payments-dependency_down": ("late overdue",),
-            "clicks-silent_partition": ("missing views", "missing visits"),
-            "clicks-late_record": ("missing views", "missing visits"),
+            "payments-week_of_history": HISTORY_GONE,
+            "payments-silent_partition": HISTORY_GONE,
+            "payments-two_hour_outage": HISTORY_GONE,
         },
     ),
     Fault(

@@ -43,6 +43,7 @@ class KeptBehavior(StrEnum):
     ARRIVAL_ORDER = "arrival_order"
     SIMULATE_ONLY_WARNS = "simulate_only_warns"
     FAUST_APPS_MERGED = "faust_apps_merged"
+    DELAY_PER_PARTITION = "delay_per_partition"
     TOMBSTONES_DEDUPLICATED = "tombstones_deduplicated"
     READY_DURING_OUTPUT_OUTAGE = "ready_during_output_outage"
 
@@ -158,6 +159,9 @@ DIFFERENCES: Final[Mapping[KeptBehavior, Difference]] = {
     ),
     KeptBehavior.SIMULATE_ONLY_WARNS: Difference(
         "0.2.0", "0.2.0", "onceflow simulate fails for a probable mistake only in strict mode"
+    ),
+    KeptBehavior.DELAY_PER_PARTITION: Difference(
+        "0.1.0", "0.3.0", "the idle timeout of a partition depends only on its own records"
     ),
     KeptBehavior.FAUST_APPS_MERGED: Difference(
         "0.3.0", "0.3.0", "the agents of a plain faust.App are merged if they share a table"

@@ -222,6 +222,13 @@ class LogEvent(StrEnum):
     Action: If the table needs these records, reprocess the topic from its beginning.
     """
 
+    WATERMARK_BEHIND = "watermark_behind"
+    """warning: A table has open windows or timers, and its watermark is more than ten minutes
+    behind the wall clock and not catching up. ``topic`` and ``partition`` name the partition that
+    it waits for. This is expected while historical input pauses.
+
+    Action: Check that partition's consumer lag and its producer. If it is only quiet, give the
+    topic an idle timeout (``idle_after=``)."""
     LATE_AFTER_SILENCE = "late_after_silence"
     """warning: Records arrived late because their partition had been treated as idle, so the
     watermark advanced and closed their windows. ``onceflow_late_records_total`` counts further late

@@ -225,6 +225,11 @@ EVENT_CLOCK = define_metric(
     "Stream time of an input partition, as a Unix timestamp. The slowest partition determines "
     "when windows with a grace period close.",
 )
+WATERMARK_LAG = define_metric(
+    "onceflow_watermark_lag_seconds{store}",
+    "How far the watermark of a table is behind the wall clock, in the slowest partition that has "
+    "open windows or timers; 0 if none has. It is measured once a minute.",
+)
 LATE_RECORDS = define_metric(
     "onceflow_late_records_total{store}",
     "Late records, which arrived after one of their windows had closed, including those of "

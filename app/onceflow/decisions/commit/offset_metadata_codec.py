@@ -385,6 +385,8 @@ class OffsetBackupRecord:
             None if unknown. See `decisions.event_time.watermarks`.
         held_ms: the highest event time so far, if the watermark is lower because it waits for the
             application's own senders.
+        since_ms: the wall-clock time of the first backup of this offset, or None if unknown. It
+            tells a restarted worker for how long the partition has had no record.
     """
 
     topic_id: str
@@ -394,6 +396,7 @@ class OffsetBackupRecord:
     tables: tuple[str, ...] | None = None
     delay_ms: int | None = None
     held_ms: int | None = None
+    since_ms: int | None = None
 
 
 def restore_offsets_from_backup(

@@ -16,12 +16,15 @@ forwarded records. The reader of a downstream partition repeats these steps:
 An idle source's watermark may advance even without records. The worker that owns the source then
 commits the watermark once a second.
 
-A source whose watermark stops advancing holds back the combined watermark. So a source is ignored
-once it has been fully read and has stayed idle for `HOLD_MS_MAX`. There are two exceptions:
+A source whose watermark stands still, or advances far behind the wall clock, holds back the
+combined watermark. So a source is ignored once it has been fully read and has had no record for
+`HOLD_MS_MAX`. There are three exceptions:
 
 - A source that never had a record may be ignored sooner, if the other sources have live data.
 - A source may itself be downstream of a ``group_by``. It may then look idle just because its own
   sources are slow. So once it has a watermark, it is never ignored.
+- A source may cause output without a new record, for example through its timers. It is ignored only
+  if its watermark has stood still for that time.
 
 An alternative design would send watermarks as control records. But each worker would have to send
 one record per partition every second, and every consumer would have to understand these records.
@@ -34,6 +37,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from onceflow.decisions.event_time.watermarks import (
+    CURRENT_AGE_MS_MAX,
     HOLD_MS_MAX,
     PartitionIdleTimeout,
     UpstreamWatermarkProgress,
@@ -63,12 +67,15 @@ class SourcePartitionSnapshot(NamedTuple):
         has_due_left: whether windows or timers are due at ``watermark_ms``, but have not sent
             their results yet. If so, downstream partitions keep using this partition's
             previous watermark.
+        quiet_ms: for how long the offset backup shows the partition at ``offset``. It is None if
+            an unchanged offset is no reason to ignore the partition.
     """
 
     offset: int | None
     watermark_ms: int | None
     is_read: bool
     has_due_left: bool = False
+    quiet_ms: int | None = None
 
 
 class _SourcePartitionState(NamedTuple):
@@ -80,11 +87,26 @@ class _SourcePartitionState(NamedTuple):
             changed. It is None while the partition has unread records, or has windows or
             timers that are due.
         is_idle_advancing: whether the watermark has advanced without a new record.
+        active_ms: the last time when the offset moved, or the watermark kept up with the wall
+            clock.
+        read_since_ms: the time since which every poll has found the partition read to its end.
     """
 
     snapshot: SourcePartitionSnapshot
     since_ms: int | None
     is_idle_advancing: bool = False
+    active_ms: int = 0
+    read_since_ms: int | None = None
+
+    def get_idle_since_ms(self, now_ms: int, idle_timeout: PartitionIdleTimeout) -> int | None:
+        """Return the time from which the partition's hold on the combined watermark counts."""
+        has_reached_limit = (
+            self.snapshot.quiet_ms is not None
+            and self.read_since_ms is not None
+            and now_ms - self.read_since_ms >= idle_timeout.idle_after_ms
+            and now_ms - self.active_ms >= HOLD_MS_MAX
+        )
+        return self.active_ms if has_reached_limit else self.since_ms
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +151,7 @@ class SourceWatermarks:
             idle_timeout: determines how long to wait for a source that has never had a record.
         """
         sources = {
-            each: self._next_source_state(each, snapshot, now_ms)
+            each: self._next_source_state(each, snapshot, now_ms, age_ms)
             for each, snapshot in snapshots.items()
         }
         ages_ms = [
@@ -138,14 +160,19 @@ class SourceWatermarks:
             if snapshot.watermark_ms is not None
         ]
         unused_ms = idle_timeout.max_hold_back_ms(max(ages_ms, default=0))
-        holding = [
-            WatermarkBlockingPartition(partition, snapshot.watermark_ms)
-            for partition, (snapshot, since_ms, _) in sorted(sources.items())
-            if since_ms is None
-            or now_ms - since_ms < (unused_ms if snapshot.watermark_ms is None else HOLD_MS_MAX)
+        idle = {each: at.get_idle_since_ms(now_ms, idle_timeout) for each, at in sources.items()}
+        marks = [
+            WatermarkBlockingPartition(partition, at.snapshot.watermark_ms)
+            for partition, at in sorted(sources.items())
         ]
+        holding = [
+            each
+            for each in marks
+            if (since_ms := idle[each.partition]) is None
+            or now_ms - since_ms < (unused_ms if each.watermark_ms is None else HOLD_MS_MAX)
+        ] or [each for each in marks if sources[each.partition].is_idle_advancing]
         holder = min(holding, key=lambda each: each.watermark_ms or -1, default=None)
-        times_ms = [since_ms for _, since_ms, _ in sources.values() if since_ms is not None]
+        times_ms = [since_ms for since_ms in idle.values() if since_ms is not None]
         return SourceWatermarks(
             max_ignoring_none(self.watermark_ms, None if holder is None else holder.watermark_ms),
             holder,
@@ -155,21 +182,32 @@ class SourceWatermarks:
         )
 
     def _next_source_state(
-        self, partition: Partition, snapshot: SourcePartitionSnapshot, now_ms: int
+        self,
+        partition: Partition,
+        snapshot: SourcePartitionSnapshot,
+        now_ms: int,
+        age_ms: Callable[[int], int],
     ) -> _SourcePartitionState:
         before = self._sources.get(partition)
         if snapshot.has_due_left:
             watermark_ms = None if before is None else before.snapshot.watermark_ms
+            snapshot = SourcePartitionSnapshot(snapshot.offset, watermark_ms, is_read=False)
+        if before is None or before.snapshot.offset != snapshot.offset:
+            active_ms = now_ms - (snapshot.quiet_ms or 0)
+            before = _SourcePartitionState(snapshot, None, active_ms=active_ms)
+        has_moved = before.snapshot.watermark_ms != snapshot.watermark_ms
+        is_current = has_moved and age_ms(snapshot.watermark_ms or 0) <= CURRENT_AGE_MS_MAX
+        active_ms = now_ms if is_current else before.active_ms
+        if not snapshot.is_read or before.since_ms is None:
+            since_ms = now_ms if snapshot.is_read else None
             return _SourcePartitionState(
-                SourcePartitionSnapshot(snapshot.offset, watermark_ms, is_read=False), None
+                snapshot, since_ms, active_ms=active_ms, read_since_ms=since_ms
             )
-        if not snapshot.is_read:
-            return _SourcePartitionState(snapshot, None)
-        if before is None or before.since_ms is None or before.snapshot.offset != snapshot.offset:
-            return _SourcePartitionState(snapshot, now_ms)
-        if before.snapshot != snapshot:
-            return _SourcePartitionState(snapshot, now_ms, is_idle_advancing=True)
-        return _SourcePartitionState(snapshot, before.since_ms, before.is_idle_advancing)
+        since_ms = now_ms if has_moved else before.since_ms
+        is_advancing = has_moved or (before.is_idle_advancing and now_ms - since_ms < HOLD_MS_MAX)
+        return _SourcePartitionState(
+            snapshot, since_ms, is_advancing, active_ms, before.read_since_ms
+        )
 
     def find_blocking_source(self) -> WatermarkBlockingPartition | None:
         """Return the source partition that keeps the combined watermark from advancing.
@@ -188,7 +226,8 @@ class SourceWatermarks:
         It is used when polling these partitions has failed, because they may have new records.
         """
         sources = {
-            each: _SourcePartitionState(at.snapshot, None) for each, at in self._sources.items()
+            each: _SourcePartitionState(at.snapshot, None, active_ms=at.active_ms)
+            for each, at in self._sources.items()
         }
         return replace(self, idle_since_ms=None, _sources=sources)
 

@@ -19,6 +19,8 @@ less than a configured minimum. An application can also set an exact timeout for
 
 - Live data has a short delay, so its last window closes without another record.
 - Historical data has a delay of days, so a pause in the data closes nothing.
+- A partition whose estimate leaves it behind the rest of a live topic follows that topic
+  (`decisions.event_time.topic_delay`).
 
 A long timeout must not stall a table that has other inputs. So a table ignores a
 partition that has been idle for `HOLD_MS_MAX`, unless the application has configured a
@@ -41,7 +43,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from statistics import median_high
+from statistics import median_high, median_low
 from typing import Final, NamedTuple, TypeAlias
 
 from onceflow.errors import invariant
@@ -53,6 +55,12 @@ HOLD_MS_MAX: Final = 3_600_000
 An hour is long enough for a topic that gets data only every half hour. Without a limit, an
 abandoned topic could delay results forever. An application can configure a longer wait (see
 `PartitionIdleTimeout`).
+"""
+
+CURRENT_AGE_MS_MAX: Final = 15_000
+"""The age up to which an idle watermark keeps up with the wall clock, so `HOLD_MS_MAX` is moot.
+
+It covers the default idle timeout, and the commits and polls that pass a watermark on.
 """
 
 _AGES_MAX: Final = 10
@@ -111,10 +119,12 @@ class PartitionIdleTimeout(NamedTuple):
             times lag far behind the wall clock.
         is_exact: whether the application has set the timeout for this topic. The timeout is then
             exactly ``idle_after_ms``.
+        is_per_partition: whether the application keeps `KeptBehavior.DELAY_PER_PARTITION`.
     """
 
     idle_after_ms: int
     is_exact: bool = False
+    is_per_partition: bool = False
 
     def idle_ms_before_advancing(self, delay_ms: int) -> int:
         """Return how long a partition must be idle before its watermark advances by itself.
@@ -163,6 +173,8 @@ class Progress(NamedTuple):
             partition's only producer.
         unconfirmed_ms: the time since the broker last showed that the partition is caught up.
             Records may have arrived since, so this time does not advance the watermark.
+        prior_age_ms: the age of `InputWatermark.highest_ms` before this transaction.
+        topic_watermark_ms: the watermark that the rest of the topic gives to an idle partition.
     """
 
     latest_ms: int | None = None
@@ -172,6 +184,14 @@ class Progress(NamedTuple):
     limit_ms: int | None = None
     upstream: UpstreamWatermarkProgress | None = None
     unconfirmed_ms: int = 0
+    prior_age_ms: int = 0
+    topic_watermark_ms: int | None = None
+
+    @property
+    def newest_age_ms(self) -> int:
+        """The age of the highest time that the partition has reached, with this transaction."""
+        ages_ms = self.prior_age_ms, self.latest_age_ms
+        return min(each for each in ages_ms if each is not None)
 
 
 class UpstreamWatermarkProgress(NamedTuple):
@@ -206,9 +226,16 @@ class InputWatermark:
         ages_ms: samples of the lag, most recent last. Each sample comes from the first record
             after an idle period.
         estimated_delay_ms: an estimate of the lag, used while ``ages_ms`` is empty.
-        prior_idle_ms: how long the partition had been idle when this worker took it over.
+        prior_idle_ms: how long the partition had been idle before ``idle_since_ms``, such as
+            before a takeover or during a broker outage.
         follows_upstream: whether the watermark comes from upstream partitions, as after a
             ``group_by``.
+        quiet_since_ms: the time since which the partition has had no record. Unlike
+            ``idle_since_ms``, it lasts through outages and takeovers.
+        is_left_out: whether tables ignore the idle partition whatever its own delay is, because
+            it follows its topic or has reached `HOLD_MS_MAX`.
+        topic_lag_ms: the age of the watermark while it follows its topic, or else None.
+        is_per_partition: see `PartitionIdleTimeout`.
     """
 
     watermark_ms: int | None = None
@@ -218,7 +245,12 @@ class InputWatermark:
     estimated_delay_ms: int = 0
     prior_idle_ms: int = 0
     follows_upstream: bool = False
+    quiet_since_ms: int | None = None
+    is_left_out: bool = False
+    topic_lag_ms: int | None = None
+    is_per_partition: bool = False
     _age_sampled_ms: int = 0
+    _last_idle_since_ms: int | None = None
 
     @classmethod
     def from_takeover(
@@ -247,13 +279,41 @@ class InputWatermark:
         """How far the partition's event times usually lag behind the wall clock.
 
         This is the median of ``ages_ms``, or ``estimated_delay_ms`` if there are no samples yet.
+        Of two samples the lower one counts, so that one late record does not set the delay.
         """
-        return median_high(self.ages_ms) if self.ages_ms else self.estimated_delay_ms
+        median = median_high if self.is_per_partition else median_low
+        return median(self.ages_ms) if self.ages_ms else self.estimated_delay_ms
+
+    @property
+    def highest_ms(self) -> int:
+        """The highest time that the partition has reached, even if it is capped; 0 if none."""
+        return max(self.watermark_ms or 0, self.base_ms or 0)
 
     @property
     def has_advanced_while_idle(self) -> bool:
         """Whether the watermark has advanced because the partition is idle."""
         return (self.watermark_ms or 0) > (self.base_ms or 0)
+
+    def has_reached_hold_limit(self, now_ms: int, idle_timeout: PartitionIdleTimeout) -> bool:
+        """Return whether the partition is idle, and has had no record for `HOLD_MS_MAX`."""
+        return (
+            not idle_timeout.is_exact
+            and self.idle_since_ms is not None
+            and self.quiet_since_ms is not None
+            and now_ms - self.idle_since_ms >= idle_timeout.idle_after_ms
+            and now_ms - self.quiet_since_ms >= HOLD_MS_MAX
+        )
+
+    def is_left_behind(
+        self, now_ms: int, idle_timeout: PartitionIdleTimeout, age_ms: Callable[[int], int]
+    ) -> bool:
+        """Return whether the partition is idle, and would lag by more than the minimum timeout."""
+        if self.idle_since_ms is None or self.base_ms is None:
+            return False
+        idle_ms = now_ms - self.idle_since_ms + self.prior_idle_ms
+        lag_ms = age_ms(self.base_ms) - idle_ms + 2 * self.delay_ms
+        is_estimated = not (idle_timeout.is_exact or self.follows_upstream)
+        return is_estimated and lag_ms > idle_timeout.idle_after_ms
 
     def is_holding_back(
         self, now_ms: int, idle_timeout: PartitionIdleTimeout, peer_delay_ms: int
@@ -272,6 +332,8 @@ class InputWatermark:
         """
         if self.idle_since_ms is None:
             return True
+        if self.is_left_out:
+            return False
         idle_ms = self._idle_duration_ms(now_ms, idle_timeout)
         if self.follows_upstream and self.watermark_ms is not None:
             return idle_ms < HOLD_MS_MAX
@@ -299,27 +361,54 @@ class InputWatermark:
             watermark_ms = max_ignoring_none(self.watermark_ms, progress.upstream.watermark_ms)
             idle_since_ms = progress.upstream.idle_since_ms
             age_ms = progress.latest_age_ms or 0
+            is_still_idle = idle_since_ms is not None and idle_since_ms == self.idle_since_ms
             return InputWatermark(
                 watermark_ms,
-                watermark_ms,
+                self.base_ms if is_still_idle else watermark_ms,
                 idle_since_ms,
                 estimated_delay_ms=age_ms,
                 follows_upstream=True,
+                quiet_since_ms=idle_since_ms,
             )
         if progress.latest_ms is None and progress.is_caught_up and self.idle_since_ms is not None:
-            reached_ms = self._idle_watermark_ms(now_ms - progress.unconfirmed_ms, idle_timeout)
-            return replace(self, watermark_ms=self._cap_watermark_at_limit(reached_ms, progress))
+            own_ms = self._idle_watermark_ms(now_ms - progress.unconfirmed_ms, idle_timeout)
+            topic_ms = progress.topic_watermark_ms
+            reached_ms = max_ignoring_none(own_ms, topic_ms)
+            return replace(
+                self,
+                watermark_ms=self._cap_watermark_at_limit(reached_ms, progress),
+                topic_lag_ms=None if topic_ms is None else progress.prior_age_ms,
+                is_left_out=progress.limit_ms is None
+                and (topic_ms is not None or self.has_reached_hold_limit(now_ms, idle_timeout)),
+            )
         after = (
             self
             if progress.latest_ms is None
             else self._with_age_sample(progress, now_ms, idle_timeout)
         )
         base_ms = max_ignoring_none(self.watermark_ms, self.base_ms, progress.latest_ms)
+        since_ms = self._last_idle_since_ms
+        if since_ms is None:
+            since_ms = now_ms - self.prior_idle_ms
+        # Idle time that is part of the new base must not count again.
+        prior_idle_ms = 0 if self.has_advanced_while_idle else after.prior_idle_ms
+        if progress.is_caught_up and not (idle_timeout.is_per_partition or idle_timeout.is_exact):
+            # After an outage, the last record is old because the worker could not read it. A
+            # producer can fall behind too, so only the time since the last catch-up is made up for.
+            missed_ms = min(progress.newest_age_ms - after.delay_ms, now_ms - since_ms)
+            prior_idle_ms = max(prior_idle_ms, missed_ms)
+        is_quiet = progress.latest_ms is None and self.quiet_since_ms is not None
         return replace(
             after,
             watermark_ms=self._cap_watermark_at_limit(base_ms, progress),
             base_ms=base_ms,
             idle_since_ms=now_ms if progress.is_caught_up else None,
+            prior_idle_ms=prior_idle_ms,
+            quiet_since_ms=self.quiet_since_ms if is_quiet else now_ms,
+            is_left_out=False,
+            topic_lag_ms=None,
+            is_per_partition=idle_timeout.is_per_partition,
+            _last_idle_since_ms=now_ms if progress.is_caught_up else since_ms,
         )
 
     def _cap_watermark_at_limit(self, reached_ms: int | None, progress: Progress) -> int | None:
@@ -350,6 +439,9 @@ class InputWatermark:
         if age_ms is None or not is_due:
             return replace(self, prior_idle_ms=0)
         ages_ms = (*self.ages_ms, age_ms)[-_AGES_MAX:]
+        is_out_of_order = (progress.latest_ms or 0) < (self.base_ms or 0)
+        if is_out_of_order and not (self.ages_ms or idle_timeout.is_per_partition):
+            ages_ms = self.estimated_delay_ms, age_ms  # A late record is never the only sample.
         return replace(self, ages_ms=ages_ms, prior_idle_ms=0, _age_sampled_ms=now_ms)
 
 
@@ -435,16 +527,16 @@ class WatermarkState:
     ) -> int | None:
         known_ms = self.table_watermark_ms(feeds)
         own = _select_table_input_watermarks(inputs, feeds)
-        holding = _select_inputs_blocking_watermark(own, now_ms, idle_timeout)
-        if holding:
-            watermarks_ms = [watermark.watermark_ms for watermark in holding.values()]
-        else:
-            watermarks_ms = [
-                watermark.watermark_ms
-                for watermark in own.values()
-                if watermark.has_advanced_while_idle
-            ]
-        return max_ignoring_none(known_ms, min_watermark(watermarks_ms))
+        deciding = _select_deciding_inputs(own, now_ms, idle_timeout).values()
+        return max_ignoring_none(known_ms, min_watermark(each.watermark_ms for each in deciding))
+
+    def find_deciding_partition(
+        self, feeds: FeedingTopics, now_ms: int, idle_timeout: Callable[[str], PartitionIdleTimeout]
+    ) -> Partition | None:
+        """Return the input partition that a table's watermark depends on, even if it is idle."""
+        own = _select_table_input_watermarks(self.inputs, feeds)
+        deciding = _select_deciding_inputs(own, now_ms, idle_timeout) or own
+        return min(sorted(deciding), key=lambda each: own[each].watermark_ms or 0, default=None)
 
     def with_final_watermarks(self, watermarks_ms: Mapping[FeedingTopics, int]) -> WatermarkState:
         """Return a copy with the table watermarks to use once all input has been read.
@@ -561,7 +653,9 @@ def _select_inputs_blocking_watermark(
 ) -> dict[Partition, InputWatermark]:
     """Return the input partitions that keep a table's watermark from advancing."""
     delays_ms = [
-        watermark.delay_ms for watermark in inputs.values() if watermark.watermark_ms is not None
+        at.delay_ms if at.topic_lag_ms is None else at.topic_lag_ms
+        for at in inputs.values()
+        if at.watermark_ms is not None
     ]
     peer_delay_ms = max(delays_ms, default=0)
     return {
@@ -569,6 +663,26 @@ def _select_inputs_blocking_watermark(
         for partition, watermark in inputs.items()
         if watermark.is_holding_back(now_ms, idle_timeout(partition.topic), peer_delay_ms)
     }
+
+
+def _select_deciding_inputs(
+    inputs: Mapping[Partition, InputWatermark],
+    now_ms: int,
+    idle_timeout: Callable[[str], PartitionIdleTimeout],
+) -> dict[Partition, InputWatermark]:
+    """Return the input partitions whose lowest watermark is that of their table.
+
+    If all are idle, these are the advancing ones. `HOLD_MS_MAX` applies among them too.
+    """
+    if holding := _select_inputs_blocking_watermark(inputs, now_ms, idle_timeout):
+        return holding
+    advancing = {each: at for each, at in inputs.items() if at.has_advanced_while_idle}
+    return {
+        each: at
+        for each, at in advancing.items()
+        if 3 * at.delay_ms <= CURRENT_AGE_MS_MAX  # An idle watermark lags by three delays.
+        or not at.has_reached_hold_limit(now_ms, idle_timeout(each.topic))
+    } or advancing
 
 
 def max_ignoring_none(*times_ms: int | None) -> int | None:

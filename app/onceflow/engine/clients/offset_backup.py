@@ -136,6 +136,8 @@ def encode_backup_record(partition: Partition, position: OffsetBackupRecord) -> 
         value["delay_ms"] = position.delay_ms
     if position.held_ms is not None:
         value["held_ms"] = position.held_ms
+    if position.since_ms is not None:
+        value["since_ms"] = position.since_ms
     return BackupRecord(orjson.dumps([partition.topic, partition.number]), orjson.dumps(value))
 
 
@@ -161,6 +163,7 @@ def apply_backup_records(positions: dict[Partition, OffsetBackupRecord], run: Re
             tables,
             at.get("delay_ms"),
             at.get("held_ms"),
+            at.get("since_ms"),
         )
 
 
@@ -451,6 +454,7 @@ class OffsetBackup:
         tables_of: Callable[[Partition], tuple[str, ...]],
         delay_of: Callable[[Partition], int | None],
         held_of: Callable[[Partition], int | None],
+        since_of: Callable[[Partition, int], int | None],
     ) -> Iterator[BackupRecord]:
         """Yield the backup records to write in the transaction that commits ``offsets``.
 
@@ -461,6 +465,7 @@ class OffsetBackup:
             delay_of: A function that returns how far a partition's event times lag behind the wall
                 clock.
             held_of: A function that returns the event time that a watermark has yet to reach.
+            since_of: A function that returns since when a partition has been at an offset.
         """
         self._renewed_s = env.monotonic()
         if not self.is_enabled:
@@ -478,6 +483,7 @@ class OffsetBackup:
                     tables_of(partition),
                     delay_of(partition),
                     held_of(partition),
+                    since_of(partition, at.offset),
                 )
                 yield encode_backup_record(partition, position)
                 if self.first_offsets.get(partition) == at.offset:

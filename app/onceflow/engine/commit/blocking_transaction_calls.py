@@ -272,6 +272,7 @@ class KafkaTransactionRunner:
                 tasks.list_tables_needing_no_backfill,
                 tasks.watermarks.measured_delay_ms,
                 tasks.watermarks.get_held_time_ms,
+                tasks.watermarks.upstream.quiet.record_backup,
             )
         ]
         pending = self.inbox.machine.pending_transaction

@@ -7,11 +7,20 @@ from typing import TYPE_CHECKING, Any
 
 from mode.utils.times import want_seconds
 
+from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.event_time.watermarks import PartitionIdleTimeout
 from onceflow.errors import ConfigError
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
+
+
+def get_idle_timeout(context: WorkerContext, topic: str) -> PartitionIdleTimeout:
+    """Return the idle timeout that the application has set for a topic, or else the default."""
+    return context.topology.idle_timeouts.get(topic) or PartitionIdleTimeout(
+        context.settings.idle_after_ms,
+        is_per_partition=KeptBehavior.DELAY_PER_PARTITION in context.compatibility.kept,
+    )
 
 
 def set_idle_timeout(context: WorkerContext, topics: Iterable[str], idle_after: Any) -> None:

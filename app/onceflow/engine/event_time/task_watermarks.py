@@ -30,9 +30,11 @@ from onceflow.decisions.event_time.watermarks import (
 )
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.event_time.idle_timeout import get_idle_timeout
 from onceflow.engine.event_time.late_record_warnings import LateRecordWarner
 from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS
 from onceflow.engine.event_time.shortened_grace_warning import ShortenedGraceWarner
+from onceflow.engine.event_time.watermark_lag_warning import WaitingTable, WatermarkLagWarner
 from onceflow.engine.event_time.window_timing_settings import get_window_timing
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
@@ -131,6 +133,7 @@ class TaskWatermarks(EpochListener):
         self.upstream = upstream
         self._late_warner = LateRecordWarner(context, state)
         self._grace_warner = ShortenedGraceWarner(context)
+        self._lag_warner = WatermarkLagWarner(context)
         self._is_pending = self._is_due = False
         self._held: set[TaskId] = set()
         self._has_moved = False
@@ -344,13 +347,7 @@ class TaskWatermarks(EpochListener):
         return closed
 
     def _get_idle_timeout(self, topic: str) -> PartitionIdleTimeout:
-        """Return a topic's idle timeout."""
-        configured = self._context.topology.idle_timeouts.get(topic)
-        return (
-            PartitionIdleTimeout(self._context.settings.idle_after_ms)
-            if configured is None
-            else configured
-        )
+        return get_idle_timeout(self._context, topic)
 
     def measured_delay_ms(self, partition: Partition) -> int | None:
         """Return how far a partition's event times lag behind the wall clock, as measured.
@@ -358,7 +355,9 @@ class TaskWatermarks(EpochListener):
         Return None if no measurement has been taken.
         """
         task = self._find_task(partition)
-        watermark = None if task is None else task.watermarks.inputs.get(partition)
+        watermark = (
+            None if task is None else (task.pending or task.watermarks).inputs.get(partition)
+        )
         return watermark.delay_ms if watermark is not None and watermark.ages_ms else None
 
     def get_held_time_ms(self, partition: Partition) -> int | None:
@@ -371,7 +370,7 @@ class TaskWatermarks(EpochListener):
         """Return the highest time that a partition had reached before this epoch, or 0."""
         task = self._find_task(partition)
         at = None if task is None else task.watermarks.inputs.get(partition)
-        return 0 if at is None else max(at.watermark_ms or 0, at.base_ms or 0)
+        return 0 if at is None else at.highest_ms
 
     def _event_time_age_ms(self, at_ms: int) -> int:
         return max(0, self.wall_ms() - at_ms)
@@ -405,8 +404,11 @@ class TaskWatermarks(EpochListener):
                 awaited = self._context.topology.awaited_agents.values()
                 if task.is_running and not any(partition.topic in each for each in awaited):
                     self._context.topology.joined_topics.add(partition.topic)
+                quiet_ms = self.upstream.quiet.get_quiet_ms(partition, start.offset)
                 restored = replace(
-                    InputWatermark.from_takeover(at_ms, age_ms, delay_ms), base_ms=base_ms
+                    InputWatermark.from_takeover(at_ms, age_ms, delay_ms),
+                    base_ms=base_ms,
+                    quiet_since_ms=self.process_ms() - quiet_ms,
                 )
                 inputs = {**task.watermarks.inputs, partition: restored}
                 task.watermarks = replace(task.watermarks, inputs=inputs)
@@ -476,6 +478,7 @@ class TaskWatermarks(EpochListener):
                     )
                 task.pending = after
         self._track_source_watermark_advance()
+        self._lag_warner.check(self._iter_waiting_tables(now_ms, limit_ms), now_ms)
         self._held = self._find_tasks_held_for_active_version()
         is_marked = any(
             task.has_marked_due or (task.has_marked_held and task.id not in self._held)
@@ -624,6 +627,8 @@ class TaskWatermarks(EpochListener):
         if self._context.topology.pending_repartitions:
             at.withheld_ms = latest_ms
             return Progress()
+        unconfirmed_s = max(0, env.monotonic() - at.confirmed_s) if at.at_end_s > 0 else 0
+        unconfirmed_ms = round(unconfirmed_s * 1000)
         return Progress(
             latest_ms,
             self.progress.is_caught_up(at, position),
@@ -632,9 +637,11 @@ class TaskWatermarks(EpochListener):
             self.upstream.watermark_limit_ms(
                 partition, position, self._get_idle_timeout(partition.topic), watermark.delay_ms
             ),
-            unconfirmed_ms=round(max(0, env.monotonic() - at.confirmed_s) * 1000)
-            if at.at_end_s > 0
-            else 0,
+            unconfirmed_ms=unconfirmed_ms,
+            prior_age_ms=self.age_ms(watermark.highest_ms) if watermark.highest_ms else 0,
+            topic_watermark_ms=self.upstream.quiet.get_topic_watermark_ms(
+                partition, watermark, unconfirmed_ms
+            ),
         )
 
     def _has_due_entries(self) -> bool:
@@ -658,8 +665,7 @@ class TaskWatermarks(EpochListener):
         readers of the internal topic learn of the new watermark only through a commit.
         ``_has_moved`` makes that commit happen sooner.
         """
-        causes = [each.topics for each in self._graph.find_internal_topic_sources().values()]
-        source_topics = set[str]().union(*self._graph.origins.values(), *causes)
+        source_topics = self._find_source_topics()
         if source_topics and not self._has_moved:
             self._has_moved = any(
                 partition.topic in source_topics
@@ -668,6 +674,10 @@ class TaskWatermarks(EpochListener):
                 if task.pending is not None
                 for partition, at in task.pending.inputs.items()
             )
+
+    def _find_source_topics(self) -> set[str]:
+        causes = [each.topics for each in self._graph.find_internal_topic_sources().values()]
+        return set[str]().union(*self._graph.origins.values(), *causes)
 
     def _is_idle_commit_due(self, now_ms: int, limit_ms: int) -> bool:
         """Return whether to commit just to save the watermarks, although no records arrived.
@@ -768,9 +778,32 @@ class TaskWatermarks(EpochListener):
         This method is called about once a second.
         """
         if self._context.topology.has_event_time:
+            self._watch_quiet_partitions()
             await self.upstream.poll_sources(
                 self._input_watermarks_ms, self.process_ms(), self.age_ms
             )
+
+    def _watch_quiet_partitions(self) -> None:
+        """Let idle partitions follow their topics, if they are behind and anything waits."""
+        now_ms, tasks = self.process_ms(), self.tasks_with_watermarks()
+        sources = self._find_source_topics()
+        awaited = sources.union(
+            *(
+                self.feeding_topics(e, task)
+                for task in tasks
+                for e, _ in self.event_time_tables(task)
+            )
+        )
+
+        def should_follow(topic: str, at: InputWatermark) -> bool:
+            timeout = self._get_idle_timeout(topic)
+            may_follow = topic in awaited
+            if timeout.is_per_partition:
+                may_follow = topic in sources and at.has_reached_hold_limit(now_ms, timeout)
+            return may_follow and at.is_left_behind(now_ms, timeout, self.age_ms)
+
+        inputs = {p: at for task in tasks for p, at in task.watermarks.inputs.items()}
+        self.upstream.quiet.watch(inputs, self._graph.find_internal_topic_sources(), should_follow)
 
     def _input_watermarks_ms(self) -> dict[Partition, int | None]:
         return {
@@ -780,6 +813,17 @@ class TaskWatermarks(EpochListener):
         }
 
     # -- status output --
+
+    def _iter_waiting_tables(self, now_ms: int, limit_ms: int) -> Iterator[WaitingTable]:
+        for task in self.tasks_with_pending_watermarks():
+            known = cast("WatermarkState", task.pending)
+            for table, part in self.event_time_tables(task):
+                feeds = self.feeding_topics(table, task)
+                own = known.find_deciding_partition(feeds, now_ms, self._get_idle_timeout)
+                if own and table.closes_windows() and part.has_pending_rows(limit_ms):
+                    at_ms = known.table_watermark_ms(feeds)
+                    holder = self.upstream.trace_holder(own, known.inputs[own].watermark_ms)
+                    yield WaitingTable(table.name, at_ms and self.age_ms(at_ms), holder)
 
     def iter_watermark_statuses(self) -> Iterator[WatermarkStatus]:
         now_ms = self.process_ms()

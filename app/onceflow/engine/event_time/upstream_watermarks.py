@@ -4,7 +4,7 @@ The watermark of such a topic, for example a repartition topic, depends on the w
 upstream topics that feed it. `decisions.event_time.watermark_propagation` has the rules.
 
 This module fetches the upstream watermarks from Kafka about once a second, for all partitions
-together. It fetches nothing if the worker reads no such topic.
+together. It fetches nothing if the worker reads no such topic, and `QuietPartitions` needs nothing.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from onceflow.decisions.event_time.watermark_propagation import (
     SourceWatermarks,
 )
 from onceflow.decisions.event_time.watermarks import (
+    CURRENT_AGE_MS_MAX,
     HOLD_MS_MAX,
     PartitionIdleTimeout,
     Progress,
@@ -28,6 +29,7 @@ from onceflow.decisions.event_time.watermarks import (
 )
 from onceflow.decisions.order.sort_state import SortState, get_key_time_ms
 from onceflow.engine.clients.unread_record_detection import EndOffsetTracker
+from onceflow.engine.event_time.quiet_partitions import QuietPartitions
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
@@ -75,6 +77,7 @@ class UpstreamWatermarks:
         An intermediate topic is a topic that the app both writes and reads.
         """
         self.sorted: SortedPartitions
+        self.quiet = QuietPartitions(context)
         self._poll_lock = asyncio.Lock()
         self._senders: Mapping[str, UpstreamTopicSources] = {}
 
@@ -109,7 +112,7 @@ class UpstreamWatermarks:
             age_ms: returns how far an event time lies behind the wall clock.
         """
         filled = self._graph.origins.keys() | self._graph.find_internal_topic_sources().keys()
-        if any(partition.topic in filled for partition in watermarks()):
+        if any(p.topic in filled for p in watermarks()) or self.quiet.list_wanted_partitions():
             async with self._poll_lock:
                 own = {each: at for each, at in watermarks().items() if each.topic in filled}
                 # Sources count as idle only while brokers respond, like other partitions.
@@ -145,14 +148,19 @@ class UpstreamWatermarks:
             topic: self._source_partitions(topic)
             for topic in upstream_topics & origins.keys() | topics
         }
+        wanted = frozenset(own).union(*sources.values())
         markers = await self._clients.read_offsets(
-            frozenset(own).union(*sources.values()), OffsetReadConsistency.LATEST
+            wanted | self.quiet.list_wanted_partitions(), OffsetReadConsistency.LATEST
         )
+        self.quiet.add_poll(markers, now_ms)
+        if not own:
+            return
         ends = await self._ends.fetch_end_offsets(
             {
                 partition: at.offset
                 for partition, at in markers.items()
                 if at.offset is not None
+                and partition in wanted
                 and (
                     partition in own
                     or partition.topic not in origins
@@ -211,7 +219,14 @@ class UpstreamWatermarks:
             and self._ends.skip_offsets_without_records(partition, at.offset) >= ends[partition]
         )
         has_due_left = target in self._graph.result_topics and _marker_has_unsent_results(at)
-        return SourcePartitionSnapshot(at.offset, watermark_ms, is_read, has_due_left)
+        is_exempt = (
+            target in self._graph.result_topics
+            or topic in self._graph.origins
+            or topic in self._senders
+            or topic in self._context.topology.idle_timeouts
+        )
+        quiet_ms = None if is_exempt else self.quiet.get_quiet_ms(partition, at.offset)
+        return SourcePartitionSnapshot(at.offset, watermark_ms, is_read, has_due_left, quiet_ms)
 
     def _never_had_source_records(self, topic: str) -> bool:
         """Return whether all upstream topics that feed ``topic`` have always been empty.
@@ -296,6 +311,18 @@ class UpstreamWatermarks:
         if idle_since_ms is not None and sources.polled_ms - idle_since_ms >= holds_ms:
             return None
         return 0 if watermark_ms is None else max(0, watermark_ms - causes.later_ms)
+
+    def trace_holder(self, partition: Partition, watermark_ms: int | None) -> Partition:
+        """Return the furthest known source that a partition's watermark waits for, or itself."""
+        seen = set[str]()
+        while partition.topic not in seen and (known := self._sources.get(partition.topic)):
+            seen.add(partition.topic)
+            senders = self._senders.get(partition.topic)
+            limit_ms = (known.watermark_ms or 0) - (senders.later_ms if senders else 0)
+            if known.holder is None or limit_ms > (watermark_ms or 0) + CURRENT_AGE_MS_MAX:
+                break
+            partition, watermark_ms = known.holder
+        return partition
 
     def find_blocking_source(
         self, topic: str, known: WatermarkBlockingPartition

@@ -169,6 +169,52 @@ def test_a_partition_keeps_what_is_known_of_its_data_across_a_restart():
     assert unknown.after_epoch(QUIET, HOUR_MS, PartitionIdleTimeout(5_000)).watermark_ms == 60_000
 
 
+@pytest.mark.parametrize("has_sample", [False, True])
+@pytest.mark.parametrize(("is_kept", "delay_ms"), [(False, 0), (True, HOUR_MS)])
+def test_one_late_record_sets_the_delay_only_in_an_existing_application(
+    has_sample, is_kept, delay_ms
+):
+    clock, timeout = InputWatermark(), PartitionIdleTimeout(5_000, is_per_partition=is_kept)
+    epochs = [QUIET] * has_sample + [last(DAY_MS), last(DAY_MS - HOUR_MS, age_ms=HOUR_MS)]
+    for minute, progress in enumerate(epochs):
+        clock = clock.after_epoch(progress, minute * MINUTE_MS, timeout)
+    assert clock.delay_ms == delay_ms
+
+
+@pytest.mark.parametrize("outage_ms", [0, MINUTE_MS])
+def test_an_idle_watermark_makes_up_for_an_outage_but_not_for_a_slow_producer(outage_ms):
+    timeout = PartitionIdleTimeout(5_000)
+    clock = InputWatermark.from_takeover(1, 0, 0).after_epoch(QUIET, 0, timeout)
+    clock = clock.after_epoch(Progress(), 0, timeout)
+    old = last(DAY_MS, age_ms=HOUR_MS)._replace(prior_age_ms=DAY_MS)
+    clock = clock.after_epoch(old, outage_ms, timeout).after_epoch(
+        QUIET, outage_ms + 5_000, timeout
+    )
+    assert clock.watermark_ms == DAY_MS + outage_ms + 5_000
+
+
+def test_a_watermark_that_advances_far_behind_holds_an_idle_table_for_an_hour():
+    task = Looked()
+    task.epoch(last(DAY_MS), last(1, age_ms=20 * MINUTE_MS))
+    assert task.epoch(QUIET, QUIET, after_ms=HOUR_MS - 1) == 20 * MINUTE_MS
+    assert task.epoch(QUIET, QUIET, after_ms=1) == DAY_MS + HOUR_MS
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_idle_time_from_before_a_takeover_counts_only_once(is_kept):
+    clock = InputWatermark.from_takeover(1, HOUR_MS, 0)
+    timeout = PartitionIdleTimeout(5_000, is_per_partition=is_kept)
+    for step, progress in enumerate([QUIET, QUIET, Progress(), QUIET, QUIET]):
+        clock = clock.after_epoch(progress, step * 5_000, timeout)
+    assert clock.watermark_ms == 1 + HOUR_MS + 10_000
+
+
+def test_an_empty_partition_does_not_inherit_the_age_of_one_that_follows_its_topic():
+    task = Looked()
+    task.epoch(last(1, age_ms=DAY_MS), QUIET)
+    assert task.epoch(QUIET._replace(topic_watermark_ms=DAY_MS), QUIET, after_ms=5_000) == DAY_MS
+
+
 def test_a_topic_that_began_with_old_records_counts_as_live_after_some_minutes():
     clock = InputWatermark().after_epoch(last(0, age_ms=DAY_MS), 0, PartitionIdleTimeout(5_000))
     for second in range(60 * 12):

@@ -89,6 +89,32 @@ def test_sources_count_as_idle_from_the_last_change_of_any_of_them():
     assert sources.clocks.with_failed_poll().watermark_ms == 1_000
 
 
+def test_the_hour_also_ends_for_a_source_that_advances_far_behind_the_wall_clock():
+    busy = SourcePartitionSnapshot(9, 90_000, is_read=False)
+    for age_ms, quiet_ms, expected_ms in ((60_000, 0, 90_000), (0, 0, 3), (60_000, None, 3)):
+        sources = Looked()
+        for at_ms in (1, 2, 3):
+            quiet = SourcePartitionSnapshot(5, at_ms, is_read=True, quiet_ms=quiet_ms)
+            found_ms = sources.look(busy, quiet, age_ms=age_ms, after_ms=HOLD_MS_MAX // 2)
+            assert found_ms == (expected_ms if at_ms == 3 else at_ms)
+
+
+def test_delayed_sources_still_advance_after_all_have_been_quiet_for_an_hour():
+    sources = Looked()
+    for at_ms in range(1, 5):
+        quiet = SourcePartitionSnapshot(5, at_ms, is_read=True, quiet_ms=0)
+        assert sources.look(quiet, quiet, age_ms=60_000, after_ms=HOLD_MS_MAX) == at_ms
+
+
+def test_the_hour_of_a_source_lasts_through_restarts_and_failed_polls():
+    sources, busy = Looked(), SourcePartitionSnapshot(9, 90_000, is_read=False)
+    quiet = SourcePartitionSnapshot(5, 1_000, is_read=True, quiet_ms=HOLD_MS_MAX)
+    assert sources.look(busy, quiet) == 1_000
+    sources.clocks = sources.clocks.with_failed_poll()
+    assert sources.look(busy, quiet, after_ms=5_000) == 1_000
+    assert sources.look(busy, quiet, after_ms=5_000) == 90_000
+
+
 def known(clock_ms, since_ms=None):
     return SourceWatermarks(clock_ms, None, since_ms, 0, {})
 

@@ -1,0 +1,86 @@
+"""Estimates the delay of a topic, for an idle partition whose own estimate leaves it behind.
+
+A partition alone cannot tell a day of silence from a producer that is a day behind. The other
+partitions of its topic, its *siblings*, can. The topic has the delay D if the newest watermark of
+the siblings has stayed within D of the wall clock for 2D, and the partition has been idle all that
+time, and for the minimum idle timeout.
+
+A watermark that stands still ages too fast to meet that condition. So neither a pause in historical
+input, nor a file that reaches one partition before the others, makes a topic look live.
+
+The partition's owner advances the watermark, and commits it as usual. So its own timers fire first,
+and the readers of its output need no rule of their own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from onceflow.decisions.event_time.watermarks import HOLD_MS_MAX, PartitionIdleTimeout
+
+
+class SiblingSnapshot(NamedTuple):
+    """The committed offset and the watermark of one partition of the topic."""
+
+    offset: int | None
+    watermark_ms: int | None
+
+
+class TopicDelayEstimator:
+    """Watches a topic during one idle period of one of its partitions.
+
+    Args:
+        idle_timeout: the idle timeout of the topic.
+        has_own_samples: whether the partition has measured its own delay. Only a sibling with
+            later records can then overrule it, not one that just advances with the wall clock.
+        has_senders: whether the application writes the topic. The watermarks of its senders cap
+            those of all partitions, so an earlier lag of the siblings says nothing about the data.
+    """
+
+    def __init__(
+        self, idle_timeout: PartitionIdleTimeout, *, has_own_samples: bool, has_senders: bool
+    ) -> None:
+        self._idle_timeout = idle_timeout
+        self._has_own_samples = has_own_samples
+        self._forgets_peaks = has_senders and not has_own_samples
+        self._first: Mapping[int, SiblingSnapshot] = {}
+        self._newest_ms = 0
+        self._delay_ms: int | None = None
+        self._peaks: list[tuple[int, int]] = []
+        """Pairs of a time, and the highest age since then. The ages decrease along the list."""
+
+    def add_poll(self, siblings: Mapping[int, SiblingSnapshot], now_ms: int, wall_ms: int) -> None:
+        """Update the estimate from the topic's partitions, by number."""
+        first = self._first = self._first or siblings
+        self._newest_ms = max(
+            (
+                at.watermark_ms or 0
+                for number, at in siblings.items()
+                if not self._has_own_samples or at.offset != first.get(number, at).offset
+            ),
+            default=0,
+        )
+        since_ms, age_ms = now_ms, max(0, wall_ms - self._newest_ms)
+        # Historical input would add a pair at every poll, and no timeout is long enough for it.
+        is_forgetting = self._forgets_peaks or age_ms > HOLD_MS_MAX
+        while self._peaks and (is_forgetting or self._peaks[-1][1] <= age_ms):
+            since_ms, _ = self._peaks.pop()
+        self._peaks.append((since_ms, age_ms))
+        self._delay_ms = None
+        minimum_ms = self._idle_timeout.idle_after_ms
+        if age_ms > HOLD_MS_MAX or now_ms - self._peaks[0][0] < minimum_ms:
+            return
+        for index, (since_ms, peak_ms) in reversed([*enumerate(self._peaks)]):
+            # A burst of records is not yet a live topic, however fresh they are.
+            if now_ms - since_ms >= max(2 * peak_ms, minimum_ms // 2):
+                self._delay_ms = peak_ms
+                self._peaks[:index] = self._peaks[: min(index, 1)]  # One pair covers the rest.
+                break
+
+    def get_watermark_ms(self, wall_ms: int) -> int | None:
+        """Return the watermark of a partition that was idle until ``wall_ms``; None if unknown.
+
+        It never passes the newest sibling, so idle partitions cannot drive each other forward.
+        """
+        return None if self._delay_ms is None else min(self._newest_ms, wall_ms - self._delay_ms)

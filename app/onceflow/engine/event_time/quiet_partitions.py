@@ -1,0 +1,100 @@
+"""Collects the evidence about partitions without new records that a task cannot see itself."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Mapping
+from typing import TYPE_CHECKING
+
+from onceflow.decisions.event_time.topic_delay import SiblingSnapshot, TopicDelayEstimator
+from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.event_time.idle_timeout import get_idle_timeout
+from onceflow.ids import Partition
+
+if TYPE_CHECKING:
+    from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset, OffsetBackupRecord
+    from onceflow.decisions.event_time.watermarks import InputWatermark
+
+
+class QuietPartitions:
+    """Knows since when offsets have not moved, and how far the topics of idle partitions are.
+
+    `decisions.event_time.topic_delay` has the rules. The class sends no request.
+    """
+
+    def __init__(self, context: WorkerContext) -> None:
+        self._context = context
+        self._inputs: Mapping[Partition, InputWatermark] = {}
+        self._estimators: dict[tuple[Partition, int | None], TopicDelayEstimator] = {}
+        """The estimators by partition and start of its idle period."""
+        self._offsets: dict[Partition, tuple[int, int]] = {}
+        """The last backed-up offset of each partition, and the time of its first backup."""
+
+    def restore(self, backups: Mapping[Partition, OffsetBackupRecord]) -> None:
+        """Take over the times from the offset backup, also for partitions of other workers."""
+        self._offsets |= {
+            each: (at.offset, at.since_ms)
+            for each, at in backups.items()
+            if at.since_ms is not None
+        }
+
+    def record_backup(self, partition: Partition, offset: int) -> int | None:
+        """Note that an offset is being backed up, and return its `OffsetBackupRecord.since_ms`."""
+        if not self._context.topology.has_event_time:
+            return None
+        known = self._offsets.get(partition)
+        if known is None or known[0] != offset:
+            known = self._offsets[partition] = offset, wall_ms()
+        return known[1]
+
+    def get_quiet_ms(self, partition: Partition, offset: int | None) -> int:
+        """Return for how long a partition is known to have been at ``offset``."""
+        known = self._offsets.get(partition)
+        return 0 if known is None or known[0] != offset else max(0, wall_ms() - known[1])
+
+    def watch(
+        self,
+        inputs: Mapping[Partition, InputWatermark],
+        own_topics: Container[str],
+        should_follow: Callable[[str, InputWatermark], bool],
+    ) -> None:
+        """Select the partitions, among this worker's ``inputs``, that follow their topics."""
+        self._inputs = inputs
+        self._estimators = {
+            (each, at.idle_since_ms): self._estimators.get((each, at.idle_since_ms))
+            or TopicDelayEstimator(
+                get_idle_timeout(self._context, each.topic),
+                has_own_samples=bool(at.ages_ms),
+                has_senders=each.topic in own_topics,
+            )
+            for each, at in inputs.items()
+            if self._context.topology.partition_counts[each.topic] > 1
+            and should_follow(each.topic, at)
+        }
+
+    def list_wanted_partitions(self) -> frozenset[Partition]:
+        """Return the partitions whose commit markers `add_poll` needs. It needs no end offsets."""
+        return frozenset(
+            Partition(topic, number)
+            for topic in {each.topic for each, _ in self._estimators}
+            for number in range(self._context.topology.partition_counts[topic])
+        )
+
+    def add_poll(self, markers: Mapping[Partition, CommittedOffset], now_ms: int) -> None:
+        """Update the estimates. Call this about once a second."""
+        topics: dict[str, dict[int, SiblingSnapshot]] = {}
+        for each in markers.keys() & self.list_wanted_partitions():
+            marker, own = markers[each].marker, self._inputs.get(each)
+            committed_ms = marker.clock.clock_ms if marker and marker.clock else None
+            # The watermark of an idle partition may be committed only once a minute.
+            topics.setdefault(each.topic, {})[each.number] = SiblingSnapshot(
+                markers[each].offset, committed_ms if own is None else own.watermark_ms
+            )
+        for (each, _), estimator in self._estimators.items():
+            estimator.add_poll(topics.get(each.topic, {}), now_ms, wall_ms())
+
+    def get_topic_watermark_ms(
+        self, partition: Partition, at: InputWatermark, unconfirmed_ms: int
+    ) -> int | None:
+        """Return a partition's `Progress.topic_watermark_ms`."""
+        estimator = self._estimators.get((partition, at.idle_since_ms))
+        return None if estimator is None else estimator.get_watermark_ms(wall_ms() - unconfirmed_ms)
