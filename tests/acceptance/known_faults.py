@@ -18,12 +18,6 @@ class Fault(NamedTuple):
 
 REORDERED = "warning records_reordered"
 STALE_LOOKUP = ("wrong enriched", "missing enriched", "warning table_wait_over", REORDERED)
-HISTORY_GONE = (
-    "dead letter",
-    "missing booked",
-    "warning record_dead_lettered",
-    "warning record_failed",
-)
 NO_TICKETS = ("missing labels", "missing counts", "late labels", "late counts")
 LIVELOCK = ("repeated call", "warning epoch_aborted", "warning stands_still", *NO_TICKETS)
 FENCED = ("warning fenced", "warning epoch_aborted")
@@ -60,14 +54,6 @@ KNOWN_FAULTS = (
             "payments-silent_partition": (REORDERED, "wrong overdue"),
             "payments-two_hour_outage": ("wrong overdue", REORDERED),
             "payments-dependency_down": ("wrong overdue", REORDERED),
-        },
-    ),
-    Fault(
-        "A versioned table drops history that its readers have yet to reach",
-        {
-            "payments-week_of_history": HISTORY_GONE,
-            "payments-silent_partition": HISTORY_GONE,
-            "payments-two_hour_outage": HISTORY_GONE,
         },
     ),
     Fault(

@@ -86,6 +86,7 @@ class TableFacts(NamedTuple):
         delay_ms: The event time between the timestamp of a callback and its call.
         results: The topics to which an aggregate emits.
         pairs: The topics to which a stream-stream join emits.
+        has_history: Whether it is a versioned table.
     """
 
     has_event_time: bool = False
@@ -93,6 +94,7 @@ class TableFacts(NamedTuple):
     delay_ms: int = 0
     results: frozenset[str] = frozenset()
     pairs: frozenset[str] = frozenset()
+    has_history: bool = False
 
 
 _PLAIN: Final = TableFacts()
@@ -113,6 +115,13 @@ class UpstreamTopicSources(NamedTuple):
 
     topics: frozenset[str]
     later_ms: int
+
+
+class HistoryReaders(NamedTuple):
+    """The topics whose records, and the tables whose callbacks, cause lookups of old versions."""
+
+    topics: frozenset[str]
+    callbacks: frozenset[str]
 
 
 class Dataflow:
@@ -206,6 +215,19 @@ class Dataflow:
         if processor.startswith(CALLBACK):
             return self.get_feeds(processor.removeprefix(CALLBACK))
         return self.get_targets(processor, Access.READS) or self._topics
+
+    @cached_property
+    def history_readers(self) -> Mapping[str, HistoryReaders]:
+        """Maps each versioned table to its possible readers, also through chains of callbacks."""
+        users = {CALLBACK + e: self._get_possible_processors(Access.USES, e) for e in self._tables}
+        found: dict[str, HistoryReaders] = {}
+        for name in [name for name, table in self._tables.items() if table.has_history]:
+            readers = find_transitive_closure(users[CALLBACK + name], users)
+            found[name] = HistoryReaders(
+                frozenset[str]().union(*map(self.get_inputs, readers)),
+                frozenset(e.removeprefix(CALLBACK) for e in readers if e.startswith(CALLBACK)),
+            )
+        return found
 
     @cached_property
     def _senders(self) -> Mapping[str, Mapping[str, int]]:

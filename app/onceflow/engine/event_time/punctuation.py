@@ -630,9 +630,7 @@ class DueCallbackPunctuator:
             ):
                 holding = watermarks.find_blocking_partitions(task, feeds)
                 readers = [get_reader_watermark(p, each, holding) for p in read for each in read[p]]
-            start_ms = watermarks.limit_to_active_version(
-                table, task, task.watermarks.table_watermark_ms(feeds)
-            )
+            start_ms = watermarks.compute_table_watermark_ms(table, task, task.watermarks)
             queue = _create_due_queue(part) if _has_event_time_callback(table) else None
             start_ms = UNKNOWN_MS if start_ms is None else start_ms
             tables.append(_TableCallbackSchedule(table, part, queue, readers, start_ms))

@@ -30,6 +30,7 @@ from onceflow.decisions.event_time.watermarks import (
 )
 from onceflow.decisions.upgrade.cutover import WindowClosingProgress
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
+from onceflow.engine.event_time.history_readers import iter_reader_times_ms
 from onceflow.engine.event_time.idle_timeout import get_idle_timeout
 from onceflow.engine.event_time.late_record_warnings import LateRecordWarner
 from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS
@@ -210,19 +211,32 @@ class TaskWatermarks(EpochListener):
         task = self.tasks.get(TaskId(table.partition_count, number))
         if task is None or task.pending is None:
             return None
-        return self._table_watermark_ms(table, task, task.pending)
+        return self.compute_table_watermark_ms(table, task, task.pending)
 
-    def _table_watermark_ms(
+    def compute_table_watermark_ms(
         self, table: StateSource, task: Task, watermarks: WatermarkState
     ) -> int | None:
         """Return a table's watermark, based on the watermarks of the table's input topics.
 
         ``watermarks`` holds the input watermarks. In a blue/green upgrade, the standby version
         must not close windows before the active version does, so the standby's result is capped.
+        So is that of a versioned table whose readers are behind.
         """
-        return self.limit_to_active_version(
-            table, task, watermarks.table_watermark_ms(self.feeding_topics(table, task))
-        )
+        own_ms = watermarks.table_watermark_ms(self.feeding_topics(table, task))
+        readers_ms = iter_reader_times_ms(self._graph, self, table, task, watermarks)
+        return self.limit_to_active_version(table, task, min_watermark([own_ms, *readers_ms]))
+
+    def iter_input_limits_ms(
+        self, task: Task, watermarks: WatermarkState, topics: FeedingTopics
+    ) -> Iterator[int | None]:
+        """Yield the watermarks of a task's ``topics``, or of their senders if they are idle."""
+        now_ms = self.process_ms()
+        busy = watermarks.find_blocking_partitions(topics, now_ms, self._get_idle_timeout)
+        for each, at in watermarks.inputs.items():
+            if each in busy:
+                yield max_ignoring_none(at.watermark_ms, self._replayed_ms.get(each))
+            elif each.topic in topics and task.sender_limits_ms.get(each) is not None:
+                yield task.sender_limits_ms[each] or None
 
     def limit_to_active_version(
         self, table: StateSource, task: Task, reached_ms: int | None
@@ -452,6 +466,7 @@ class TaskWatermarks(EpochListener):
                     p: self._compute_partition_progress(p, at, offsets[p], limit_ms)
                     for p, at in watermarks.inputs.items()
                 }
+                task.sender_limits_ms = {p: at.limit_ms for p, at in progress.items()}
                 self._hold_idle_inputs_for_merges(watermarks, progress)
                 tables = self.event_time_tables(task)
                 self._grace_warner.check_once(task, tables, self._graph.flow)
@@ -740,7 +755,7 @@ class TaskWatermarks(EpochListener):
         self._adopt_pending_watermarks()
         for task in self.tasks_with_watermarks():
             for table, part in self.event_time_tables(task):
-                part.set_watermark(self._table_watermark_ms(table, task, task.watermarks))
+                part.set_watermark(self.compute_table_watermark_ms(table, task, task.watermarks))
 
     def _adopt_pending_watermarks(self) -> None:
         """Replace the current watermarks with those that the last transaction computed.

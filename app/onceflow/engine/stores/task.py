@@ -31,6 +31,7 @@ class Task:
             outside a commit.
         punctuated: the watermarks up to which window and timer callbacks have already run
             in the open transaction.
+        sender_limits_ms: the last `Progress.limit_ms` of each input partition.
         checkpointed: the table watermarks last recorded in a checkpoint for
             ``onceflow replay``; see `commit.replay_checkpointer`.
         read: the watermarks that the task has reached by reading its input. In a commit,
@@ -52,6 +53,9 @@ class Task:
     watermarks: WatermarkState = field(default_factory=WatermarkState)
     pending: WatermarkState | None = None
     punctuated: dict[frozenset[str], int] = field(default_factory=dict["frozenset[str]", "int"])
+    sender_limits_ms: Mapping[Partition, int | None] = field(
+        default_factory=dict["Partition", "int | None"]
+    )
     checkpointed: Mapping[frozenset[str], int] = field(
         default_factory=dict["frozenset[str]", "int"]
     )

@@ -5,7 +5,7 @@ decides which stored row holds each version of a key. `state.versioned_table_cod
 format.
 
 Old rows are deleted as the watermark advances, just like windows with a grace period. No callback
-runs when they are deleted.
+runs when they are deleted. The table's readers hold that watermark back; see `history_readers`.
 """
 
 from __future__ import annotations

@@ -28,6 +28,7 @@ from onceflow.decisions.dataflow import (
     describe_processor,
     find_transitive_closure,
 )
+from onceflow.decisions.event_time.versioned_values import HistoryRetention
 from onceflow.decisions.order.order_plan import OrderPlan
 from onceflow.decisions.upgrade.table_manifest import StoredEdge
 from onceflow.engine.clients.component_registry import get_component_registry
@@ -213,9 +214,14 @@ class DataflowGraph:
             self._names[agent] = find_names(self._agents[agent].fun)
         return self._names[agent]
 
-    def awaits_repartition(self, table: TableDeclaration, topics: frozenset[str]) -> bool:
-        """Return whether a task with these input topics may still lack one that feeds a table."""
-        feeds = self.get_topics_that_update_table(table)
+    def awaits_repartition(
+        self, table: TableDeclaration, topics: frozenset[str], feeds: frozenset[str] | None = None
+    ) -> bool:
+        """Return whether a task with these input topics may still lack one that feeds a table.
+
+        ``feeds`` replaces the topics that update the table.
+        """
+        feeds = feeds or self.get_topics_that_update_table(table)
         counts, count = self._topology.partition_counts, table.partition_count
         if any(counts.get(each, count) == count for each in (feeds - topics) & self.origins.keys()):
             return True
@@ -322,6 +328,9 @@ class DataflowGraph:
             for end in sorted({each[1:] for each in expected.possible}):
                 added = flow.exclude_feedback(e for e in expected.possible if e[1:] == end)
                 flow = self._build_flow(edges, flow.possible.union(added), awaited)
+            if inherits_always and flow.history_readers:
+                awaited += [e for each in flow.history_readers.values() for e in each.topics]
+                flow = self._build_flow(edges, flow.possible, awaited)
             self._flow = flow
             self._order = self._build_order_plan(flow)
             self.sorted.clear()
@@ -354,8 +363,13 @@ class DataflowGraph:
             results = frozenset(each for each in read if aggregate.sends_results_to({each}))
             return TableFacts(source.follows_clock, results=results)
         fed_by = source.materialized_topics.union(source.fed_by or ()) or None
-        pairs = source.pairs_topics
-        return TableFacts(source.follows_clock, fed_by, source.callback_delay_ms, pairs=pairs)
+        return TableFacts(
+            source.follows_clock,
+            fed_by,
+            source.callback_delay_ms,
+            pairs=source.pairs_topics,
+            has_history=isinstance(getattr(source, "grace", None), HistoryRetention),
+        )
 
     def find_tables_used_by_callback(self, table: TableDeclaration) -> list[Any]:
         """Return the other tables that a table's callback is known to use."""

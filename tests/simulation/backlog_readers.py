@@ -1,0 +1,98 @@
+"""Agents and callbacks that read what event time deletes or closes, for `test_backlog_readers`."""
+
+from __future__ import annotations
+
+import json
+from functools import partial
+
+from simulation import outbox_recovery
+
+HEADER = """
+import operator, onceflow
+app = onceflow.App("shop", topic_partitions=1)
+a, b, c, between, out, late = [
+    app.topic(name, key_type=str, value_serializer="json")
+    for name in ("a", "b", "c", "between", "out", "late")
+]
+"""
+
+
+class ProgramShop(outbox_recovery.Shop):
+    def deploy(self, source):
+        def make_app():
+            exec(HEADER + source, names := {"__name__": "program", "down": self.down})
+            return names["app"]
+
+        for topic in ("a", "b", "c", "between", "out", "late"):
+            self.kafka.create_topic(topic, 1)
+        self.down, self.worker = [], self.simulation.add_worker(make_app)
+
+    @property
+    def now_s(self):
+        return self.simulation.scheduler.wall_s
+
+    def append(self, topic, at_s, value=0):
+        self.kafka.append(topic, b"k", b"%d" % value, timestamp_ms=int(at_s * 1000))
+
+    def expect(self, expected, topic="out"):
+        self.simulation.wait_until(lambda: len(self.kafka.records(topic)) >= len(expected), 60)
+        found = [json.loads(each.value) for each in self.kafka.records(topic)]
+        assert found == expected, (found, self.events)
+        assert not self.simulation.problems, self.simulation.problems
+
+
+RATES = """
+rates = app.Table("rates", history=2).follow(a)
+
+async def convert(*_):
+    try:
+        await out.send(value=rates["k"].value())
+    except onceflow.errors.HistoryGone:
+        await out.send(value="gone")
+{0}
+@app.agent({1}, after=[rates], on_error="wait", retry_backoff_ms=3000)
+async def read(stream):
+    async for value in stream{2}:
+        if down:
+            raise ConnectionError
+        {3}
+"""
+SECOND = """
+@app.agent({}, after=[rates])
+async def second(stream):
+    async for _ in stream:
+        await convert()
+"""
+SEND = 'await between.send(key="k", value=0)'
+WINDOWS = 'table = app.Table("w", default=int, on_window_close=convert).tumbling(1, grace=9)'
+RATE_READERS = {
+    "agent": ("", "b", "", "await convert()"),
+    "group_by": ("", "b", '.group_by(lambda _: "k", name="all")', "await convert()"),
+    "send": (SECOND.format("between"), "b", "", SEND),
+    "join": ("", "app.join(b, c, within=(0, 1), grace=60)", "", "await convert()"),
+    "callback": (WINDOWS, "b", "", 'table["k"] += 1'),
+}
+
+
+def history(reader, shop):
+    """The history outlasts a reader's backlog, but not its silence."""
+    shop.deploy(RATES.format(*reader))
+    shop.start()
+    shop.down.append(True)
+    for rate in range(5):
+        shop.append("a", shop.now_s - 0.1, rate)
+        shop.append("b", shop.now_s)
+        shop.append("c", shop.now_s)
+        shop.sleep(3)
+    shop.down.clear()
+    for _ in range(12):
+        shop.append("a", shop.now_s, 9)
+        shop.sleep(1)
+    shop.expect([*range(5)])
+    store = shop.worker.runtime.app.tables["rates"].parts[0].store
+    shop.wait(lambda: len([*store.scan("rates")]) == 2, 150)  # The last rate and the cutoff.
+
+
+SCENARIOS = {f"history_{name}": partial(history, each) for name, each in RATE_READERS.items()}
+
+play = partial(outbox_recovery.play, scenarios=SCENARIOS, shop=ProgramShop)
