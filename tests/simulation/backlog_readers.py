@@ -93,6 +93,99 @@ def history(reader, shop):
     shop.wait(lambda: len([*store.scan("rates")]) == 2, 150)  # The last rate and the cutoff.
 
 
-SCENARIOS = {f"history_{name}": partial(history, each) for name, each in RATE_READERS.items()}
+BILLS = """
+bills = app.Table("bills", default=int)
+
+async def bill(key, units):
+    bills[key[0]] += units
+
+async def roll_up(key, units):
+    totals[key[0]] += units
+
+def table(name, callback=bill):
+    return app.Table(name, default=int, on_window_close=callback, late=late)
+
+usage = {0}
+
+@app.agent(a, order={2!r})
+async def add(stream):
+    async for units in stream{1}:
+        usage["k"] += units
+
+@app.agent(b)
+async def invoice(stream):
+    async for _ in stream:
+        await out.send(value=bills.pop("k", 0))
+"""
+TUMBLING = 'table("usage").tumbling(2, grace=1)'
+CHAIN = 'table("usage", roll_up).tumbling(1, grace=1); totals = table("all").tumbling(2, grace=1)'
+USAGES = {
+    "tumbling": (10, TUMBLING, "", None),
+    "hopping": (20, 'table("usage").hopping(4, 2, grace=1)', "", None),
+    "session": (10, 'table("usage").session(2, grace=1, merge=operator.add)', "", None),
+    "chain": (10, CHAIN, "", None),
+    "sorted": (10, TUMBLING, '.group_by(lambda _: "k", name="all")', "time"),
+}
+
+
+def overdue_window(total, usage, shop):
+    """Windows close before a much later request, and stay closed after a restart."""
+    shop.deploy(BILLS.format(*usage))
+    shop.start()
+    shop.stop()
+    at_s = shop.now_s
+    shop.sleep(30)
+    for topic, after_s in (("a", 0), ("a", 1), ("b", 1.5), ("b", 29)):
+        shop.append(topic, at_s + after_s, 5)
+    shop.worker.start()
+    shop.expect([0, total])
+    shop.stop()
+    shop.append("a", at_s + 1, 7)
+    shop.start()
+    shop.expect([7], "late")
+
+
+def long_outage(shop):
+    """The delay that was measured before the outage shows that the input is not historical."""
+    shop.deploy(BILLS.format(TUMBLING, "", None))
+    shop.start()
+    for units in (1, 0, 0):  # The delay is stored with the next offset backup.
+        shop.append("a", shop.now_s, units)
+        shop.sleep(31)
+    shop.stop()
+    shop.append("a", shop.now_s, 2)
+    shop.sleep(30)
+    shop.append("b", shop.now_s)
+    shop.sleep(7200)
+    shop.worker.start()
+    shop.expect([3])
+
+
+def delayed_usage(delay_s, before, shop):
+    """Newer requests close no window of a producer that is behind."""
+    shop.deploy(BILLS.format(TUMBLING, "", None))
+    for step in before:
+        step(shop)
+    at_s = shop.now_s - delay_s
+    shop.append("a", at_s, 1)
+    shop.sleep(1)
+    shop.append("b", shop.now_s - 10)
+    if shop.worker.process is None:
+        shop.worker.start()
+    shop.expect([0])
+    shop.append("a", at_s, 2)
+    shop.append("a", at_s + 10)
+    shop.append("b", shop.now_s)
+    shop.expect([0, 3])
+
+
+SCENARIOS = {
+    **{f"history_{name}": partial(history, each) for name, each in RATE_READERS.items()},
+    **{f"window_{name}": partial(overdue_window, e[0], e[1:]) for name, e in USAGES.items()},
+    "window_after_a_long_outage": long_outage,
+    "window_of_a_first_load": partial(delayed_usage, 600, ()),
+    "window_of_a_slow_producer": partial(delayed_usage, 600, [ProgramShop.start]),
+    "window_of_history": partial(delayed_usage, 86400, [ProgramShop.start, ProgramShop.stop]),
+}
 
 play = partial(outbox_recovery.play, scenarios=SCENARIOS, shop=ProgramShop)

@@ -233,7 +233,7 @@ class OrderPlan:
         """Maps each order-sensitive table to its inputs, if all their records are in time order."""
         return {
             table: self._select_affected(table, users)
-            for table in self.grace_ms
+            for table in (*self.grace_ms, *self.flow.tables_using_others.intersection(self.tables))
             if (users := self._users[table]) == self._find_users(table, with_arrival=True)
             and (len(users) == 1 or self._is_merged(users))
             and all(self.is_in_time_order(each.topic) for each in users)

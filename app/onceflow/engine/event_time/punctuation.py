@@ -23,8 +23,10 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit import state_machine_events as ev
+from onceflow.decisions.dataflow import Access
 from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.event_time.overdue_entries import OverdueEntryFinder
+from onceflow.engine.event_time.overdue_windows import OverdueWindowFinder
 from onceflow.engine.event_time.per_record_watermarks import (
     UNKNOWN_MS,
     ReaderWatermark,
@@ -95,6 +97,7 @@ class _TableCallbackSchedule:
         readers: The streams whose progress advances the watermark. Empty if the watermark advances
             only at commits.
         overdue: Finds the entries that fire before a record, ahead of the watermark.
+        overdue_windows: Finds the windows to which the watermark advances before a record.
     """
 
     table: StoredTable
@@ -103,6 +106,7 @@ class _TableCallbackSchedule:
     readers: Sequence[ReaderWatermark]
     watermark_ms: int
     overdue: OverdueEntryFinder | None = None
+    overdue_windows: OverdueWindowFinder | None = None
 
     def set_watermark(self, watermark_ms: int) -> None:
         self.part.set_watermark(None if watermark_ms == UNKNOWN_MS else watermark_ms)
@@ -321,10 +325,45 @@ class DueCallbackPunctuator:
             if len(schedule.readers) > 1 and schedule.waits_for_other_reader(cursor, partition):
                 let_other_readers_catch_up(cursor, partition, self.cursors(partition))
                 return True
-            if not schedule.find_overdue_entry(cursor, run, index, record_ms):
+            has_entry = schedule.find_overdue_entry(cursor, run, index, record_ms)
+            if not (
+                self._reach_overdue_window(schedule, cursor, run, index, record_ms) or has_entry
+            ):
                 return False
         self._due, self._paused = schedule, (partition, env.monotonic())
         return True
+
+    def _reach_overdue_window(
+        self,
+        schedule: _TaskCallbackSchedule,
+        cursor: SubscriptionCursor,
+        run: RecordRun,
+        index: int,
+        record_ms: int,
+    ) -> bool:
+        """Make the first overdue window due, unless a timer precedes it. Return whether it did."""
+        first = None
+        for rank, each in enumerate(schedule.tables):
+            finder = each.overdue_windows
+            due_ms = finder.find_due_ms(cursor, run, index, record_ms) if finder else None
+            if due_ms is not None and (first is None or due_ms < first[0]):
+                first = due_ms, rank
+        if first is None or (schedule.overdue is not None and schedule.overdue[:2] < first):
+            return False
+        for each in self._list_chain(schedule.tables, schedule.tables[first[1]].table):
+            self._raise_watermark(each, schedule.task, first[0])
+        if schedule.find_first_due_entry() is None:
+            return False  # The active version has yet to close it.
+        env.reach("overdue_window_closed")
+        schedule.overdue = None
+        return True
+
+    def _list_chain(
+        self, tables: Sequence[_TableCallbackSchedule], last: StoredTable
+    ) -> list[_TableCallbackSchedule]:
+        """Return ``last`` and the tables whose callbacks write it, which must not be behind it."""
+        written = self.graph.flow.downstream_tables
+        return [e for e in tables if e.table is last or last.name in written[e.table.name]]
 
     async def fire_callbacks_or_wait(self, partition: Partition) -> None:
         """Run the due timer and window callbacks if possible, or else wait briefly.
@@ -416,12 +455,13 @@ class DueCallbackPunctuator:
                 each.readers
                 and (reached_ms := min_reader_watermark_ms(each.readers)) > each.watermark_ms
             ):
-                bounded_ms = self.watermarks.limit_to_active_version(
-                    each.table, schedule.task, reached_ms
-                )
-                if bounded_ms is not None and bounded_ms > each.watermark_ms:
-                    each.watermark_ms = bounded_ms
-                    each.set_watermark(bounded_ms)
+                self._raise_watermark(each, schedule.task, reached_ms)
+
+    def _raise_watermark(self, due: _TableCallbackSchedule, task: Task, reached_ms: int) -> None:
+        bounded_ms = self.watermarks.limit_to_active_version(due.table, task, reached_ms)
+        if bounded_ms is not None and bounded_ms > due.watermark_ms:
+            due.watermark_ms = bounded_ms
+            due.set_watermark(bounded_ms)
 
     async def _fire_due_entries(self, schedule: _TaskCallbackSchedule) -> None:
         """Run the due timer and window callbacks of ``schedule``, for at most `_TURN_S` seconds.
@@ -636,27 +676,53 @@ class DueCallbackPunctuator:
             tables.append(_TableCallbackSchedule(table, part, queue, readers, start_ms))
             if queue is not None and readers:
                 tables[-1].overdue = self._create_overdue_finder(table, queue)
+        for each in tables:
+            each.overdue_windows = self._create_window_finder(task, each, tables)
         return _TaskCallbackSchedule(task, tables, [*times.values()], limit_ms)
+
+    def _list_ordered_cursors(self, table: StoredTable, number: int) -> list[SubscriptionCursor]:
+        """Return the subscriptions that a callback affects, if it may precede the watermark."""
+        context, inputs = self.context, self.graph.order.ordered_inputs.get(table.name, ())
+        if context.is_event_time_frozen or table.name in context.upgrade_policy.frozen_tables:
+            return []
+        cursors = [
+            cursor
+            for topic in sorted({each.topic for each in inputs})
+            for cursor in self.cursors(Partition(topic, number))
+            if (topic, cursor.owner) in inputs
+        ]
+        return cursors if all(each.is_ordered for each in cursors) else []
+
+    def _is_direct(self, table: StoredTable) -> bool:
+        """Return whether a table has one external input, so that its watermark is at the record."""
+        graph = self.graph
+        topic, *others = {each.topic for each in graph.order.ordered_inputs[table.name]}
+        is_sent = topic in graph.flow.sources or graph.flow.get_processors(Access.SENDS, topic)
+        return not (others or is_sent or topic in graph.origins)
+
+    def _create_window_finder(
+        self, task: Task, due: _TableCallbackSchedule, tables: Sequence[_TableCallbackSchedule]
+    ) -> OverdueWindowFinder | None:
+        if due.queue is None or has_timers_or_ttl(due.table):
+            return None
+        chain = self._list_chain(tables, due.table)
+        ordered = [self._list_ordered_cursors(each.table, task.id.number) for each in chain]
+        cursors = [cursor for each in ordered for cursor in each]
+        readers = [each for each in due.readers if each.cursor in cursors]
+        if not (readers and all(ordered)) or all(self._is_direct(each.table) for each in chain):
+            return None
+        return OverdueWindowFinder(
+            self.context, self.graph, self.watermarks, task, due.queue, cursors, readers
+        )
 
     def _create_overdue_finder(
         self, table: StoredTable, queue: DueTimeQueue
     ) -> OverdueEntryFinder | None:
-        order, context = self.graph.order, self.context
-        inputs = order.ordered_inputs.get(table.name, frozenset())
-        topics = sorted({each.topic for each in inputs})
-        cursors = [
-            cursor
-            for topic in topics
-            for cursor in self.cursors(Partition(topic, queue.part.number))
-            if (topic, cursor.owner) in inputs
-        ]
-        is_direct = len(topics) == 1 and topics[0] not in self.graph.origins
-        if (
-            not (cursors and has_timers_or_ttl(table) and all(e.is_ordered for e in cursors))
-            or (is_direct and table.kind.ttl_ms is None)  # The watermark is at the record.
-            or context.is_event_time_frozen
-            or table.name in context.upgrade_policy.frozen_tables
-        ):
+        cursors = self._list_ordered_cursors(table, queue.part.number)
+        if not (cursors and has_timers_or_ttl(table)):
+            return None
+        is_direct = self._is_direct(table)
+        if is_direct and table.kind.ttl_ms is None:
             return None
         uses_others = table.name in self.graph.flow.tables_using_others
         finder = OverdueEntryFinder(table, queue, cursors, self.backup, is_direct, uses_others)

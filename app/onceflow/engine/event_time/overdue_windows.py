@@ -1,0 +1,114 @@
+"""Finds the windows that an idle timeout would have closed before a record of a backlog.
+
+A window's callback may write a table that another input reads. If the window's own input is quiet,
+the idle timeout closes the window in live processing. No time passes in a backlog, so the timestamp
+of the other input's record stands in for the wall clock.
+
+Unlike an overdue timer (`overdue_entries`), such a window does not fire alone. The table's
+watermark advances to it, so that it stays closed and an older record is reported as late.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from onceflow.decisions.event_time.watermarks import HOLD_MS_MAX, InputWatermark, Progress
+from onceflow.engine.event_time.idle_timeout import get_idle_timeout
+from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS, ReaderWatermark
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.worker_context import WorkerContext
+    from onceflow.engine.event_time.task_watermarks import TaskWatermarks
+    from onceflow.engine.event_time.timer_queues import DueTimeQueue
+    from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
+    from onceflow.engine.stores.task import Task
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
+    from onceflow.ids import Partition
+    from onceflow.kafka.records import RecordRun
+
+
+@dataclass(eq=False)
+class OverdueWindowFinder:
+    """Finds the overdue windows or sessions of one table partition, during one epoch.
+
+    Fields:
+        cursors: The subscriptions whose records are in time order with all others of the table.
+        readers: The streams that feed the table.
+    """
+
+    context: WorkerContext
+    graph: DataflowGraph
+    watermarks: TaskWatermarks
+    task: Task
+    queue: DueTimeQueue
+    cursors: Sequence[SubscriptionCursor]
+    readers: Sequence[ReaderWatermark]
+
+    def find_due_ms(
+        self, cursor: SubscriptionCursor, run: RecordRun, index: int, record_ms: int
+    ) -> int | None:
+        """Return the due time of the first window, if it must close before a record."""
+        if cursor.merge is not None and run.merge_times:  # An initial load is not in time order.
+            record_ms = min(record_ms, run.merge_times[index])
+        if record_ms > self._backlog_end_ms or cursor not in self.cursors:
+            return None
+        due_ms = self.queue.first_due_ms(record_ms - 1)
+        if due_ms is None or (cursor.merge is not None and cursor.merge.is_overtaking):
+            return None
+        behind = (each for each in self.readers if each.time_ms < due_ms)
+        return due_ms if all(self._has_passed(e, due_ms, record_ms) for e in behind) else None
+
+    @cached_property
+    def _backlog_end_ms(self) -> int:
+        """Newer records are live, so the real idle timeout has had its chance before them."""
+        idle_after_ms = self.context.settings.idle_after_ms
+        return max(self.task.taken_over_ms, self.watermarks.wall_ms() - idle_after_ms)
+
+    def _has_passed(self, reader: ReaderWatermark, due_ms: int, record_ms: int) -> bool:
+        """Return whether idleness would have taken a reader to ``due_ms`` by ``record_ms``."""
+        partition, watermarks = reader.input.partition, self.watermarks
+        next_ms = UNKNOWN_MS if reader.latest is None else reader.latest.next_ms
+        if not reader.cursor.readers or UNKNOWN_MS < next_ms <= due_ms:
+            return False  # A merge may go ahead of an agent that is still in its set-up.
+        is_direct = watermarks.is_watermark_record_driven(reader.input)
+        last_ms = reader.time_ms if is_direct and reader.time_ms != UNKNOWN_MS else due_ms
+        for topic in self._sources[partition]:
+            timeout = get_idle_timeout(self.context, topic)
+            guess_ms = 0 if timeout.is_exact else self._guess_delay_ms(partition, last_ms)
+            delay_ms = self._measured_delays_ms.get(partition, guess_ms)
+            idle = InputWatermark(last_ms, last_ms, last_ms + delay_ms, (delay_ms,))
+            after = idle.after_epoch(Progress(is_caught_up=True), record_ms, timeout)
+            if (after.watermark_ms or 0) <= due_ms:
+                return False
+        return True
+
+    def _guess_delay_ms(self, partition: Partition, last_ms: int) -> int:
+        """Take old records for historical input, unless a short outage explains their age."""
+        age_ms = self.watermarks.age_ms(last_ms)
+        is_new = partition in self.task.resumed_empty and last_ms < self.task.taken_over_ms
+        return 0 if is_new and age_ms < HOLD_MS_MAX else age_ms
+
+    @cached_property
+    def _sources(self) -> dict[Partition, set[str]]:
+        """Maps each input of the table to the external topics in which its records originate."""
+        flow, partitions = self.graph.flow, [each.input.partition for each in self.readers]
+        own = flow.sources.keys() | self.graph.origins.keys()
+        return {e: flow.find_upstream_topics({e.topic}) - own or {e.topic} for e in partitions}
+
+    @cached_property
+    def _measured_delays_ms(self) -> dict[Partition, int]:
+        """Maps each input to its own delay, or else to the highest one among its sources."""
+        measured_ms = {
+            partition: at.delay_ms
+            for task in self.watermarks.tasks_with_watermarks()
+            for partition, at in task.watermarks.inputs.items()
+            if at.ages_ms
+        }
+        return {
+            each: measured_ms.get(each, max(found_ms))
+            for each, topics in self._sources.items()
+            if (found_ms := [ms for other, ms in measured_ms.items() if other.topic in topics])
+        }
