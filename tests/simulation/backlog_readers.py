@@ -149,9 +149,8 @@ def long_outage(shop):
     """The delay that was measured before the outage shows that the input is not historical."""
     shop.deploy(BILLS.format(TUMBLING, "", None))
     shop.start()
-    for units in (1, 0, 0):  # The delay is stored with the next offset backup.
-        shop.append("a", shop.now_s, units)
-        shop.sleep(31)
+    shop.append("a", shop.now_s, 1)
+    shop.sleep(2)
     shop.stop()
     shop.append("a", shop.now_s, 2)
     shop.sleep(30)

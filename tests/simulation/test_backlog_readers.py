@@ -5,7 +5,13 @@ import pytest
 from onceflow.simulation.runner import run_in_subprocesses
 from simulation.backlog_readers import SCENARIOS
 
-REGULAR = ("history_send", "history_callback", "window_chain", "window_of_a_first_load")
+REGULAR = (
+    "history_send",
+    "history_callback",
+    "window_chain",
+    "window_after_a_long_outage",
+    "window_of_a_first_load",
+)
 OTHERS = pytest.param(sorted(SCENARIOS.keys() - {*REGULAR}), marks=pytest.mark.long)
 
 

@@ -72,6 +72,9 @@ _AGE_SAMPLE_INTERVAL_MS: Final = 60_000
 When a topic moves from historical records to live records, the estimated lag adapts within minutes.
 """
 
+_SAMPLE_WAIT_MS_MAX: Final = 1_000
+"""How long a record may wait in the worker, as for its turn in a merge, and still be a sample."""
+
 FeedingTopics: TypeAlias = frozenset[str]
 """The names of the input topics whose records update a table."""
 
@@ -250,6 +253,8 @@ class InputWatermark:
     topic_lag_ms: int | None = None
     is_per_partition: bool = False
     _age_sampled_ms: int = 0
+    _ended_idleness_ms: tuple[int, int] | None = None
+    """The start and the end of the last idle period, until the next record is processed."""
     _last_idle_since_ms: int | None = None
 
     @classmethod
@@ -397,6 +402,9 @@ class InputWatermark:
             # producer can fall behind too, so only the time since the last catch-up is made up for.
             missed_ms = min(progress.newest_age_ms - after.delay_ms, now_ms - since_ms)
             prior_idle_ms = max(prior_idle_ms, missed_ms)
+        ended_ms = self._ended_idleness_ms
+        if self.idle_since_ms is not None:
+            ended_ms = self.idle_since_ms, now_ms
         is_quiet = progress.latest_ms is None and self.quiet_since_ms is not None
         return replace(
             after,
@@ -408,6 +416,7 @@ class InputWatermark:
             is_left_out=False,
             topic_lag_ms=None,
             is_per_partition=idle_timeout.is_per_partition,
+            _ended_idleness_ms=ended_ms if progress.latest_ms is None else None,
             _last_idle_since_ms=now_ms if progress.is_caught_up else since_ms,
         )
 
@@ -427,6 +436,9 @@ class InputWatermark:
     ) -> InputWatermark:
         """Return a copy with an updated estimate of how far event time lags the wall clock."""
         idle_since_ms, age_ms = self.idle_since_ms, progress.first_age_ms
+        ended_ms = self._ended_idleness_ms
+        if idle_since_ms is None and ended_ms and now_ms - ended_ms[1] <= _SAMPLE_WAIT_MS_MAX:
+            idle_since_ms = ended_ms[0]
         if idle_since_ms is None:
             # These records belong to a backlog. Estimate the delay from the last record, because
             # the end of a backlog is often detected only afterwards.
