@@ -41,13 +41,6 @@ KNOWN_FAULTS = (
         },
     ),
     Fault(
-        "The row of a timer overwrites a newer row of an agent",
-        {
-            "devices-week_of_history": ("stale database",),
-            "devices-two_hour_outage": ("stale database",),
-        },
-    ),
-    Fault(
         "A merge does not wait for the pairs of a join",
         {
             "payments-week_of_history": ("wrong overdue", REORDERED),
