@@ -40,6 +40,7 @@ LEVELS_KEPT = {
         rows_in_clear changelog_config table_wait_over table_keys_changed table_begins_late
         edge_observed_late subscribed_late repartition_topic_shared
         global_table_conflict late_after_silence positions_recalled positions_not_kept
+        watermark_behind
         compatibility_assumed compatibility_differs producer_cluster_unknown
         past_not_kept state_memory_low timestamp_near_retention timestamp_replaced
         topic_settings_unknown coordinator_unreachable http_port_taken web_port_taken
