@@ -624,10 +624,10 @@ _PROBE_BYTES = b"bytes"
 
 async def encode_topic_key(topic: Topic[Any, Any], key: Any) -> bytes | None:
     """Return the bytes that `Topic.send` would write for ``key``."""
-    if topic._is_format_unknown:  # noqa: SLF001 - a method would be public
+    if topic._is_format_unknown:  # pyright: ignore[reportPrivateUsage]  # noqa: SLF001 - a method would be public
         await topic.resolve_format()
     if not topic.is_stock:
         return topic.prepare_key(key, None)[0]
     if topic.codecs.schemas is not None:
-        await topic._ensure_schemas(topic.codecs.schemas, key, None)  # noqa: SLF001 - likewise
+        await topic._ensure_schemas(topic.codecs.schemas, key, None)  # pyright: ignore[reportPrivateUsage]  # noqa: SLF001 - likewise
     return topic.codecs.encode_key(key)

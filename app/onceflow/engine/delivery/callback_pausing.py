@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.worker_context import WorkerContext
-    from onceflow.engine.delivery.two_phase_commit import SinkPausedPartitions
+    from onceflow.engine.delivery.paused_partitions import SinkPausedPartitions
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.tasks.task_manager import TaskManager
     from onceflow.engine.topology.dataflow_graph import DataflowGraph

@@ -34,11 +34,12 @@ from onceflow.engine.delivery.callback_pausing import CallbackPauser
 from onceflow.engine.delivery.callback_rows import CallbackRowWriter
 from onceflow.engine.delivery.coordinator_reports import CoordinatorEpochReporter
 from onceflow.engine.delivery.outbox_sinks import OutboxSinks
+from onceflow.engine.delivery.paused_partitions import SinkPausedPartitions
 from onceflow.engine.delivery.prepared_txn_resolution import InDoubtTransactionResolver
 from onceflow.engine.delivery.row_dispatch import RowDispatcher
 from onceflow.engine.delivery.sink_baselines import SinkBaselines
 from onceflow.engine.delivery.sink_loss_detection import SinkLossDetector
-from onceflow.engine.delivery.two_phase_commit import SinkPausedPartitions, TwoPhaseCommitter
+from onceflow.engine.delivery.two_phase_commit import TwoPhaseCommitter
 from onceflow.engine.delivery.two_phase_participants import TwoPhaseSinkSet
 from onceflow.engine.event_time.punctuation import DueCallbackPunctuator
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochListener

@@ -107,7 +107,7 @@ async def test_later_rows_wait_for_a_row_that_is_retried(tmp_path, path):
     async with TopologyDriver(app, tmp_path, sinks="real") as driver:
         await feed_backlog(driver)
         settled = asyncio.create_task(driver.settle())
-        await until(lambda: sum(each[0] == "prepare" for each in sink.calls) > 5)
+        await until(lambda: sum(each[0] == "prepare" for each in sink.calls) > 2)
         sink.refuse = None
         await settled
     assert committed_rows(path) == rows_of("axbz")

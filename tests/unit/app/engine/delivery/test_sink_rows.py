@@ -16,7 +16,7 @@ from onceflow.decisions import error_policy
 from onceflow.decisions.commit.epoch_states import EpochState
 from onceflow.engine.clients.upgrade_role_enforcement import UpgradeState
 from onceflow.engine.delivery import prepared_txn_resolution
-from onceflow.engine.delivery.two_phase_commit import SinkPausedPartitions
+from onceflow.engine.delivery.paused_partitions import SinkPausedPartitions
 from onceflow.engine.delivery.two_phase_participants import EpochRowBuffer
 from onceflow.engine.execution.cross_thread_calls import WorkerEventLoop
 from onceflow.engine.execution.input_partition import InputPartitions
