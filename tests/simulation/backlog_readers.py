@@ -145,6 +145,16 @@ def overdue_window(total, usage, shop):
     shop.expect([7], "late")
 
 
+def own_bill(shop):
+    """A sorted record closes a window at once if its agent reads the callback's table."""
+    source = BILLS.format(*USAGES["sorted"][1:])
+    shop.deploy(source.replace('usage["k"]', 'await out.send(value=bills["k"]); usage["k"]'))
+    for age_s in (100, 96):
+        shop.append("a", shop.now_s - age_s, 5)
+    shop.worker.start()
+    shop.expect([0, 5])
+
+
 def long_outage(shop):
     """The delay that was measured before the outage shows that the input is not historical."""
     shop.deploy(BILLS.format(TUMBLING, "", None))
@@ -181,6 +191,7 @@ def delayed_usage(delay_s, before, shop):
 SCENARIOS = {
     **{f"history_{name}": partial(history, each) for name, each in RATE_READERS.items()},
     **{f"window_{name}": partial(overdue_window, e[0], e[1:]) for name, e in USAGES.items()},
+    "window_of_its_reader": own_bill,
     "window_after_a_long_outage": long_outage,
     "window_of_a_first_load": partial(delayed_usage, 600, ()),
     "window_of_a_slow_producer": partial(delayed_usage, 600, [ProgramShop.start]),

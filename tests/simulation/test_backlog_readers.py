@@ -9,6 +9,7 @@ REGULAR = (
     "history_send",
     "history_callback",
     "window_chain",
+    "window_of_its_reader",
     "window_after_a_long_outage",
     "window_of_a_first_load",
 )

@@ -4,6 +4,9 @@ A window's callback may write a table that another input reads. If the window's 
 the idle timeout closes the window in live processing. No time passes in a backlog, so the timestamp
 of the other input's record stands in for the wall clock.
 
+If an agent both feeds the window and uses the callback's table, and its input is sorted or has
+``order="time"``, no idle timeout applies. Its own record shows that the grace period is over.
+
 Unlike an overdue timer (`overdue_entries`), such a window does not fire alone. The table's
 watermark advances to it, so that it stays closed and an older record is reported as late.
 """
@@ -15,6 +18,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING
 
+from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.decisions.event_time.watermarks import HOLD_MS_MAX, InputWatermark, Progress
 from onceflow.engine.event_time.idle_timeout import get_idle_timeout
 from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS, ReaderWatermark
@@ -43,6 +47,7 @@ class OverdueWindowFinder:
     graph: DataflowGraph
     watermarks: TaskWatermarks
     task: Task
+    table: str
     queue: DueTimeQueue
     cursors: Sequence[SubscriptionCursor]
     readers: Sequence[ReaderWatermark]
@@ -53,13 +58,43 @@ class OverdueWindowFinder:
         """Return the due time of the first window, if it must close before a record."""
         if cursor.merge is not None and run.merge_times:  # An initial load is not in time order.
             record_ms = min(record_ms, run.merge_times[index])
-        if record_ms > self._backlog_end_ms or cursor not in self.cursors:
+        is_strict = cursor in self._strict_cursors
+        if not is_strict and (record_ms > self._backlog_end_ms or cursor not in self.cursors):
             return None
         due_ms = self.queue.first_due_ms(record_ms - 1)
         if due_ms is None or (cursor.merge is not None and cursor.merge.is_overtaking):
             return None
-        behind = (each for each in self.readers if each.time_ms < due_ms)
-        return due_ms if all(self._has_passed(e, due_ms, record_ms) for e in behind) else None
+        for each in [each for each in self.readers if each.time_ms < due_ms]:
+            next_ms = UNKNOWN_MS if each.latest is None else each.latest.next_ms
+            if not each.cursor.readers or UNKNOWN_MS < next_ms <= due_ms:
+                return None  # A merge may go ahead of an agent that is still in its set-up.
+            if not (is_strict or self._has_passed(each, due_ms, record_ms)):
+                return None
+        return due_ms
+
+    @cached_property
+    def _strict_cursors(self) -> list[SubscriptionCursor]:
+        """The subscriptions whose records close windows without an idle timeout.
+
+        There are none if a producer is declared or known to be slower than another.
+        """
+        flow, order = self.graph.flow, self.graph.order
+        topics = set[str]().union(*self._sources.values())
+        timeouts = [get_idle_timeout(self.context, each) for each in topics]
+        inputs = order.ordered_inputs.get(self.table, ())
+        is_sorted = any(each.topic in order.sorted_topics for each in self._sources)
+        is_wanted = is_sorted or order.list_time_ordered_agents(inputs)
+        if not is_wanted or any(each.is_exact or each.is_per_partition for each in timeouts):
+            return []
+        delays_ms = [ms for each, ms in self._all_delays_ms.items() if each.topic in topics] or [0]
+        if max(delays_ms) - min(delays_ms) > self.context.settings.idle_after_ms:
+            return []
+        written = flow.downstream_tables[self.table] - {self.table}
+        return [
+            each.cursor
+            for each in self.readers
+            if written & flow.get_targets(AGENT + each.cursor.owner, Access.USES)
+        ]
 
     @cached_property
     def _backlog_end_ms(self) -> int:
@@ -70,9 +105,6 @@ class OverdueWindowFinder:
     def _has_passed(self, reader: ReaderWatermark, due_ms: int, record_ms: int) -> bool:
         """Return whether idleness would have taken a reader to ``due_ms`` by ``record_ms``."""
         partition, watermarks = reader.input.partition, self.watermarks
-        next_ms = UNKNOWN_MS if reader.latest is None else reader.latest.next_ms
-        if not reader.cursor.readers or UNKNOWN_MS < next_ms <= due_ms:
-            return False  # A merge may go ahead of an agent that is still in its set-up.
         is_direct = watermarks.is_watermark_record_driven(reader.input)
         last_ms = reader.time_ms if is_direct and reader.time_ms != UNKNOWN_MS else due_ms
         for topic in self._sources[partition]:
@@ -99,14 +131,18 @@ class OverdueWindowFinder:
         return {e: flow.find_upstream_topics({e.topic}) - own or {e.topic} for e in partitions}
 
     @cached_property
-    def _measured_delays_ms(self) -> dict[Partition, int]:
-        """Maps each input to its own delay, or else to the highest one among its sources."""
-        measured_ms = {
+    def _all_delays_ms(self) -> dict[Partition, int]:
+        return {
             partition: at.delay_ms
             for task in self.watermarks.tasks_with_watermarks()
             for partition, at in task.watermarks.inputs.items()
             if at.ages_ms
         }
+
+    @cached_property
+    def _measured_delays_ms(self) -> dict[Partition, int]:
+        """Maps each input to its own delay, or else to the highest one among its sources."""
+        measured_ms = self._all_delays_ms
         return {
             each: measured_ms.get(each, max(found_ms))
             for each, topics in self._sources.items()

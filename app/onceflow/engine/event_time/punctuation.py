@@ -712,7 +712,14 @@ class DueCallbackPunctuator:
         if not (readers and all(ordered)) or all(self._is_direct(each.table) for each in chain):
             return None
         return OverdueWindowFinder(
-            self.context, self.graph, self.watermarks, task, due.queue, cursors, readers
+            self.context,
+            self.graph,
+            self.watermarks,
+            task,
+            due.table.name,
+            due.queue,
+            cursors,
+            readers,
         )
 
     def _create_overdue_finder(
