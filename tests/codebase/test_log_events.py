@@ -33,6 +33,7 @@ LEVELS_KEPT = {
         table_rows_elsewhere record_key_elsewhere record_skipped record_passed_on
         data_file_damaged ambiguous_key implausible_window_time
         records_reordered retry_overtaken retry_blocks_table ttl_time_ahead
+        order_not_guaranteed partition_waiting
         records_left_behind partitions_lost partitions_settling store_rebuilt open_files_few
         changelog_truncated
         value_changes_in_transit

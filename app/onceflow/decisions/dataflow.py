@@ -151,7 +151,7 @@ class Dataflow:
         self._observed_ms = observed_ms or {}
         self._tables = tables
         self._topics = topics
-        self._origins = origins
+        self.origins = origins
         self._awaited = awaited
         self._targets = defaultdict[tuple[str, Access], set[str]](set)
         self._processors = defaultdict[tuple[Access, str], set[str]](set)
@@ -178,7 +178,7 @@ class Dataflow:
             if edge.access is Access.USES:
                 if inputs.isdisjoint(find_downstream_topics(edge.target)):
                     yield edge
-            elif edge.target not in find_transitive_closure(inputs, self._senders, self._origins):
+            elif edge.target not in find_transitive_closure(inputs, self._senders, self.origins):
                 yield edge
 
     def get_targets(self, processor: str, access: Access) -> frozenset[str]:
@@ -233,7 +233,7 @@ class Dataflow:
     def _senders(self) -> Mapping[str, Mapping[str, int]]:
         """Maps each intermediate topic to its source topics, each with its longest delay."""
         found = defaultdict[str, dict[str, int]](dict)
-        for topic in sorted(self._topics - self._origins.keys()):
+        for topic in sorted(self._topics - self.origins.keys()):
             for processor in self._get_possible_processors(Access.SENDS, topic):
                 table = self._tables.get(processor.removeprefix(CALLBACK), _PLAIN)
                 for source in self.get_inputs(processor):
@@ -264,7 +264,7 @@ class Dataflow:
             target: [each for each in sources if times_ms[each, target] <= times_ms[source, topic]]
             for target, sources in self._senders.items()
         }
-        return topic in find_transitive_closure({source}, earlier, self._origins)
+        return topic in find_transitive_closure({source}, earlier, self.origins)
 
     @cached_property
     def _step_times_ms(self) -> Mapping[tuple[str, str], float]:
@@ -287,13 +287,13 @@ class Dataflow:
     def sources(self) -> Mapping[str, UpstreamTopicSources]:
         """Maps the intermediate topics whose watermarks wait for their senders to the sources."""
         feeding = {*self._awaited}.union(*map(self.get_feeds, self._timed_tables))
-        needed = find_transitive_closure(feeding, self._senders, self._origins)
+        needed = find_transitive_closure(feeding, self._senders, self.origins)
         return {topic: each for topic, each in self._acyclic_sources.items() if topic in needed}
 
     def find_upstream_topics(self, topics: Iterable[str]) -> set[str]:
         """Return ``topics``, plus all topics that their watermarks wait for."""
         sources = {topic: each.topics for topic, each in self.sources.items()}
-        return find_transitive_closure(topics, sources, self._origins)
+        return find_transitive_closure(topics, sources, self.origins)
 
     @cached_property
     def links(self) -> frozenset[WatermarkLink]:
@@ -325,7 +325,7 @@ class Dataflow:
     def find_downstream_topics(self, table: str) -> set[str]:
         """Return the topics that a table's results reach, even indirectly."""
         targets = defaultdict[str, set[str]](set)
-        for topic, sources in (*self._senders.items(), *self._origins.items()):
+        for topic, sources in (*self._senders.items(), *self.origins.items()):
             for source in sources:
                 targets[source].add(topic)
         for name in self._tables:

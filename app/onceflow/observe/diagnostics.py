@@ -32,7 +32,12 @@ log = EventLogger(__name__)
 DIAGNOSTICS: Final = tuple(dropwhile(lambda each: each is not LogEvent.AGENT_REPLACED, LogEvent))
 
 NEVER_ERRORS: Final = frozenset(
-    {LogEvent.LATE_RECORDS_DROPPED, LogEvent.FIELD_REMOVED, LogEvent.GRACE_SHORTENED}
+    {
+        LogEvent.LATE_RECORDS_DROPPED,
+        LogEvent.FIELD_REMOVED,
+        LogEvent.GRACE_SHORTENED,
+        LogEvent.ORDER_NOT_GUARANTEED,
+    }
 )
 """The diagnostics that remain warnings in strict mode, as a correct program can cause them."""
 

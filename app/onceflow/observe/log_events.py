@@ -244,6 +244,13 @@ class LogEvent(StrEnum):
     Action: Give the agent ``order="time"``, or ``order="arrival"`` if the order does not matter.
     """
 
+    PARTITION_WAITING = "partition_waiting"
+    """warning: A partition has records, but has committed none for ``waited_s``. ``chain`` says
+    what it waits for, what that waits for, and so on. The event is repeated every ten minutes.
+
+    Action: Remove the last cause in the chain. If another worker owns that partition, see its log.
+    """
+
     RETRY_OVERTAKEN = "retry_overtaken"
     """warning: A record failed in ``agent`` after it had found no entry in ``table``. The merged
     inputs that write the table go ahead of its retries until the entry exists.
@@ -812,6 +819,13 @@ class LogEvent(StrEnum):
 
     Action: Give the agent ``after=[table]``, or ``order="arrival"`` if a stale value is
     acceptable."""
+
+    ORDER_NOT_GUARANTEED = "order_not_guaranteed"
+    """warning: Timers, lookups or ``order="time"`` depend on the order of ``topic``, which is not
+    restored after an outage. ``cause`` says why.
+
+    Action: For the cause ``unsorted``, give the agent ``order="time"``. For the others, the
+    message names the remedy."""
 
     TABLE_KEY_SPLIT = "table_key_split"
     """warning: Records from several partitions write the same table key. State is per partition, so

@@ -265,7 +265,7 @@ JOIN_UPDATES_PENDING = define_metric(
 RECORDS_WAITING = define_metric(
     "onceflow_records_waiting{topic}",
     "Fetched records that wait for older records: of a table (after= of an agent), of another "
-    "input that they are merged with, or of the sources of a sorted repartition topic.",
+    "input that they are merged with, or of the sources of a sorted topic.",
 )
 TABLE_WAITS_EXPIRED = define_metric(
     "onceflow_waits_given_up_total{topic}",

@@ -27,6 +27,7 @@ from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.offset_metadata_codec import WATERMARK_MS_MAX, parse_marker
 from onceflow.decisions.event_time.end_of_input import WorkerExitCondition
 from onceflow.decisions.event_time.watermarks import WatermarkState
+from onceflow.decisions.order.sort_state import SORT_HEADER
 from onceflow.engine.adapter.joins import find_declared_topic
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.clients.worker_context import get_compatibility
@@ -196,8 +197,6 @@ class TopologyDriver:
         runtime.context.exit_with_error = self._on_worker_exit
         poll = MemoryConsumer(self._log, runtime.intake, runtime.membership)
         runtime.intake.poll = poll
-        runtime.intake.progress.is_at_end = poll.is_at_end
-        runtime.intake.progress.has_ended_since = lambda partition, _: poll.is_at_end(partition)
         runtime.intake.waits.process_ms = lambda: self._log.ahead_ms
         self._order_records_by_test_time()
         # The test's broker uses the test's time for its timestamps and limits.
@@ -226,8 +225,8 @@ class TopologyDriver:
     def _order_records_by_test_time(self) -> None:
         """Let merges and sorters wait only for the records that the test has fed."""
         intake, context = self._runtime.intake, self._runtime.context
-        intake.sorted.waits_for_producers = False
-        intake.sorted.poller.interval_s = intake.merged.poller.interval_s = _STEP_S
+        intake.poller.waits_for_producers = False
+        intake.poller.set_interval(_STEP_S)
         context.get_order_limits_ms = lambda: (
             WATERMARK_MS_MAX,
             self._log.now_ms() + context.settings.clock_ahead_ms,
@@ -608,7 +607,12 @@ class TopologyDriver:
         Args:
             topic: A topic or a topic name.
         """
-        return self._log.records(str(topic))
+        return [
+            each._replace(headers=each.headers[:-1])
+            if each.headers and each.headers[-1][0] == SORT_HEADER
+            else each
+            for each in self._log.records(str(topic))
+        ]
 
     def arrived(self, start: int = 0) -> list[tuple[str, Record]]:
         """Return `(topic name, record)` pairs of all topics in order of arrival.

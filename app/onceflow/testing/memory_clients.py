@@ -26,6 +26,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from itertools import count
+from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from onceflow.engine.clients.client_factories import ClientFactories
@@ -714,10 +715,11 @@ class MemoryConsumer:
         """The partitions that deliver records: started by ``start_at`` and not paused since."""
         return frozenset(self._started)
 
-    def is_at_end(self, partition: Partition) -> bool:
-        """Return whether all records of a partition have been delivered."""
-        started = self._started.get(partition)
-        return started is not None and started[0] >= self._log.end(partition)
+    def _report_ends(self) -> None:
+        """Report which partitions are at their ends. That holds until the next report."""
+        for partition, (offset, _) in self._started.items():
+            is_at_end = offset >= self._log.end(partition)
+            self._intake.inputs[partition].progress.on_consumer_report(inf if is_at_end else None)
 
     def pause(self, partitions: Iterable[Partition]) -> None:
         """Stop delivering the records of these partitions.
@@ -771,6 +773,7 @@ class MemoryConsumer:
     def _schedule_record_delivery(self) -> None:
         if not self._is_due:
             self._is_due = True
+            self._report_ends()
             self._loop.call_soon(self._deliver)
 
     def _deliver(self) -> None:
@@ -792,6 +795,7 @@ class MemoryConsumer:
                 self._schedule_record_delivery()
                 # One by one, so that all records of a partition at its end have been handed over.
                 call_reporting_errors(self._intake.on_runs, [run], self._intake.context.fail)
+        self._report_ends()
 
 
 async def _return_generation_as_coroutine(generation: int) -> int:

@@ -2,6 +2,7 @@
 
 from simulation.workers import directed
 from simulation.workers.directed_batches import BATCH_SCENARIOS
+from simulation.workers.directed_progress import PROGRESS_SCENARIOS
 from simulation.workers.directed_sink_loss import SINK_LOSS_SCENARIOS
 from simulation.workers.directed_slow_readers import SLOW_READER_SCENARIOS
 from simulation.workers.directed_standbys import STANDBY_SCENARIOS
@@ -16,4 +17,5 @@ SCENARIOS = {
     **SUBSCRIPTION_SCENARIOS,
     **SLOW_READER_SCENARIOS,
     **WAIT_SCENARIOS,
+    **PROGRESS_SCENARIOS,
 }

@@ -6,10 +6,12 @@ The random plans have one followed topic, and so reach few of these combinations
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from functools import partial
 from random import Random
 from typing import Any, NamedTuple
 
+from onceflow.engine.runtime.wait_chain import find_order_wait
 from onceflow.kafka.partitioner import partition_for
 from onceflow.simulation.simulation import Simulation
 from onceflow.simulation.worker import SimulatedWorker
@@ -24,13 +26,22 @@ PATIENCE_S = 20
 HEADER = f"""
 import onceflow
 
-app = onceflow.App("{APP_ID}", topic_partitions={PARTITIONS})
+app = onceflow.App("{APP_ID}", topic_partitions={PARTITIONS}, **settings)
 a, b, x, y, out = [app.topic(name, key_type=str) for name in {(*INPUTS, "out")}]
 
 def group_of(value):
     return f"k{{value % 3}}"
+"""
+REPARTITION = """
+by_{topic} = app.group_by({topic}, group_of, name="{topic}")
+"""
+SEND = """
+by_{topic} = app.topic("by_{topic}", key_type=str)
 
-by_a, by_b = app.group_by(a, group_of, name="a"), app.group_by(b, group_of, name="b")
+@app.agent({topic})
+async def rekey_{topic}(stream):
+    async for value in stream:
+        await by_{topic}.send(key=group_of(value), value=value)
 """
 AGENT = """
 @app.agent({topic}, name="{name}", after=[{after}], wait=float("inf"), order={order!r})
@@ -73,8 +84,8 @@ def _draw_reader(rng: Random) -> Reader:
     return Reader(topic, tuple(tables), order, loop)
 
 
-def _write_program(readers: dict[str, Reader]) -> str:
-    source = HEADER
+def _write_program(readers: dict[str, Reader], routes: Sequence[str]) -> str:
+    source = HEADER + "".join(e.format(topic=t) for t, e in zip("ab", routes, strict=True))
     for table in sorted({table for each in readers.values() for table in each.tables}):
         history = ", history=3600" * table.startswith("versions")
         source += f'{table} = app.Table("{table}"{history}).follow({_topic_of(table)})\n'
@@ -87,21 +98,25 @@ def _write_program(readers: dict[str, Reader]) -> str:
     return source
 
 
-def _make_app(source: str) -> Any:
-    exec(source, names := {"__name__": "program"})
+def _make_app(source: str, settings: dict) -> Any:
+    exec(source, names := {"__name__": "program", "settings": settings})
     return names["app"]
 
 
 def _describe_waits(worker: SimulatedWorker) -> str:
     intake, lines = worker.runtime.intake, []
     for partition, at in sorted(intake.inputs.items()):
-        peer, sort = intake.merged.find_awaited_partition(at), intake.sorted.describe_wait(at)
-        if at.held_by or peer or sort:
-            lines.append(f"{partition} waits: {at.held_by} {peer} {sort}")
+        if (wait := find_order_wait(intake, at)) or at.held_by:
+            lines.append(f"{partition} waits: {at.held_by} {wait}")
     return "\n".join(lines)
 
 
-def _run(simulation: Simulation, *agents: Reader) -> None:
+def _run(
+    simulation: Simulation,
+    *agents: Reader,
+    routes: Sequence[str] = (REPARTITION,) * 2,
+    **settings: int,
+) -> None:
     """Process a backlog at the first start, another after a restart, and then live records.
 
     Each agent must get each record once, and see all older changes of its tables in ``after=``. A
@@ -109,11 +124,11 @@ def _run(simulation: Simulation, *agents: Reader) -> None:
     """
     rng, kafka = simulation.scheduler.get_random("records"), simulation.kafka
     readers = {f"agent{number}": each for number, each in enumerate(agents)}
-    source = _write_program(readers)
+    source = _write_program(readers, routes)
     used = {name for each in agents for name in (each.topic, *map(_topic_of, each.tables))}
-    for topic in (*INPUTS, "out"):
+    for topic in (*INPUTS, "by_a", "by_b", "out"):
         kafka.create_topic(topic, PARTITIONS)
-    worker = simulation.add_worker(partial(_make_app, source))
+    worker = simulation.add_worker(partial(_make_app, source, settings))
     begin_ms, records, expected = int(simulation.scheduler.wall_s - 1000) * 1000, [], []
 
     def is_done() -> bool:
@@ -167,9 +182,11 @@ def _find_stale_tables(reader: Reader, key: str, seen: dict, older: list[tuple])
 
 
 def drawn_waits(simulation: Simulation) -> None:
-    """The seed decides the agents and their tables."""
+    """The seed decides the agents and their tables, how keys change, and the in-flight limit."""
     rng = simulation.scheduler.get_random("program")
-    _run(simulation, *[_draw_reader(rng) for _ in range(rng.randint(2, 4))])
+    readers = [_draw_reader(rng) for _ in range(rng.randint(2, 4))]
+    limits = rng.choice(({}, {"in_flight_records": rng.choice((3, 8)), "run_records": 2}))
+    _run(simulation, *readers, routes=rng.choices((REPARTITION, SEND), k=2), **limits)
 
 
 def wait_before_an_own_repartition(simulation: Simulation) -> None:

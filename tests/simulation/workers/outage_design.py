@@ -103,7 +103,7 @@ class Design:
 
     @property
     def needs_explicit_order(self) -> bool:
-        return self.has(*SENDS, "join") or not self.has("timers", "ttl", "sliding")
+        return self.has(*SENDS, "join", *DERIVED_PRICES) or not self.has("timers", "ttl", "sliding")
 
     @property
     def order(self) -> str | None:

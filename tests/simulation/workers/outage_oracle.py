@@ -31,7 +31,7 @@ def fold(digest: int, value: int) -> int:
 
 def find_causes(design: Design) -> list[str]:
     """Return the true causes for ``order_not_guaranteed``. Workers must log the first."""
-    is_indirect = {*design.routes.values()} != {"direct"}
+    is_indirect = {*design.routes.values()} != {"direct"} or design.has(*DERIVED_PRICES)
     is_unsorted = is_indirect and design.needs_explicit_order and design.order is None
     return ["cycle"] * design.has(*CYCLES) + ["unsorted"] * is_unsorted
 
@@ -86,6 +86,7 @@ class Oracle:
     def __init__(self, design: Design, events: list[Event], backlog: int) -> None:
         self.design, self.events, self.outputs = design, events, []
         self.accounts = defaultdict(lambda: AccountModel(design.features))
+        self.is_first_start = backlog == len(events)
         self.entries, self.passed_ms = Counter(), {}
         loaded_first = sorted(events[:backlog], key=lambda e: e.topic not in ("prices", "tiers"))
         for event in loaded_first + events[backlog:]:
@@ -121,7 +122,7 @@ class Oracle:
             yield "wrong result", f"surplus {[*surplus][:3]}"
         if missing := expected - found:
             yield "no progress", f"{missing.total()} missing, such as {[*missing][:3]}"
-        if not find_causes(self.design) and (wrong := [*self.compare_values(outputs)]):
+        if wrong := [*self.compare_values(outputs)]:
             yield "wrong result", "; ".join(wrong[:3])
 
     def compare_values(self, outputs: list[list]) -> Iterator[str]:
@@ -130,16 +131,14 @@ class Oracle:
             columns = COLUMNS if isinstance(label, int) else ["tier"]
             values = found.get((account, label), ())
             for column, value, right in zip(columns, values, expected, strict=False):
-                if value != right and not (
-                    column == "price" and self.can_see(account, right, value)
-                ):
+                if value != right and self.is_defined(column):
                     yield f"{account} #{label}: {column} is {value!r}, not {right!r}"
 
-    def can_see(self, account: str, price_as_of: int, price: int) -> bool:
-        """Without ``order="time"``, a table behind a repartition or a send may be ahead."""
-        written = {e.number for e in self.events if (e.topic, e.key) == ("prices", account)}
-        may_be_ahead = self.design.has(*DERIVED_PRICES) and self.design.order is None
-        return may_be_ahead and price in written and price > price_as_of
+    def is_defined(self, column: str) -> bool:
+        """Even in a program without order, tables are loaded at the first start."""
+        causes = find_causes(self.design)
+        is_loaded = self.is_first_start and column in ("price", "country") and "cycle" not in causes
+        return is_loaded or not causes
 
     def check_rows(self, rows: Iterable[dict]) -> Iterator[tuple[str, str]]:
         """Check the order of each account's rows, so that a keyed sink ends with the last one."""

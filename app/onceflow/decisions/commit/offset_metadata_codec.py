@@ -213,6 +213,12 @@ class CommittedOffset:
     marker: CommitMarker | None
     """The offset's parsed metadata; None if onceflow did not commit an offset for the partition."""
 
+    @property
+    def sort_state(self) -> SortState | None:
+        """The state of a sorted partition, unless ``onceflow reset`` has moved the offset."""
+        state = self.marker.sort if self.marker else None
+        return state if state is not None and state.position == self.offset else None
+
 
 _MARKER_PATTERN: Final = re.compile(
     r"(?P<incarnation>[A-Za-z0-9_-]{1,64}):(?P<commit_epoch>[0-9]{1,19})"

@@ -1,21 +1,30 @@
 """Derives from the dataflow graph which inputs are merged by event time, and which are sorted.
 
 Inputs are *merged* if their agents share a table, directly or through callbacks. That needs no
-buffer, because each partition is in time order already. A repartition topic is not, so it is
-*sorted* if it feeds an order-sensitive table, or an agent with ``order="time"``.
+buffer, because each partition is in time order already. A topic that the application writes is not.
+It is *sorted* if it leads to a merge or an agent with ``order="time"``. A repartition topic is also
+sorted if it feeds an order-sensitive table.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Hashable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property
 from itertools import filterfalse
 from typing import Final, NamedTuple
 
-from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, Dataflow, find_transitive_closure
+from onceflow.decisions.dataflow import (
+    AGENT,
+    CALLBACK,
+    Access,
+    Dataflow,
+    Edge,
+    find_transitive_closure,
+)
+from onceflow.decisions.progress.wait_graph import WaitGraph
 
 MERGE_GRACE_MS: Final = 1_000
 """How far an unsorted input of a merge may be out of order without a warning."""
@@ -26,6 +35,16 @@ class RecordOrder(StrEnum):
 
     TIME = "time"
     ARRIVAL = "arrival"
+
+
+class DisorderCause(StrEnum):
+    """Why an order is not restored; `order_gaps` explains each."""
+
+    UNSORTED = "unsorted"
+    CYCLE = "cycle"
+    CALLBACK = "callback"
+    BATCHES = "batches"
+    LOOKUP = "lookup"
 
 
 class AgentInput(NamedTuple):
@@ -44,8 +63,14 @@ class OrderPlan:
         followers: The agents that fill followed tables.
         tables: The tables that cause a merge if they are shared.
         grace_ms: Maps each order-sensitive table to its grace period.
-        origins: Maps each repartition topic to its sources.
+        global_tables: Maps each global table to the topics that it follows.
+        sends: The edges over which processors send.
+        join_steps: Maps each topic of a table join to the one that precedes it, if any.
+        requests: Maps agents to the topics of the agents that they may ``ask()``.
+        batch_agents: The agents that may work on several records at a time.
+        bypassed: The topics of the joins with ``at_once()``.
         waits: Maps the input topics of agents with ``after=`` to the topics that the tables follow.
+        versioned_waits: The same for versioned tables alone.
         sortable: The internal topics of ``group_by`` and ``deduplicate``.
         deduplicated: Maps the topics that ``deduplicate`` reads or writes to its agent.
         unique_topics: The results of ``deduplicate``, which must merge as their sources would.
@@ -57,17 +82,47 @@ class OrderPlan:
     followers: Collection[str]
     tables: Collection[str]
     grace_ms: Mapping[str, int]
-    origins: Mapping[str, Collection[str]]
+    global_tables: Mapping[str, Collection[str]]
+    sends: Collection[Edge]
+    join_steps: Mapping[str, Collection[str]]
+    requests: Mapping[str, Collection[str]]
+    batch_agents: Collection[str]
+    bypassed: Collection[str]
     waits: Mapping[str, Collection[str]]
+    versioned_waits: Mapping[str, Collection[str]]
     sortable: frozenset[str]
     deduplicated: Mapping[str, str]
     unique_topics: frozenset[str]
     is_ordered_by_default: bool
 
+    @property
+    def origins(self) -> Mapping[str, Collection[str]]:
+        """Maps the topics of repartitions and joins to their sources."""
+        return self.flow.origins
+
     def _get_inputs(self, agent: str) -> set[AgentInput]:
         read = self.flow.get_targets(AGENT + agent, Access.READS)
         forwarded = [self.origins.get(each, ()) for each in read]
         return {AgentInput(each, agent) for each in read.difference(*forwarded)}
+
+    def _get_topics(self, processor: str) -> frozenset[str]:
+        """Return the topics whose records cause a processor to run."""
+        if processor.startswith(AGENT):
+            return frozenset(e.topic for e in self._get_inputs(processor.removeprefix(AGENT)))
+        return self.flow.get_inputs(processor)
+
+    def find_reader(self, topic: str) -> str:
+        """Return the application's agent that is most closely affected by the order of a topic."""
+        waiting = {each for each, awaited in self.waits.items() if topic in awaited}
+        inputs = [each for name in self.agents for each in sorted(self._get_inputs(name))]
+        users = frozenset[AgentInput]().union(*self._users.values())
+        merged = self.merges.get(topic, ())
+
+        def rank(each: AgentInput) -> tuple[bool, ...]:
+            return each in merged, each.topic == topic, each.topic in waiting, each in users
+
+        closest = max(inputs, key=rank, default=AgentInput(topic, ""))
+        return self.deduplicated.get(topic, closest.agent)
 
     def _can_merge(self, processor: str) -> bool:
         agent, arrival = processor.removeprefix(AGENT), RecordOrder.ARRIVAL
@@ -134,8 +189,14 @@ class OrderPlan:
         return found
 
     @cached_property
-    def _peers(self) -> Mapping[str, set[str]]:
+    def peers(self) -> Mapping[str, set[str]]:
+        """Maps each merged topic to all topics of its merge."""
         return {topic: {each.topic for each in inputs} for topic, inputs in self.merges.items()}
+
+    @cached_property
+    def merged_topics(self) -> frozenset[str]:
+        """The topics that are merged with another topic."""
+        return frozenset(topic for topic, peers in self.peers.items() if len(peers) > 1)
 
     @cached_property
     def mutual_waits(self) -> frozenset[tuple[str, str]]:
@@ -144,7 +205,7 @@ class OrderPlan:
             (topic, followed)
             for topic, awaited in self.waits.items()
             for followed in awaited
-            if topic in find_transitive_closure({followed}, self._peers, self.waits)
+            if topic in find_transitive_closure({followed}, self.peers, self.waits)
         )
 
     @cached_property
@@ -171,8 +232,17 @@ class OrderPlan:
         return found | {topic for topic, agent in self.deduplicated.items() if agent in agents}
 
     @cached_property
-    def sorted_topics(self) -> frozenset[str]:
-        """The topics that are sorted, including earlier ones in a chain of repartitions."""
+    def _followed_topics(self) -> set[str]:
+        return {each.topic for agent in self.followers for each in self._get_inputs(agent)}
+
+    @cached_property
+    def _requested_merges(self) -> set[str]:
+        requested = self._requested_topics
+        return requested.union(*[self.peers.get(each, ()) for each in requested])
+
+    @cached_property
+    def _sorted_repartitions(self) -> frozenset[str]:
+        """The repartition topics that are sorted even in a cycle of waits."""
         wanted = self._requested_topics.union(
             self._sensitive_topics if self.is_ordered_by_default else ()
         )
@@ -180,43 +250,134 @@ class OrderPlan:
         return self.sortable & find_transitive_closure(wanted, chains)
 
     @cached_property
-    def _awaited_by_own_sources(self) -> frozenset[str]:
-        """The sorted topics that one of their sources may wait for, through any other topics."""
-        sorts = {each: self.origins.get(each, ()) for each in self.sorted_topics}
-        return frozenset(
-            topic
-            for topic, sources in sorts.items()
-            if topic in find_transitive_closure(sources, sorts, self._peers, self.waits)
-        )
+    def _senders(self) -> Mapping[str, set[str]]:
+        """Maps each topic that the application writes to the topics that cause the writes."""
+        found = defaultdict[str, set[str]](set)
+        for processor, _, topic in self.sends:
+            found[topic] |= self._get_topics(processor)
+        return {**found} | {e: {*of, *self.join_steps.get(e, ())} for e, of in self.origins.items()}
 
-    def is_in_time_order(self, topic: str) -> bool:
-        """Return whether a topic's records are as well ordered as the application's input."""
+    @cached_property
+    def _callback_topics(self) -> set[str]:
+        sent = {each.target for each in self.sends if each.processor.startswith(CALLBACK)}
+        return sent.union(self.join_steps)
+
+    @cached_property
+    def graph(self) -> WaitGraph:
+        """All waits. Where they would form a cycle, those that are added first prevail."""
+        asked = defaultdict[str, set[str]](set)
+        for agent, topics in self.requests.items():
+            for topic in self._get_topics(AGENT + agent):
+                asked[topic].update(topics)
+        sorts = {each: self.origins.get(each, ()) for each in self._sorted_repartitions}
+        graph = WaitGraph(sorts, self.peers, self.waits, asked)
+        for table, followed in self.global_tables.items():
+            users = map(self._get_topics, self.flow.get_processors(Access.USES, table))
+            readers = set[str]().union(*users).difference(followed)
+            if not readers:  # Any agent may turn out to read the table, except for its suppliers.
+                graph.add_sources(followed, self._senders)
+                readers = {each.topic for name in self.agents for each in self._get_inputs(name)}
+                readers -= graph.find_awaited(followed)
+            graph.add_loads(readers, followed)
+        tables = self._followed_topics & self.merged_topics
+        graph.add_sources(tables.union(*self.waits.values(), *graph.loads.values()), self._senders)
+        graph.add_sources(self._requested_merges, self._senders)
+        return graph
+
+    @cached_property
+    def sorted_topics(self) -> frozenset[str]:
+        """The topics that are sorted, including all earlier ones on the way to them."""
+        sources, excluded = self.graph.sources, {*self.bypassed, *self.join_steps}
+        excluded |= self.graph.cyclic - self._sorted_repartitions
+        chains = {topic: each for topic, each in sources.items() if topic not in excluded}
+        reached = find_transitive_closure(self._requested_merges, chains)
+        return self._sorted_repartitions.union(reached & chains.keys())
+
+    @cached_property
+    def sorted_streams(self) -> frozenset[str]:
+        """The sorted topics that wait for slow producers. Those of tables wait only for lag.
+
+        Otherwise a stream would trail a table whose changes have old timestamps.
+        """
+        streams = self._requested_topics | (self._requested_merges - self._followed_topics)
+        reached = find_transitive_closure(streams, self.graph.sources)
+        return self._sorted_repartitions | (self.sorted_topics & reached)
+
+    @cached_property
+    def timed_topics(self) -> set[str]:
+        """The topics in which a send must keep the time of its input to be ordered correctly."""
+        tables, sources = self._followed_topics & self.merged_topics, self.graph.sources
+        reached = find_transitive_closure(tables | self.sorted_topics, sources)
+        return (reached & sources.keys()) - self.origins.keys()
+
+    def find_sender_group(self, target: str, topic: str, agent: str) -> Hashable:
+        """Return a value that is equal for the senders of a task whose order must be kept.
+
+        Senders that share state may each send a newer version of it.
+        """
+        if target in self._callback_topics:
+            return None
+        merge = self.merges.get(topic, ())
+        return merge if (topic, agent) in merge else (topic, agent)
+
+    def has_event_time_keys(self, topic: str) -> bool:
+        """Return whether a topic is input, or is sorted by the event times of its own records.
+
+        Behind a send or a join, a record can be older than its sort key without being late.
+        """
         if topic in self.sorted_topics:
-            return all(map(self.is_in_time_order, self.origins.get(topic, ())))
+            sources = self.origins.get(topic, ())
+            return topic in self.sortable and all(map(self.has_event_time_keys, sources))
         is_sent = bool(self.flow.get_processors(Access.SENDS, topic))
         return topic not in self.origins and (not is_sent or topic in self.flow.feedback_topics)
 
+    def find_disorder(self, topic: str) -> tuple[DisorderCause, str] | None:
+        """Return why and where a topic's records lose the order of the input, if they do."""
+        senders = self._senders.get(topic)
+        if not senders:
+            return None
+        if topic not in self.sorted_topics and topic in self.graph.find_awaited(
+            senders, self._senders
+        ):
+            return DisorderCause.CYCLE, topic
+        if topic in self._callback_topics:
+            return DisorderCause.CALLBACK, topic
+        agents = [e.processor.removeprefix(AGENT) for e in self.sends if e.target == topic]
+        is_batched = topic not in self.origins and any(e in self.batch_agents for e in agents)
+        if is_batched or topic in self.bypassed:
+            return DisorderCause.BATCHES, topic
+        if topic not in self.sorted_topics:
+            return DisorderCause.UNSORTED, topic
+        return next(filter(None, map(self.find_disorder, sorted(senders))), None)
+
+    def is_in_time_order(self, topic: str) -> bool:
+        """Return whether a topic's records are as well ordered as the application's input."""
+        is_sorted = topic in self.sorted_topics and self.find_disorder(topic) is None
+        return is_sorted or self.has_event_time_keys(topic)
+
     @cached_property
-    def unsorted_topics(self) -> Mapping[str, int]:
-        """Maps the topics whose order matters, but is not restored, to the disorder to warn of."""
+    def order_dependent_topics(self) -> set[str]:
+        """The topics whose order is requested, or is known to affect a table."""
+        known = {each.topic for table in self.grace_ms for each in self._users[table]}
+        sensitive = self._sensitive_topics.keys() & known.union(self.deduplicated)
+        for table in self.flow.tables_using_others.intersection(self.tables):
+            used = self.flow.get_targets(CALLBACK + table, Access.USES).intersection(self.tables)
+            sensitive.update(
+                each.topic
+                for each in self._users[table]
+                if used & self.flow.get_targets(AGENT + each.agent, Access.USES)
+            )
+        return self._requested_topics | self.merged_topics | sensitive
+
+    @cached_property
+    def watched_topics(self) -> Mapping[str, int]:
+        """Maps the topics whose order matters, but may be wrong, to the disorder to warn of."""
         found = dict.fromkeys(self._requested_topics.union(self.merges), MERGE_GRACE_MS)
         found |= self._sensitive_topics
-        merged = self.sorted_topics.intersection(self.merges)
-        in_cycle = {each for each in merged if not self.can_wait_for_sources(each)}
-        return {e: ms for e, ms in found.items() if e in in_cycle or not self.is_in_time_order(e)}
-
-    def can_wait_for_sources(self, topic: str) -> bool:
-        """Return whether a merge may wait for records that have yet to be forwarded to ``topic``.
-
-        The waits could form a cycle if a source is merged with another topic, or if it waits for a
-        table (``after=``) whose changes wait for the merge.
-        """
-        if topic not in self.sorted_topics or topic in self._awaited_by_own_sources:
-            return False
-        sources = find_transitive_closure(self.origins.get(topic, ()), self.origins)
-        return all(
-            each.topic == source for source in sources for each in self.merges.get(source, ())
-        )
+        in_cycle = self.graph.cyclic & self.sorted_topics.intersection(self.merges)
+        return {
+            e: ms for e, ms in found.items() if e in in_cycle or not self.has_event_time_keys(e)
+        }
 
     def _select_affected(self, table: str, users: frozenset[AgentInput]) -> frozenset[AgentInput]:
         """Return the inputs whose agents use ``table``, or a table that its callback reaches."""
@@ -239,6 +400,6 @@ class OrderPlan:
             and all(self.is_in_time_order(each.topic) for each in users)
             and (
                 len(topics := {each.topic for each in users}) == 1
-                or all(map(self.can_wait_for_sources, topics & self.sorted_topics))
+                or all(map(self.graph.can_wait_for_sources, topics & self.sorted_topics))
             )
         }

@@ -1,4 +1,4 @@
-"""The two stored formats of a sorted repartition topic: sort keys, and the state of its reader.
+"""The two stored formats of a sorted topic: sort keys, and the state of its reader.
 
 A record's *sort key* is in the header `SORT_HEADER`. It holds the highest event time so far in
 the record's source partition, that partition, and the source offset. Keys compare as bytes, so
@@ -45,6 +45,16 @@ def get_source_id(partition: Partition) -> int:
 def get_key_time_ms(key: bytes) -> int:
     """Return the event time in a sort key or bound."""
     return int.from_bytes(key[:8].ljust(8, b"\x00"))
+
+
+def get_key_source(key: bytes) -> tuple[int, int]:
+    """Return the `get_source_id` and the offset in a sort key; zeros if it has none."""
+    return int.from_bytes(key[8:16]), int.from_bytes(key[16:])
+
+
+def raise_key_time(key: bytes, at_ms: int) -> bytes:
+    """Return ``key`` with a time of at least ``at_ms``."""
+    return max(key, max(0, at_ms).to_bytes(8) + key[8:])
 
 
 class DoneRange(NamedTuple):

@@ -513,16 +513,26 @@ async def _send_pairs(pairs: Topic, number: int, results: StreamJoinResults) -> 
     sender, name, done = pairs.sender, pairs.get_topic_name(), 0
     values = list(map(pack_joined_values, results.lefts, results.rights))
     await sender.topic_creator.ensure_topic(name)
-    if errors := find_size_errors(sender.size_limits[name], results.keys, values):
-        index, source = min(errors), cast("RecordEvent", current_record()).batch.partition
-        raise errors[index].attribute_to(source, index, results.offsets[index])
+    record, keys, times_ms = cast("RecordEvent", current_record()), results.keys, results.times_ms
+    if errors := find_size_errors(sender.size_limits[name], keys, values):
+        index = min(errors)
+        raise errors[index].attribute_to(record.batch.partition, index, results.offsets[index])
+    headers: Any = None
+    if keys and name in sender.sort_keys.topics:
+        headers = sender.sort_keys.build_pair_headers(name, record, results.offsets, times_ms)
     if not can_send_batch(sender):
-        for key, value, at_ms in zip(results.keys, values, results.times_ms, strict=True):
-            await pairs.send(key=key, value=value, partition=number, timestamp=at_ms / 1000)
+        for index, (key, value) in enumerate(zip(keys, values, strict=True)):
+            at_s, own = times_ms[index] / 1000, headers and headers[index]
+            await pairs.send(key=key, value=value, partition=number, timestamp=at_s, headers=own)
         return
-    while done < len(results.keys):
-        chunk = slice(done, done + _PAIRS_PER_TURN)
+    while done < len(keys):
+        part = slice(done, done + _PAIRS_PER_TURN)
         done += sender.send_batch(
-            name, results.keys[chunk], values[chunk], results.times_ms[chunk], partition=number
+            name,
+            keys[part],
+            values[part],
+            times_ms[part],
+            number,
+            headers=headers and headers[part],
         )
         await asyncio.sleep(0)

@@ -89,6 +89,11 @@ def get_initial_load_key(partition: Partition) -> Partition:
     return Partition(f"manifest load {partition.topic}", partition.number)
 
 
+def get_load_sources_key(partition: Partition) -> Partition:
+    """Return the key of the end offsets that a followed partition's sources had at that time."""
+    return Partition(f"manifest load sources {partition.topic}", partition.number)
+
+
 def get_other_keys_key(table: str) -> Partition:
     """Return the key that says that a table's timers or entries are not keyed like its records."""
     return Partition(f"manifest other keys {table}", 0)

@@ -104,7 +104,7 @@ class EdgeGuard:
         """Add the edge over which ``record`` is about to access a table or topic."""
         if self.gate.is_committing or not is_in_flight(self.gate, record):
             return
-        channel, before, merges = record.channel, self.graph.flow, self.graph.order.merges
+        channel, before, order = record.channel, self.graph.flow, self.graph.order
         if isinstance(record.batch, CallbackBatch):
             processor = CALLBACK + record.batch.table.name
         elif isinstance(record.batch, CallbackRowBatch):
@@ -119,8 +119,17 @@ class EdgeGuard:
         if access is Access.WRITES:
             channel.written_tables.add(target)
         self._repeat_epoch_if_affected(before)
-        if self.graph.order.merges != merges:
+        if self.graph.order.merges != order.merges:
             self._warn_if_merged_late(record, processor, target)
+        for topic in self.graph.order.graph.list_new_waits(order.graph):
+            self.context.diagnostics.report(
+                LogEvent.ORDER_NOT_GUARANTEED,
+                topic=topic,
+                cause="undeclared",
+                meaning=f"that {describe_processor(processor)} uses {target} was observed only "
+                "now, so earlier records have not waited for it. Later ones do",
+                action=f"give it a uses= with {target} before you reprocess the input",
+            )
 
     def _warn_if_merged_late(self, record: RecordEvent, processor: str, table: str) -> None:
         """Warn if a topic that now shares ``table`` has committed records after ``record``."""

@@ -50,13 +50,6 @@ needs a new instance id.
 
 
 _STATISTICS_MS = 1000
-_STATISTICS_OFTEN_MS = 100
-"""The short interval between librdkafka's statistics reports.
-
-It applies if an agent uses ``after=`` to wait for tables to catch up. The agent waits until a
-report shows that they have.
-"""
-
 _PARTITIONS_MANY = 500
 _STATISTICS_SELDOM_MS = 2000
 """The interval between librdkafka's statistics reports if there are many partitions.
@@ -198,9 +191,7 @@ class GroupMembership:
             max_poll_interval_ms=settings.max_poll_interval_ms,
             hooks=ClientHooks(
                 on_statistics=self._on_statistics,
-                statistics_interval_ms=_STATISTICS_OFTEN_MS
-                if intake.waits.waits
-                else statistics_ms,
+                statistics_interval_ms=statistics_ms,
             ),
         )
         poll = PollThread(

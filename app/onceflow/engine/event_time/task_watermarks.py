@@ -645,7 +645,9 @@ class TaskWatermarks(EpochListener):
         if self._context.topology.pending_repartitions:
             at.withheld_ms = latest_ms
             return Progress()
-        unconfirmed_s = max(0, env.monotonic() - at.confirmed_s) if at.at_end_s > 0 else 0
+        unconfirmed_s = (
+            max(0, env.monotonic() - at.progress.confirmed_s) if at.progress.at_end_s > 0 else 0
+        )
         unconfirmed_ms = round(unconfirmed_s * 1000)
         return Progress(
             latest_ms,

@@ -3,8 +3,8 @@
 The watermark of such a topic, for example a repartition topic, depends on the watermarks of the
 upstream topics that feed it. `decisions.event_time.watermark_propagation` has the rules.
 
-This module fetches the upstream watermarks from Kafka about once a second, for all partitions
-together. It fetches nothing if the worker reads no such topic, and `QuietPartitions` needs nothing.
+About once a second, this module has the `ProgressPoller` read the upstream watermarks. It asks for
+nothing if the worker reads no such topic, and `QuietPartitions` needs nothing.
 """
 
 from __future__ import annotations
@@ -28,18 +28,16 @@ from onceflow.decisions.event_time.watermarks import (
     WatermarkBlockingPartition,
 )
 from onceflow.decisions.order.sort_state import SortState, get_key_time_ms
-from onceflow.engine.clients.unread_record_detection import EndOffsetTracker
 from onceflow.engine.event_time.quiet_partitions import QuietPartitions
 from onceflow.errors import OnceflowError
 from onceflow.ids import Partition
-from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.kafka.consumer_lag_stats import RESPONSE_AGE_S_MAX
 
 if TYPE_CHECKING:
     from onceflow.decisions.dataflow import UpstreamTopicSources
-    from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.execution.input_partition import InputPartitions
+    from onceflow.engine.intake.progress_poller import ProgressPoller
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 
@@ -62,14 +60,11 @@ class UpstreamWatermarks:
     def __init__(
         self,
         context: WorkerContext,
-        clients: KafkaClients,
         graph: DataflowGraph,
         inputs: InputPartitions,
     ) -> None:
         self._context = context
-        self._clients = clients
         self._graph = graph
-        self._ends = EndOffsetTracker(clients)
         self._inputs = inputs
         self._sources: dict[str, SourceWatermarks] = {}
         """Maps each intermediate topic to the watermarks of its source topics.
@@ -77,6 +72,7 @@ class UpstreamWatermarks:
         An intermediate topic is a topic that the app both writes and reads.
         """
         self.sorted: SortedPartitions
+        self.poller: ProgressPoller
         self.quiet = QuietPartitions(context)
         self._poll_lock = asyncio.Lock()
         self._senders: Mapping[str, UpstreamTopicSources] = {}
@@ -88,7 +84,7 @@ class UpstreamWatermarks:
             changed = {topic for topic in before if before[topic] != self._senders.get(topic)}
             self._sources = {k: known for k, known in self._sources.items() if k not in changed}
             for partition, at in self._inputs.items():
-                at.marks = None if partition.topic in changed else at.marks
+                at.progress.marks = None if partition.topic in changed else at.progress.marks
         return self._senders
 
     async def poll_sources(
@@ -129,8 +125,8 @@ class UpstreamWatermarks:
 
     def _on_poll_failed(self) -> None:
         for at in self._inputs.values():
-            if at.marks is not None:
-                at.marks.clear_idle_state()
+            if at.progress.marks is not None:
+                at.progress.marks.clear_idle_state()
         self._sources = {topic: known.with_failed_poll() for topic, known in self._sources.items()}
 
     async def _fetch_source_state(
@@ -148,26 +144,9 @@ class UpstreamWatermarks:
             topic: self._source_partitions(topic)
             for topic in upstream_topics & origins.keys() | topics
         }
-        wanted = frozenset(own).union(*sources.values())
-        markers = await self._clients.read_offsets(
-            wanted | self.quiet.list_wanted_partitions(), OffsetReadConsistency.LATEST
-        )
+        wanted = self.quiet.list_wanted_partitions().union(own, *sources.values())
+        markers, ends = await self.poller.poll_sources(wanted)
         self.quiet.add_poll(markers, now_ms)
-        if not own:
-            return
-        ends = await self._ends.fetch_end_offsets(
-            {
-                partition: at.offset
-                for partition, at in markers.items()
-                if at.offset is not None
-                and partition in wanted
-                and (
-                    partition in own
-                    or partition.topic not in origins
-                    or _marker_watermark_ms(at) is None
-                )
-            }
-        )
         if self._refresh_senders() != causes:
             return
         idle_timeout = PartitionIdleTimeout(self._context.settings.idle_after_ms)
@@ -183,13 +162,13 @@ class UpstreamWatermarks:
         for partition, at_ms in own.items():
             pending[partition].discard_reached_watermarks(at_ms)
             known = self._sources.get(partition.topic)
-            if known is not None and partition in ends:
+            if known is not None:
                 pending[partition].add(ends[partition], known)
 
     def _get_pending_watermarks(self, partition: Partition) -> PendingWatermarks:
         at = self._inputs[partition]
-        at.marks = at.marks or PendingWatermarks()
-        return at.marks
+        at.progress.marks = at.progress.marks or PendingWatermarks()
+        return at.progress.marks
 
     def _source_partitions(self, topic: str) -> list[Partition]:
         """Return all partitions of the upstream topics that feed ``topic``.
@@ -216,7 +195,7 @@ class UpstreamWatermarks:
         is_read = (
             may_be_idle
             and at.offset is not None
-            and self._ends.skip_offsets_without_records(partition, at.offset) >= ends[partition]
+            and self.poller.skip_markers(partition, at.offset) >= ends[partition]
         )
         has_due_left = target in self._graph.result_topics and _marker_has_unsent_results(at)
         is_exempt = (
@@ -249,18 +228,12 @@ class UpstreamWatermarks:
             position: The offset below which all of its records have been processed.
             age_ms: A function that returns how far an event time lags behind the wall clock.
         """
-        pending = self._inputs[partition].marks
+        pending = self._inputs[partition].progress.marks
         if pending is None:
             return Progress()
         sort = self.sorted.get_state(partition, position)
-        if sort is None:
-            position = self.sorted.skip_markers(partition, position)
-            found = pending.progress_at(
-                self._ends.skip_offsets_without_records(partition, position)
-            )
-        elif not self._graph.order.is_in_time_order(partition.topic):
-            # Behind a join, for example, a record may be much older than its key, and not late.
-            found = UpstreamWatermarkProgress(pending.progress_at(sort.start).watermark_ms)
+        if sort is None or not self._graph.order.has_event_time_keys(partition.topic):
+            found = self._get_progress_at(pending, partition, position)
         else:  # The watermark stays before the first record that waits to be processed.
             upstream_ms = pending.progress_at(sort.end).watermark_ms or 0
             at_ms = min(upstream_ms, get_key_time_ms(sort.get_done_bound(sort.end)) - 1)
@@ -270,16 +243,27 @@ class UpstreamWatermarks:
             latest_age_ms=None if found.watermark_ms is None else age_ms(found.watermark_ms),
         )
 
+    def _get_progress_at(
+        self, pending: PendingWatermarks, partition: Partition, position: int
+    ) -> UpstreamWatermarkProgress:
+        """Return the sources' watermark at the lowest offset of an unprocessed record."""
+        if (sort := self.sorted.get_state(partition, position)) is not None:
+            return UpstreamWatermarkProgress(pending.progress_at(sort.start).watermark_ms)
+        return pending.progress_at(self.sorted.skip_markers(partition, position))
+
     def get_sorted_limit_ms(self, partition: Partition, position: int) -> int | None:
         """Return how far the records of a sorted partition may advance its watermark.
 
         The watermark must pass neither that of the sources, nor a record that waits behind a newer
         one. None or 0 means that it advances only at commits.
         """
-        pending, sort = self._inputs[partition].marks, self.sorted.get_state(partition, position)
+        pending, sort = (
+            self._inputs[partition].progress.marks,
+            self.sorted.get_state(partition, position),
+        )
         if pending is None or sort is None or not get_key_time_ms(sort.get_done_bound(sort.end)):
             return None
-        if not self._graph.order.is_in_time_order(partition.topic):
+        if not self._graph.order.has_event_time_keys(partition.topic):
             return None
         overtaken_ms = get_key_time_ms(self.sorted.find_overtaken_key(partition, position))
         return min(pending.progress_at(sort.end).watermark_ms or 0, max(0, overtaken_ms - 1))
@@ -301,12 +285,13 @@ class UpstreamWatermarks:
         causes = self._refresh_senders().get(partition.topic)
         if causes is None:
             return None
-        pending, sources = self._inputs[partition].marks, self._sources.get(partition.topic)
+        pending, sources = (
+            self._inputs[partition].progress.marks,
+            self._sources.get(partition.topic),
+        )
         if pending is None or sources is None:
             return 0
-        watermark_ms, idle_since_ms = pending.progress_at(
-            self._ends.skip_offsets_without_records(partition, position)
-        )
+        watermark_ms, idle_since_ms = self._get_progress_at(pending, partition, position)
         holds_ms = idle_timeout.max_hold_back_ms(delay_ms) if watermark_ms is None else HOLD_MS_MAX
         if idle_since_ms is not None and sources.polled_ms - idle_since_ms >= holds_ms:
             return None

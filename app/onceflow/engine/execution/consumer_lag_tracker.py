@@ -32,10 +32,6 @@ class ReadProgress:
     Fields:
         inputs: the input partitions of this worker.
         deliveries: how often records of each topic have been delivered to its subscriptions.
-        is_at_end: a function that returns whether the Kafka client has fetched a partition to its
-            end.
-        has_ended_since: a function that returns whether the client has reached a partition's end
-            since a given monotonic time, in seconds.
     """
 
     def __init__(
@@ -48,8 +44,6 @@ class ReadProgress:
         """Create the tracker. ``poll_thread`` returns the current poll thread, or None."""
         self.inputs = inputs
         self.deliveries = Counter[str]()
-        self.is_at_end: Callable[[Partition], bool] = self._was_recently_at_end
-        self.has_ended_since: Callable[[Partition, float], bool] = self._was_at_end_since
         self._context = context
         self._inbox = inbox
         self._poll_thread = poll_thread
@@ -82,22 +76,8 @@ class ReadProgress:
         """
         # This is also False during a broker outage or an open transaction, because the client's end
         # offset is then out of date.
-        return self._has_no_records_beyond(at, position) and self.is_at_end(at.partition)
-
-    def has_processed_all_as_of(self, at: InputPartition, position: int, since_s: float) -> bool:
-        """Return whether all records that existed at monotonic time ``since_s`` are processed."""
-        return self._has_no_records_beyond(at, position) and self.has_ended_since(
-            at.partition, since_s
-        )
-
-    def _has_no_records_beyond(self, at: InputPartition, position: int) -> bool:
-        return not at.has_records_from(position) and at.partition in self.fetched_partitions
-
-    def _was_at_end_since(self, partition: Partition, since_s: float) -> bool:
-        return since_s < self.inputs[partition].at_end_s
-
-    def _was_recently_at_end(self, partition: Partition) -> bool:
-        return env.monotonic() - self.inputs[partition].at_end_s < RESPONSE_AGE_S_MAX
+        is_idle = at.progress.is_idle(position, env.monotonic() - RESPONSE_AGE_S_MAX)
+        return is_idle and at.partition in self.fetched_partitions
 
     def on_statistics(self, document: str) -> None:
         """Handle a librdkafka statistics report. Runs on the poll thread."""
@@ -131,11 +111,10 @@ class ReadProgress:
             if lag < 0:
                 continue
             at = self.inputs[partition]
-            if measured.is_at_end:
-                at.confirmed_s = max(at.confirmed_s, at.at_end_s)
-            at.end_offset, at.at_end_s = measured.last_stable_offset, float("-inf")
-            if measured.is_at_end and partition not in held_back:
-                at.at_end_s = min(measured_s, measured.answered_s)
+            at.end_offset = measured.last_stable_offset
+            is_at_end = measured.is_at_end and partition not in held_back
+            at_end_s = min(measured_s, measured.answered_s)
+            at.progress.on_consumer_report(at_end_s if is_at_end else None)
             behind_s = 0.0
             if lag > 0 and at.timestamp_ms is not None:
                 behind_s = max(0.0, (at_ms - at.timestamp_ms) / 1000)

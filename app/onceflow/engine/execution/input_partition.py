@@ -13,8 +13,9 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from onceflow.decisions.progress.tracker import PartitionProgress, ProgressTracker
 from onceflow.engine.execution.async_io_results import PartitionAsyncCalls
 from onceflow.engine.execution.uncommitted_records import (
     BackfillRecords,
@@ -25,9 +26,6 @@ from onceflow.ids import Offset, Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import PIECE_RECORDS_FIRST
 
-if TYPE_CHECKING:
-    from onceflow.decisions.event_time.watermark_propagation import PendingWatermarks
-
 
 class DeliveryWaitReason(Enum):
     """The reason why a partition's queued records are not yet delivered to the agents.
@@ -35,7 +33,7 @@ class DeliveryWaitReason(Enum):
     The reasons are checked in the order in which they are defined.
     """
 
-    TABLES = "the tables of after= are not as far as the records"
+    TABLES = "the tables of after=, or global tables, are not as far as the records"
     PAUSED = "somebody has paused an agent that reads them"
     SCHEMAS = "the registry has not sent a schema yet"
     CALLS = "a function that is called ahead of an agent has not returned"
@@ -88,6 +86,7 @@ class InputPartition:
     gets far ahead. See `reader_lockstep`.
 
     Fields:
+        progress: how far the partition has been read, and what can still come.
         queue: the polled records that wait for delivery to the agents, in order.
         paused_at: the offset at which fetching resumes after backpressure; None while fetching.
         piece: the slice that the agents are reading, and the time in seconds at which they got it.
@@ -101,20 +100,11 @@ class InputPartition:
         is_held_by_sink: whether the partition is paused because a sink rejects its rows, or
             because its records keep failing.
         unfinished: the records that have arrived and are not yet committed.
-        reached: the offset after the last record that arrived.
-        dropped_to: the offset after the last record that was polled, but has to be fetched again.
-        fetched_to: the offset that the Kafka client has passed, if the order of records needs it.
-        polled_end: when a merge last requested the end offset, and the result.
         delay_ms: how much older the last merged record was than its Kafka timestamp.
-        load_end: the offset up to which a followed table is loaded before the other inputs.
-        is_load_pending: whether that offset is still open, because the topic was empty.
         lag: the number of records that the Kafka client has not delivered, and the age of the
             oldest in seconds; None before the client's first statistics.
         reported_lag: the lag including uncommitted records, as last reported to the metrics.
         end_offset: the end offset from the client's last statistics.
-        at_end_s: the monotonic time at which the client last had nothing to fetch.
-        confirmed_s: the time at which that was certainly true. It is one report older, because a
-            process that was paused takes an old response of the broker for a new one.
         timestamp_ms: the Kafka timestamp of the last delivered record, or None.
         event_ms: the event time of that record.
         event_times: the event times of the current transaction's records, if the app uses event
@@ -122,11 +112,6 @@ class InputPartition:
         withheld_ms: the highest event time that has not been applied to the watermark yet.
             An agent that has not started may still repartition records into this topic. So
             event times are withheld until all such agents have started.
-        marks: the watermarks of the upstream topics, if the application itself writes to this
-            topic.
-        materialized_ms: maps the agent of each materialized table to the highest event time that
-            it has applied. Agents with ``after=`` wait for this time to advance.
-        first_end: the partition's end offset at the time when materialization began.
         missed: earlier records that are needed to backfill newly declared tables. The records
             are kept until the backfill is committed.
         moved: the progress of other partitions that this partition waits for, as the sum of
@@ -135,6 +120,7 @@ class InputPartition:
     """
 
     partition: Partition
+    progress: PartitionProgress = field(default_factory=PartitionProgress)
     queue: deque[QueuedRecordRun] = field(default_factory=deque["QueuedRecordRun"])
     paused_at: Offset | None = None
     piece: tuple[RecordRun, float] | None = None
@@ -146,25 +132,14 @@ class InputPartition:
     calls: dict[str, PartitionAsyncCalls] = field(default_factory=dict[str, "PartitionAsyncCalls"])
     is_held_by_sink: bool = False
     unfinished: UncommittedRecords = field(default_factory=UncommittedRecords)
-    reached: int = 0
-    dropped_to: int = 0
-    fetched_to: int = 0
-    polled_end: tuple[float, int] = (float("-inf"), 0)
     delay_ms: int | None = None
-    load_end: int = 0
-    is_load_pending: bool = False
     lag: tuple[int, float] | None = None
     reported_lag: tuple[int, float] | None = None
     end_offset: int | None = None
-    at_end_s: float = float("-inf")
-    confirmed_s: float = 0
     timestamp_ms: int | None = None
     event_ms: int | None = None
     event_times: UncommittedEventTimes = field(default_factory=UncommittedEventTimes)
     withheld_ms: int | None = None
-    marks: PendingWatermarks | None = None
-    materialized_ms: dict[str, int] = field(default_factory=dict[str, int])
-    first_end: int | None = None
     missed: BackfillRecords | None = None
     moved: int | None = None
 
@@ -177,18 +152,6 @@ class InputPartition:
     def queued_records(self) -> int:
         """The number of queued records. Computing it iterates over the whole queue."""
         return sum([len(each.run) for each in self.queue])
-
-    def on_records_dropped(self, run: RecordRun) -> None:
-        """Remember that these polled records exist, although they have to be fetched again."""
-        self.dropped_to = max(self.dropped_to, run.offsets[-1] + 1)
-
-    def has_records_from(self, position: int) -> bool:
-        """Return whether a record at or after ``position`` has been polled.
-
-        The client's statistics count dropped records as consumed, and so can report the end of the
-        partition too early.
-        """
-        return max(self.reached, self.dropped_to) > position
 
     def cancel_retry_timer(self) -> None:
         """Cancel the back-off timer of the partition's failed record, if a timer is running."""
@@ -204,20 +167,22 @@ class InputPartitions(dict[Partition, InputPartition]):
         busy: the partitions with uncommitted records, for fast iteration.
     """
 
-    __slots__ = ("busy",)
+    __slots__ = ("busy", "tracker")
 
     def __init__(self) -> None:
         super().__init__()
         self.busy: dict[InputPartition, None] = {}
+        self.tracker = ProgressTracker()
 
     def __missing__(self, partition: Partition) -> InputPartition:
         made = self[partition] = InputPartition(partition)
+        self.tracker.partitions[partition] = made.progress
         return made
 
     def add_run(self, run: RecordRun) -> InputPartition:
         """Track polled records as uncommitted, and return their `InputPartition`."""
         at = self[run.partition]
-        at.reached = run.offsets[-1] + 1
+        at.progress.on_queued(run.offsets[-1], run.arrived_s)
         at.unfinished.add_run(run)
         self.busy[at] = None
         return at
@@ -236,5 +201,6 @@ class InputPartitions(dict[Partition, InputPartition]):
         for partition in partitions:
             at = self.pop(partition, None)
             if at is not None:
+                del self.tracker.partitions[partition]
                 at.cancel_retry_timer()
                 self.busy.pop(at, None)

@@ -87,7 +87,7 @@ class OutputTimestampPolicy:
     """
 
     def __init__(self, topic_creator: TopicCreator, read: Container[str]) -> None:
-        self.inheriting_topics: set[str] = set()
+        self.inheriting_topics = frozenset[str]()
         self.read = read
         self._topic_creator = topic_creator
         self._warned: set[tuple[str, LogEvent]] = set()

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
         SubscriptionCursor,
     )
     from onceflow.engine.failures.poison_pill_search import PoisonPillIsolator
+    from onceflow.engine.intake.progress_poller import ProgressPoller
     from onceflow.engine.intake.table_catch_up_wait import TableWaitTracker
     from onceflow.ids import Partition
     from onceflow.kafka.client_protocols import PollThreadProtocol
@@ -32,6 +33,7 @@ class InputQueues(Protocol):
     inputs: InputPartitions
     isolation: PoisonPillIsolator
     poll: PollThreadProtocol | None
+    poller: ProgressPoller
     waits: TableWaitTracker
 
     def get_cursors(self, partition: Partition) -> list[SubscriptionCursor]: ...

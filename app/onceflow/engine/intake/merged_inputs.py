@@ -1,28 +1,22 @@
-"""Sets up the merges of a worker's tasks, and finds out whether an empty input has lag.
+"""Sets up the merges of a worker's tasks, and gives them the head of each input.
 
-`execution.input_merge` orders the records that have reached the agents. An input without such
-records is waited for until it has been read up to an end offset that was requested after the
-waiting record arrived. An older end offset would not do: the worker may have been cut off since.
+`execution.input_merge` orders the records that have reached the agents. The head of an input
+without such records is its frontier; see `decisions.progress.tracker`.
 """
 
 from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, repeat
 from typing import TYPE_CHECKING, Any, Final
 
-from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
 from onceflow.decisions.order.order_plan import AgentInput
-from onceflow.decisions.order.sort_state import NO_KEY, get_key_time_ms
-from onceflow.engine.clients.offset_backup import OffsetBackup, encode_backup_record
-from onceflow.engine.clients.upgrade_metadata import (
-    build_json_record,
-    get_initial_load_key,
-    read_json_record,
-)
+from onceflow.decisions.order.sort_state import LAST_KEY, NO_KEY, get_key_time_ms
+from onceflow.decisions.progress.initial_load import OPEN, InitialLoad
+from onceflow.decisions.progress.tracker import Scope
 from onceflow.engine.execution.agent_handoff import AgentHandoff
 from onceflow.engine.execution.input_merge import (
     AT_ONCE_MS,
@@ -32,21 +26,17 @@ from onceflow.engine.execution.input_merge import (
     MergeReader,
 )
 from onceflow.engine.execution.input_partition import DeliveryWaitReason, InputPartition
-from onceflow.engine.intake.on_demand_poller import OnDemandPoller
 from onceflow.environment import env
 from onceflow.ids import Partition
 from onceflow.kafka.records import RecordRun
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.execution.missed_lookups import EntryWaits
     from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
+    from onceflow.engine.intake.initial_loads import InitialLoads
     from onceflow.engine.intake.intake_protocol import InputQueues
     from onceflow.engine.intake.sorted_inputs import SortedInputs
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
-
-_POLL_INTERVAL_S: Final = 0.02
-"""The shortest time between two requests for end offsets, and so the latency that a merge adds."""
 
 _REQUEST_CLASS: Final = b"ReqRepRequest"
 _REQUEST_HEADER: Final = "Faust-Ag-ReplyTo"
@@ -57,17 +47,15 @@ class MergedInputs:
     """The merged partitions of this worker."""
 
     def __init__(
-        self, intake: InputQueues, sorts: SortedInputs, graph: DataflowGraph, clients: KafkaClients
+        self, intake: InputQueues, sorts: SortedInputs, graph: DataflowGraph, loads: InitialLoads
     ) -> None:
         self._sorted, sorts.on_progress = sorts, self.on_progress
-        self._intake, self._graph, self._clients = intake, graph, clients
+        self._intake, self._graph, self.loads = intake, graph, loads
         self._context = intake.context
-        self.poller = OnDemandPoller(intake.context, intake.inbox, self._poll, _POLL_INTERVAL_S)
         self._merges: Mapping[str, frozenset[AgentInput]] = {}
         self._inputs: dict[Partition, MergedInput | None] = {}
         self._readers: dict[tuple[SubscriptionCursor, Partition], MergeReader] = {}
         self._handoff = AgentHandoff()
-        self._wanted: set[Partition] = set()
         self.entry_waits: EntryWaits = {}
         self._late_agents: set[str] = set()
 
@@ -155,7 +143,7 @@ class MergedInputs:
             age_ms = round((env.monotonic() - run.arrived_s) * 1000)
             cap_ms, plausible_ms = self._context.get_order_limits_ms()
             run.merge_times = _compute_merge_times(
-                run, _date_tombstones(run, at), at.load_end, cap_ms - age_ms, plausible_ms
+                run, _date_tombstones(run, at), at.progress.load, cap_ms - age_ms, plausible_ms
             )
         return run.merge_times
 
@@ -170,35 +158,13 @@ class MergedInputs:
             return math.inf
         if at.queue:
             return UNKNOWN_HEAD_MS if at.queue[0].lacking else self._get_times(at.queue[0].run)[0]
-        is_sorted = partition.topic in self._graph.order.sorted_topics
-        if is_sorted and self._sorted.waits_for_sources and at.reached <= position:
-            return self._find_held_ms(partition, arrived_s)
-        requested_s, end = at.polled_end
-        if requested_s < arrived_s:
-            self._wanted.add(partition)
-            self.poller.request()
-        elif position >= end or (at.reached <= position and at.fetched_to >= end):
+        scope = intake.poller.get_scope(partition.topic)
+        key = self._sorted.find_frontier(partition, scope, position, arrived_s)
+        if key == LAST_KEY:
             return math.inf
         if intake.poll is not None:
             intake.poll.request_room()
-        return UNKNOWN_HEAD_MS
-
-    def _find_held_ms(self, partition: Partition, arrived_s: float) -> float:
-        if not self._graph.order.can_wait_for_sources(partition.topic):
-            return math.inf
-        key = self._sorted.get_sorter(partition).find_next_key(arrived_s)
-        self._sorted.poller.request()
         return UNKNOWN_HEAD_MS if key == NO_KEY else get_key_time_ms(key)
-
-    async def _poll(self) -> bool:
-        inputs, requested_s = self._intake.inputs, env.monotonic()
-        wanted = sorted(self._wanted)
-        ends = await self._clients.admin.last_stable_offsets(wanted) if wanted else {}
-        self._wanted.difference_update(wanted)
-        for partition in filter(inputs.__contains__, wanted):
-            inputs[partition].polled_end = requested_s, ends[partition]
-            self.on_progress(partition)
-        return True
 
     def on_progress(self, partition: Partition) -> None:
         """Let the inputs that wait for ``partition`` check again."""
@@ -217,7 +183,10 @@ class MergedInputs:
         run, merged = at.queue[0].run, self.find_input(at.partition)
         if merged is None or run.topic in self._intake.gate.awaited_topics:
             return len(run)
-        if not self._settle_initial_loads(merged, run):
+        if run.topic not in self._graph.followed_topics and not all(
+            self.loads.try_decide(peer, self._get_times(run)[0], run.arrived_s)
+            for peer, _ in merged.peers
+        ):
             return 0
         return merged.find_stop(run, 0, len(run)) if self._intake.isolation.is_needed else len(run)
 
@@ -234,7 +203,10 @@ class MergedInputs:
             and any(each.owner == agent for each in merged.cursors)
             and any(peer.partition.topic == run.topic for peer, _ in merged.peers)
         ):
-            return len(run) if merged.find_next() or self._intake.inputs[partition].queue else 0
+            # Otherwise the merge would not wait for an open transaction.
+            is_awaited = self._intake.poller.get_scope(partition.topic) is Scope.UPSTREAM
+            has_records = merged.find_next() or self._intake.inputs[partition].queue
+            return len(run) if is_awaited or has_records else 0
         if (run.topic, partition.topic) not in self._graph.order.mutual_waits:
             return 0
         next_ms = self._find_next_change_ms(partition, agent)
@@ -256,7 +228,8 @@ class MergedInputs:
         merged, times_ms = self.find_input(partition), [0]
         for peer, _ in merged.peers if merged else ():
             at = self._intake.inputs[peer.partition]
-            if at.reached > at.load_end and not at.is_load_pending:
+            load = at.progress.load
+            if not (load.extends_to(at.progress.reached - 1) or load.is_undecided):
                 times_ms += [(at.unfinished.committed_ms if peer.find_next() else at.event_ms) or 0]
         return max(times_ms)
 
@@ -267,59 +240,13 @@ class MergedInputs:
         _, batch, index = merged.find_next() or (None, None, 0)
         if batch is None and at.held_by is not DeliveryWaitReason.ORDER:
             return None
+        for peer, _ in merged.peers if batch is None else ():
+            load = self._intake.inputs[peer.partition].progress.load
+            if load.end == OPEN or load.is_undecided:
+                return peer.partition
         run = at.queue[0].run if batch is None else batch.run
         limit_ms, peer = merged.find_limit(run.arrived_s)
         return peer.partition if self._get_times(run)[index] > limit_ms else None
-
-    # -- the initial load of followed tables --
-
-    async def take_over(
-        self,
-        starts: Mapping[Partition, PartitionStartPosition],
-        followed: Collection[str],
-        backup: OffsetBackup,
-    ) -> None:
-        """Determine which records of followed topics existed at their first start.
-
-        These come before all records of the other inputs, whatever their timestamps: compacted
-        reference data can be newer than a stream. The limit is stored, so it survives a crash.
-        """
-        partitions = sorted([each for each in starts if each.topic in followed])
-        new = [each for each in partitions if starts[each].is_new]
-        ends = await self._clients.admin.last_stable_offsets(new) if new else {}
-        for partition in partitions:
-            at, key = self._intake.inputs[partition], get_initial_load_key(partition)
-            stored = read_json_record(backup.cached_records, key, int) or 0
-            at.load_end = ends.get(partition, stored)
-            at.is_load_pending = partition in ends and at.load_end <= starts[partition].offset
-            if at.load_end != stored:
-                backup.edge_records |= {encode_backup_record(*build_json_record(key, at.load_end))}
-
-    def _settle_initial_loads(self, merged: MergedInput, run: RecordRun) -> bool:
-        """Decide on the tables that were empty at the first start, before a stream's first record.
-
-        A table that has been filled since is loaded too, if it begins after that record. Return
-        False while this is unknown.
-        """
-        if run.topic in self._graph.followed_topics:
-            return True
-        for peer, _ in merged.peers:
-            if not (table := self._intake.inputs[peer.partition]).is_load_pending:
-                continue
-            if (head_ms := peer.find_head_ms(run.arrived_s)) == UNKNOWN_HEAD_MS:
-                return False
-            if table.polled_end[0] < run.arrived_s:
-                self._wanted.add(peer.partition)
-                self.poller.request()
-                return False
-            table.is_load_pending = False
-            if table.unfinished.committed_ms is None and head_ms > self._get_times(run)[0]:
-                table.load_end = table.polled_end[1]
-                batches = [e for cursor in peer.cursors for e in cursor.list_unfinished_batches()]
-                for each in (*batches, *table.queue):
-                    each.run.merge_times = None
-                peer.wake_readers()
-        return True
 
 
 def _date_tombstones(run: RecordRun, at: InputPartition) -> list[int]:
@@ -340,14 +267,14 @@ def _date_tombstones(run: RecordRun, at: InputPartition) -> list[int]:
 
 
 def _compute_merge_times(
-    run: RecordRun, times_ms: list[int], load_end: int, cap_ms: int, plausible_ms: int
+    run: RecordRun, times_ms: list[int], load: InitialLoad, cap_ms: int, plausible_ms: int
 ) -> list[int]:
     """Return the event times of a run, corrected so that no record blocks its partition."""
-    if max(times_ms) > min(cap_ms, plausible_ms) or min(times_ms) < 0 or run.offsets[0] < load_end:
-        times_ms = [
-            min(at_ms, cap_ms) if 0 <= at_ms <= plausible_ms and offset >= load_end else AT_ONCE_MS
-            for offset, at_ms in zip(run.offsets, times_ms, strict=True)
-        ]
+    if max(times_ms) > min(cap_ms, plausible_ms) or min(times_ms) < 0:
+        times_ms = [min(ms, cap_ms) if 0 <= ms <= plausible_ms else AT_ONCE_MS for ms in times_ms]
+    if load.extends_to(run.offsets[0]):
+        is_loaded = map(load.includes, run.offsets, run.sort_keys or repeat(NO_KEY))
+        times_ms = [AT_ONCE_MS if e else ms for e, ms in zip(is_loaded, times_ms, strict=True)]
     if run.headers is not None or _REQUEST_CLASS in b"".join(filter(None, run.values)):
         headers: Any = run.headers or [None] * len(run)
         for index, value in enumerate(run.values):

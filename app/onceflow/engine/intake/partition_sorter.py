@@ -1,4 +1,4 @@
-"""Presents a partition of a repartition topic as if its records had been written in time order.
+"""Presents a partition as if its records had been written in time order.
 
 Released records get the partition's offsets in ascending order; see `decisions.order.sort_state`.
 So cursors, retries, lag and commits work on a sorted partition as on any other. A record keeps its
@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from operator import itemgetter
 from typing import Final
@@ -25,7 +25,7 @@ from onceflow.decisions.order.sort_state import (
     SortState,
     reduce_ranges,
 )
-from onceflow.decisions.order.source_progress import SortBound, reduce_bounds, thin_out
+from onceflow.decisions.progress.bounds import Bound
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.intake.sort_buffer import Row, SortBuffer, to_rows, to_run
 from onceflow.environment import env
@@ -78,8 +78,8 @@ class PartitionSorter:
         self._positions: deque[range] = deque()
         self._delivered = deque(delivered)
         self._released: deque[RecordRun] = deque()
-        self._pending: list[tuple[int, list[SortBound]]] = []
-        self._bounds: list[SortBound] = []
+        self._is_emptied = False
+        """Whether compaction has removed all records that the restored state was waiting for."""
         self.held = 0
         self.read = min(state.start, state.position)
         if self._delivered:
@@ -91,8 +91,8 @@ class PartitionSorter:
 
     @property
     def has_records(self) -> bool:
-        """Whether `pop_run` has yet to return a record that was read."""
-        return bool(self.held or self._released)
+        """Whether `pop_run` may have yet to return a record that was read."""
+        return bool(self.held or self._released or self._is_restoring)
 
     def add_run(self, run: RecordRun) -> None:
         """Take polled records."""
@@ -124,25 +124,18 @@ class PartitionSorter:
             self._closed.append(self._open)
             self._open = self._create_buffer()
 
-    def add_bounds(self, end: int, bounds: list[SortBound]) -> None:
-        """Apply ``bounds`` once the partition has been read up to the offset ``end``."""
-        if self._pending and self._pending[-1][0] >= end:
-            bounds = reduce_bounds([*self._pending.pop()[1], *bounds])
-        self._pending.append((end, bounds))
-        thin_out(self._pending)
-        self.advance(self.read)
-
     def advance(self, offset: int) -> None:
         """Note that no further record precedes ``offset``."""
-        self.read = max(self.read, offset)
-        reached = [each for end, bounds in self._pending if end <= self.read for each in bounds]
-        self._pending = [each for each in self._pending if each[0] > self.read]
-        self._bounds = reduce_bounds([*self._bounds, *reached])
+        was_restoring, self.read = self._is_restoring, max(self.read, offset)
+        if was_restoring and not self._is_restoring and sum(map(len, self._positions)) != self.held:
+            # Compaction has removed records since the commit, and with them their offsets.
+            self._positions = deque(filter(None, [range(self.read - self.held, self.read)]))
+            self._is_emptied = not self.held
 
-    def pop_run(self, records_max: int) -> RecordRun | None:
-        """Return the next records in time order, or None if they have to wait."""
+    def pop_run(self, records_max: int, bounds: Sequence[Bound]) -> RecordRun | None:
+        """Return the next records in time order, or None if ``bounds`` do not release any."""
         if not (self._released or self._is_restoring):
-            rows = self._pop_rows()
+            rows = self._pop_rows(bounds)
             self.held -= len(rows)
             for start in range(0, len(rows), records_max):
                 part = rows[start : start + records_max]
@@ -152,12 +145,12 @@ class PartitionSorter:
         self._delivered.append(self._released.popleft())
         return self._delivered[-1]
 
-    def _pop_rows(self) -> list[Row]:
+    def _pop_rows(self, bounds: Sequence[Bound]) -> list[Row]:
         while self._closed:
             if rows := self._closed[0].pop(LAST_KEY, math.inf):
                 return rows
             self._closed.popleft()
-        for poll, key in self._bounds:
+        for poll, key in bounds:
             # A poll says nothing about the predecessors of a record that was written after it.
             if rows := self._open.pop(key, poll.written.get(self.partition, 0)):
                 return rows
@@ -191,12 +184,12 @@ class PartitionSorter:
                 (before if count else after).append(run)
         return before, after
 
-    def find_next_key(self, arrived_s: float) -> bytes:
-        """Return a lower bound for what `pop_run` has yet to return of the records at that time."""
+    @property
+    def next_key(self) -> bytes:
+        """A lower bound for the records that were read, but that `pop_run` has yet to return."""
         if self._released or self._closed or self._is_restoring:
             return NO_KEY
-        bound = max([key for poll, key in self._bounds if poll.at_s >= arrived_s], default=NO_KEY)
-        return min(bound, (self._open.first or (LAST_KEY,))[0])
+        return (self._open.first or (LAST_KEY,))[0]
 
     def find_overtaken_key(self, position: int) -> bytes:
         """Return a lower bound for the keys of the overtaken records from ``position`` on.
@@ -227,7 +220,8 @@ class PartitionSorter:
                 "INV-SORT-1: every position has a record",
                 partition=self.partition,
             )
-            return None
+            is_unmoved = self._is_emptied and position == self._restored.position
+            return self._restored if is_unmoved else None
         lowest = [offset for each in buffers for offset in each.list_lowest_offsets()]
         start = min(lowest + [min(run.log_offsets or run.offsets) for run in after])
         done = reduce_ranges([*self._done, *map(_get_done_range, before)], start)

@@ -44,6 +44,7 @@ from onceflow.engine.failures.poison_pill_search import PoisonPillIsolator
 from onceflow.engine.intake.disorder_warning import DisorderWarner
 from onceflow.engine.intake.epoch_size_limit import EpochSizeLimiter
 from onceflow.engine.intake.misrouted_records import MisroutedRecordHandler
+from onceflow.engine.intake.progress_poller import ProgressPoller
 from onceflow.engine.intake.schema_prefetch import SchemaPrefetcher
 from onceflow.engine.intake.table_catch_up_wait import TableWaitTracker
 from onceflow.environment import env
@@ -53,6 +54,7 @@ from onceflow.kafka.records import RecordRun
 from onceflow.observe import metric_definitions
 
 if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.execution.record_delivery_pausing import (
         RecordDeliveryGate,
         SubscriptionCursor,
@@ -65,12 +67,8 @@ if TYPE_CHECKING:
     from onceflow.kafka.client_protocols import PollThreadProtocol
 
 
-_TABLE_CHECK_S: Final = 0.02
-"""The interval, in seconds, between checks of whether tables have caught up.
-
-An agent's records stay queued until the tables in its ``after=`` have caught up. The check uses the
-Kafka client's statistics.
-"""
+_TABLE_CHECK_S: Final = 0.05
+"""How often records that wait for tables are checked for a timeout."""
 
 _HELD_SHARE: Final = 1 / 4
 """The fraction of ``in_flight_records`` and ``in_flight_bytes`` for blocked records.
@@ -112,11 +110,12 @@ class RecordIntake(EpochListener):
         records: the number of records finished since the last commit. Reaching a limit
             triggers a commit.
         size_bytes: the size of those finished records, which stay in memory until the commit.
-        progress: tracks how far each partition has been read.
+        progress: tracks the lag of each partition.
+        poller: finds out which records can still come.
         waits: delays records until the tables that they need have caught up.
         schemas: delays records until their schemas have been fetched.
         calls: delays records until their async I/O calls have finished.
-        sorted: puts the records of repartition topics in time order before they are queued.
+        sorted: puts the records of intermediate topics in time order before they are queued.
         merged: makes the inputs of a task that share state take turns.
         isolation: delays records so that a suspected poison pill is processed alone.
         size_limiter: delays records so that epochs stay small after a commit has timed out.
@@ -128,9 +127,11 @@ class RecordIntake(EpochListener):
             role in a blue/green upgrade.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
+        *,
         context: WorkerContext,
+        clients: KafkaClients,
         topic_registry: TopicRegistry,
         graph: DataflowGraph,
         gate: RecordDeliveryGate,
@@ -151,8 +152,10 @@ class RecordIntake(EpochListener):
         self.inputs = InputPartitions()
         self._disorder = DisorderWarner(graph)
         self.progress = ReadProgress(context, inbox, self.inputs, lambda: self.poll)
+        self.poller = ProgressPoller(context, clients, graph, inbox, self.inputs)
+        self.poller.on_polled = self._on_polled
         self.waits = TableWaitTracker(
-            context, self.progress, self.get_cursors, self._on_table_progress
+            context, graph, self.poller, self.get_cursors, self._on_table_progress
         )
         self.schemas = SchemaPrefetcher(
             context,
@@ -234,12 +237,12 @@ class RecordIntake(EpochListener):
         for run in runs:
             is_current = poll.is_current(run)
             invariant(
-                not is_current or run.offsets[0] >= self.inputs[run.partition].fetched_to,
+                not is_current or run.offsets[0] >= self.inputs[run.partition].progress.fetched_to,
                 "INV-EPOCH-2: no record arrives before a position that the consumer has reported",
                 partition=run.partition,
             )
             if not is_current and (at := self.inputs.get(run.partition)) is not None:
-                at.on_records_dropped(run)
+                at.progress.on_set_aside(run.offsets[-1])
             if is_current and not self.sorted.try_hold(run):
                 self.accept_run(run, poll)
             else:
@@ -256,20 +259,34 @@ class RecordIntake(EpochListener):
         self.merged.on_progress(run.partition)
 
     def watch_positions(self) -> None:
-        """Have the consumer report its position in the topics that are merged or sorted."""
-        topics = frozenset(self._graph.order.merges)
-        if self.sorted.is_in_use:
-            topics = topics.union(self._graph.sortable, self._graph.sortable_sources)
+        """Have the consumer report its position in the topics that anything waits for."""
+        graph, order = self._graph, self._graph.order
+        topics = graph.polled_topics.union(
+            order.merges,
+            order.graph.sources,
+            *order.waits.values(),
+            [each.topic for each in self.sorted.sorters],
+            [*graph.origins, *graph.flow.sources] if self.context.topology.has_event_time else (),
+        )
         if self.poll is not None:
             self.poll.watch_positions(topics, self._on_position)
 
     def _on_position(self, partition: Partition, offset: int) -> None:
-        self.inputs[partition].fetched_to = offset
+        self.inputs[partition].progress.fetched_to = offset
         if (sorter := self.sorted.sorters.get(partition)) is not None:
             sorter.advance(offset)
             self.sorted.release_soon(partition)
         self.merged.on_progress(partition)
+        self._on_table_progress()
         self.gate.progress.set()
+
+    def _on_polled(self, partitions: Collection[Partition]) -> None:
+        for partition in partitions:
+            self.merged.loads.try_close(partition)
+        self.sorted.on_polled(partitions)
+        for partition in partitions:
+            self.merged.on_progress(partition)
+        self.deliver_waiting_records(DeliveryWaitReason.TABLES)
 
     def _ingest_records(self, at: InputPartition, run: RecordRun) -> None:
         """Queue records that were just polled, or that are reprocessed after an abort."""
@@ -317,7 +334,8 @@ class RecordIntake(EpochListener):
         The schemas of the records must already be known.
         """
         assign_event_times(run, self._times)
-        self._disorder.check(run, self.merged)
+        if not self.inputs[run.partition].progress.load.extends_to(run.offsets[0]):
+            self._disorder.check(run, self.merged)
         self.calls.add_run(run)
 
     def _needs_backpressure(self, at: InputPartition, poll: PollThreadProtocol) -> bool:
@@ -386,19 +404,13 @@ class RecordIntake(EpochListener):
         if dropped is not None:
             poll.mark_finished(at.partition, len(dropped), dropped.size_bytes)
             at.paused_at = Offset(dropped.offsets[0])
-            at.on_records_dropped(dropped)
+            at.progress.on_set_aside(dropped.offsets[-1])
 
     # -- in the queues --
 
     def get_waiting_partitions(self, *reasons: DeliveryWaitReason) -> list[InputPartition]:
         """Return the partitions whose queued records wait for any of the given reasons."""
         return [at for at in self.inputs.busy if at.held_by in reasons]
-
-    def describe_order_wait(self, at: InputPartition) -> str:
-        """Say which older records a partition waits for; "" if it waits for none."""
-        if (peer := self.merged.find_awaited_partition(at)) is not None:
-            return f"merging: waiting for older records of {peer.topic}[{peer.number}]"
-        return self.sorted.describe_wait(at)
 
     def count_waiting_records(self) -> dict[str, int]:
         """Return how many records of each topic wait for a table, a merge or a sorter."""
@@ -407,7 +419,9 @@ class RecordIntake(EpochListener):
             if at.held_by is DeliveryWaitReason.TABLES:
                 found[at.partition.topic] += at.queued_records
             elif self.merged.find_awaited_partition(at) is not None:
-                found[at.partition.topic] += at.unfinished.count_records_before(at.reached)[0]
+                found[at.partition.topic] += at.unfinished.count_records_before(
+                    at.progress.reached
+                )[0]
         for partition, sorter in self.sorted.sorters.items():
             found[partition.topic] += sorter.held
         return found
@@ -421,6 +435,7 @@ class RecordIntake(EpochListener):
         self.records = self.size_bytes = 0
         self.size_limiter.on_epoch_opened()
         self.merged.reset()
+        self._disorder.check_plan(self.context)
         self.watch_positions()
         held = self.get_waiting_partitions(
             DeliveryWaitReason.SUSPECTS, DeliveryWaitReason.READERS, DeliveryWaitReason.EPOCH_SIZE
@@ -674,7 +689,7 @@ class RecordIntake(EpochListener):
             invariant(poll is not None, "INV-EPOCH-3: only a subscribed consumer is positioned")
             for partition in offsets.keys() & self.inputs.keys():
                 self.inputs[partition].unfinished.truncate(offsets[partition])
-                self.inputs[partition].fetched_to = 0
+                self.inputs[partition].progress.fetched_to = 0
             started = cast("PollThreadProtocol", poll).start_at(self.sorted.rewind(offsets))
             self.inbox.spawn(self._wait_for_seek(started))
 
@@ -741,8 +756,8 @@ class RecordIntake(EpochListener):
         """Drop the queues of partitions. Their records are fetched again after the next seek."""
         for at in [self.inputs[each] for each in partitions if each in self.inputs]:
             at.cancel_retry_timer()
-            at.materialized_ms.clear()
-            at.first_end = at.paused_at = None
+            at.progress.restart(env.monotonic())
+            at.paused_at = None
             self._clear_queue(at)
 
     def _clear_queue(self, at: InputPartition) -> None:

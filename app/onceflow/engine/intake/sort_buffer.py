@@ -38,6 +38,12 @@ def has_sort_keys(run: RecordRun) -> bool:
     return any(each and each[-1][0] == SORT_HEADER for each in run.headers or ())
 
 
+def remove_sort_keys(run: RecordRun) -> None:
+    """Take the sort keys out of the headers of polled records, so that they are not forwarded."""
+    headers = [row[-1] for row in to_rows(run)]
+    run.headers = headers if any(headers) else None
+
+
 def to_rows(run: RecordRun) -> list[Row]:
     """Convert polled records, and take their sort keys out of the headers."""
     columns = run.offsets, run.keys, run.values, run.kafka_timestamps, run.headers or repeat(None)

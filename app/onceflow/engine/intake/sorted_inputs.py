@@ -1,9 +1,9 @@
-"""Runs the sorters of a worker: feeds them, polls their sources, and commits their states."""
+"""Runs the sorters of a worker: feeds them, passes their records on, and commits their states."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, MutableMapping
+from collections.abc import Callable, Collection, Mapping, MutableMapping
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
@@ -16,31 +16,20 @@ from onceflow.decisions.commit.offset_metadata_codec import (
     parse_marker,
 )
 from onceflow.decisions.commit.state_machine_effects import PositionToCommit
-from onceflow.decisions.order.sort_state import SortState
-from onceflow.decisions.order.source_progress import (
-    QUIET_S,
-    PartitionSnapshot,
-    Poll,
-    SourceProgress,
-)
-from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.decisions.dataflow import Access
+from onceflow.decisions.order.sort_state import LAST_KEY, NO_KEY, SortState
+from onceflow.decisions.progress.tracker import Scope, Target
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.input_partition import DeliveryWaitReason, InputPartition
-from onceflow.engine.intake.on_demand_poller import OnDemandPoller
 from onceflow.engine.intake.partition_sorter import PartitionSorter
-from onceflow.engine.intake.sort_buffer import SortBuffer, has_sort_keys
+from onceflow.engine.intake.sort_buffer import SortBuffer, has_sort_keys, remove_sort_keys
 from onceflow.environment import env
 from onceflow.ids import Offset, Partition
-from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.kafka.records import RecordRun
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.intake.intake_protocol import InputQueues
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
-
-_POLL_INTERVAL_S: Final = 0.05
-"""Half of the default commit interval, with which the sources publish their progress."""
 
 _RUNS_AHEAD: Final = 2
 """How many full runs of a sorted partition may wait for its agents."""
@@ -52,31 +41,25 @@ class SortedInputs(EpochListener):
     Attributes:
         ahead: The source partitions that are paused, because their records would only be held.
         on_progress: Tells the merges that a partition may have a new head.
-        waits_for_producers: False if no further input is expected, as in a test.
-        waits_for_sources: False in a replay that reads the repartition topics as recorded.
     """
 
-    def __init__(self, intake: InputQueues, graph: DataflowGraph, clients: KafkaClients) -> None:
-        self._intake, self._graph, self._clients = intake, graph, clients
+    def __init__(self, intake: InputQueues, graph: DataflowGraph) -> None:
+        self._intake, self._graph, self._poller = intake, graph, intake.poller
         self._context = intake.context
         self.sorters: dict[Partition, PartitionSorter] = {}
         self.on_progress: Callable[[Partition], None]
         self.ahead: set[Partition] = set()
-        self.waits_for_producers = self.waits_for_sources = True
-        self.poller = OnDemandPoller(intake.context, intake.inbox, self._poll, _POLL_INTERVAL_S)
         self.committed: dict[Partition, SortState] = {}
-        self._progress: dict[str, SourceProgress] = {}
-        self._snapshots: Mapping[Partition, PartitionSnapshot] = {}
         self._committing: dict[Partition, SortState | None] = {}
 
     # -- records --
 
-    def get_sorter(self, partition: Partition) -> PartitionSorter:
+    def _get_sorter(self, partition: Partition) -> PartitionSorter:
         """Return the sorter of an owned partition, which is created on first use."""
         if partition not in self.sorters:
             offset = self._intake.inbox.machine.committed_offsets[partition]
             self._create_sorter(partition, SortState(offset, offset, ()))
-            self.sorters[partition].advance(self._intake.inputs[partition].fetched_to)
+            self.sorters[partition].advance(self._intake.inputs[partition].progress.fetched_to)
         return self.sorters[partition]
 
     def _create_sorter(self, partition: Partition, state: SortState) -> None:
@@ -95,11 +78,16 @@ class SortedInputs(EpochListener):
 
     def try_hold(self, run: RecordRun) -> bool:
         """Give polled records to their sorter, and return False if they need none."""
-        has_keys = run.topic in self._graph.sortable and has_sort_keys(run)
-        if not (has_keys or run.partition in self.sorters):
-            return False
-        self.get_sorter(run.partition).add_run(run)
-        self.poller.request()
+        if run.partition not in self.sorters:
+            if not has_sort_keys(run):
+                return False
+            is_sent = self._graph.flow.get_processors(Access.SENDS, run.topic)
+            if not (is_sent or run.topic in self._graph.origins):
+                remove_sort_keys(run)  # They are for another application.
+                return False
+        self._get_sorter(run.partition).add_run(run)
+        self._intake.inputs[run.partition].progress.on_set_aside(run.offsets[-1])
+        self._poller.request(Target(run.topic))
         return True
 
     def release_soon(self, partition: Partition) -> None:
@@ -118,11 +106,12 @@ class SortedInputs(EpochListener):
         poll, size = intake.poll, self._context.settings.run_records
         if poll is None or sorter is None:
             return
+        bounds = intake.inputs[partition].progress.bounds[Scope.UPSTREAM].get_bounds(sorter.read)
         while (
             partition in poll.started_partitions
             and poll.flight.get_in_flight(partition)[0] < _RUNS_AHEAD * size
             and not (poll.flight.is_full() and poll.flight.get_in_flight(partition)[0])
-            and (run := sorter.pop_run(size)) is not None
+            and (run := sorter.pop_run(size, bounds)) is not None
         ):
             poll.mark_finished(partition, -len(run), -run.size_bytes)
             intake.accept_run(run, poll)
@@ -144,72 +133,46 @@ class SortedInputs(EpochListener):
 
     # -- the progress of the sources --
 
-    def _list_stages(self, topic: str) -> list[list[Partition]]:
-        counts, sources = (
-            self._context.topology.partition_counts,
-            sorted(self._graph.origins.get(topic, ())),
-        )
-        stage = [Partition(each, n) for each in sources for n in range(counts.get(each, 0))]
-        is_chained = len(sources) == 1 and sources[0] in self._graph.sortable
-        return [*(self._list_stages(sources[0]) if is_chained else ()), *filter(None, [stage])]
+    def on_polled(self, partitions: Collection[Partition]) -> None:
+        """Release what a poll allows, and pause the sources that are too far ahead."""
+        if not (polled := [each for each in partitions if each in self.sorters]):
+            return
+        for partition in polled:
+            self._release(partition)
+        self._pause_sources_ahead()
 
-    def _get_quiet_s(self, topic: str) -> float:
-        if self._context.is_bounded or not self.waits_for_producers:
-            return 0
-        declared = self._context.topology.idle_timeouts.get(topic)
-        return QUIET_S if declared is None else declared.idle_after_ms / 1000
-
-    async def _poll(self) -> bool:
-        sorters, before = {**self.sorters}, self._snapshots
-        stages = {topic: self._list_stages(topic) for topic in sorted({e.topic for e in sorters})}
-        sources = {each for chain in stages.values() for stage in chain for each in stage}
-        written = {p: max(e.read, before[p].end if p in before else 0) for p, e in sorters.items()}
-        poll = Poll(env.monotonic(), wall_ms(), written)
-        snapshots = self._snapshots = await self._fetch_snapshots(sources.union(sorters))
-        ahead = set[Partition]()
-        for topic, chain in stages.items():
-            if topic not in self._progress or self._progress[topic].stages != chain:
-                self._progress[topic] = SourceProgress(chain, self._get_quiet_s)
-            bounds = self._progress[topic].add_poll(poll, snapshots)
-            ahead |= self._progress[topic].find_sources_ahead(
-                self._context.settings.in_flight_records
-            )
-            for partition in [each for each in sorters if each.topic == topic]:
-                sorters[partition].add_bounds(snapshots[partition].end, bounds)
-                self._release(partition)
-        # The slowest source could be waiting for a merged one.
-        self.ahead = {each for each in ahead if each.topic not in self._graph.order.merges}
+    def _pause_sources_ahead(self) -> None:
+        known, pausable = self._poller.tracker.sources, self._graph.order.graph.pausable_topics
+        holding = {partition.topic for partition, each in self.sorters.items() if each.held}
+        self.ahead, records_max = set(), self._context.settings.in_flight_records
+        for target in {Target(each.topic) for each in self.sorters} & known.keys():
+            ahead = {
+                e for e in known[target].find_sources_ahead(records_max) if e.topic in pausable
+            }
+            self.ahead |= ahead
+            if ahead or target.topic in holding:
+                self._poller.request(target)
         self._intake.deliver_waiting_records(DeliveryWaitReason.AHEAD)
-        if self.ahead or any(each.held for each in self.sorters.values()):
-            self.poller.request()
-        return snapshots != before
 
-    async def _fetch_snapshots(self, wanted: set[Partition]) -> dict[Partition, PartitionSnapshot]:
-        if not wanted:
-            return {}
-        committed = await self._clients.read_offsets(wanted, OffsetReadConsistency.LATEST)
-        ends = await self._clients.admin.fetch_end_offsets(wanted)
-        return {each: self._build_snapshot(each, committed[each], ends[each]) for each in wanted}
+    def find_frontier(
+        self, partition: Partition, scope: Scope, position: int, since_s: float
+    ) -> bytes:
+        """Return a lower bound for the sort keys of a partition's records from ``position`` on.
 
-    def _build_snapshot(
-        self, partition: Partition, at: CommittedOffset, end: int
-    ) -> PartitionSnapshot:
-        offset, marker = at.offset or 0, at.marker
-        # Input that a blue/green upgrade withholds may never be forwarded by this version.
-        if not (self.waits_for_sources and self._context.upgrade.can_process(partition, offset)):
-            return PartitionSnapshot(end, end)
-        watermark_ms = marker.clock.clock_ms if marker and marker.clock else None
-        return PartitionSnapshot(offset, end, watermark_ms, _get_sort_state(at))
-
-    def describe_wait(self, at: InputPartition) -> str:
-        """Say what a sorted partition or a paused source waits for; "" if nothing."""
-        if at.held_by is DeliveryWaitReason.AHEAD:
-            return "paused, because it is far ahead of the other sources of a sorted topic"
-        sorter, progress = self.sorters.get(at.partition), self._progress.get(at.partition.topic)
-        if not (sorter and sorter.held and progress and progress.slowest):
-            return ""
-        topic, number = progress.slowest
-        return f"sorting: {sorter.held:,} records wait for older ones from {topic}[{number}]"
+        Only the input that existed at ``since_s`` counts. In a topic that is not sorted, any of it
+        may be the oldest, so the result is `LAST_KEY` or `NO_KEY`.
+        """
+        at, sorter = self._intake.inputs[partition].progress, self.sorters.get(partition)
+        read, held = at.skip_markers(position), LAST_KEY
+        if sorter is not None and scope is Scope.UPSTREAM:
+            read, held = sorter.read, sorter.next_key
+        key = min(held, self._poller.find_frontier(partition, scope, read, since_s))
+        if sorter is not None and at.reached > position:
+            return NO_KEY
+        if at.load.extends_to(read if held == LAST_KEY else position) and scope is Scope.UPSTREAM:
+            return NO_KEY
+        is_sorted = partition.topic in self._graph.order.sorted_topics
+        return key if is_sorted or key == LAST_KEY else NO_KEY
 
     # -- commits and takeovers --
 
@@ -217,7 +180,7 @@ class SortedInputs(EpochListener):
         """Restore the sorters of partitions from their commit markers."""
         self.drop_partitions(frozenset(committed))
         for partition, at in committed.items():
-            if (state := _get_sort_state(at)) is not None:
+            if (state := at.sort_state) is not None:
                 self._create_sorter(partition, state)
                 self.committed[partition] = state
 
@@ -225,6 +188,8 @@ class SortedInputs(EpochListener):
         for partition in partitions & self.sorters.keys():
             self.sorters.pop(partition).close()
             self.committed.pop(partition, None)
+        if self.ahead:
+            asyncio.get_running_loop().call_soon(self._pause_sources_ahead)
 
     def close(self) -> None:
         """Delete the temporary files. The committed states still protect records from deletion."""
@@ -242,9 +207,9 @@ class SortedInputs(EpochListener):
 
     def skip_markers(self, partition: Partition, position: int) -> int:
         """Return how far the consumer has read if only markers follow, or else ``position``."""
-        at, sorter = self._intake.inputs[partition], self.sorters.get(partition)
-        has_records = at.reached > position or (sorter is not None and sorter.has_records)
-        return position if has_records else max(position, at.fetched_to)
+        if (sorter := self.sorters.get(partition)) is not None and sorter.has_records:
+            return position
+        return self._intake.inputs[partition].progress.skip_markers(position)
 
     def publish_progress(self, offsets: MutableMapping[Partition, Offset]) -> bool:
         """Advance ``offsets`` over transaction markers, and return whether sorters need a commit.
@@ -252,20 +217,15 @@ class SortedInputs(EpochListener):
         Readers downstream would take a trailing marker for lag. They also need to see how far a
         sorted source has been read, even if it has released nothing.
         """
-        sources, is_needed = self._graph.sortable_sources if self.is_in_use else (), False
-        for partition in [each for each in offsets if each.topic in sources] if sources else ():
+        sources, is_needed = self._graph.polled_topics, False
+        for partition in [e for e in offsets if e.topic in sources or e in self.committed]:
             offset = offsets[partition]
             end = self.skip_markers(partition, offset)
-            if (state := self.get_state(partition, offset)) is not None:
-                is_needed |= state != self.committed.get(partition)
-            elif offset < end and self._context.upgrade.can_process(partition, end - 1):
+            if offset < end and self._context.upgrade.can_process(partition, end - 1):
                 offsets[partition], is_needed = Offset(end), True
+            elif partition.topic in sources and (state := self.get_state(partition, offset)):
+                is_needed |= state != self.committed.get(partition)
         return is_needed
-
-    @property
-    def is_in_use(self) -> bool:
-        """Whether this worker writes or reads sort keys."""
-        return bool(self._graph.sortable and (self.sorters or self._graph.order.sorted_topics))
 
     def add_states_to_markers(
         self, positions: Mapping[Partition, PositionToCommit]
@@ -291,9 +251,3 @@ class SortedInputs(EpochListener):
         """Return the offset before which the records of a repartition topic may be deleted."""
         state = self.committed.get(partition)
         return committed if state is None else min(state.start, state.position)
-
-
-def _get_sort_state(at: CommittedOffset) -> SortState | None:
-    """Return the state in a commit marker, unless ``onceflow reset`` has moved the offset."""
-    state = at.marker.sort if at.marker else None
-    return state if state is not None and state.position == at.offset else None

@@ -3,14 +3,18 @@
 The records wait in the queues of `RecordIntake`, and `decisions.table_catch_up_wait` decides when
 they are delivered. The agent cannot do the waiting itself. It would keep the transaction open, and
 the table updates that it needs could not arrive.
+
+A global table is also waited for without ``after=``, but only by a partition's first record.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.decisions.event_time.watermarks import summarize_timestamps
+from onceflow.decisions.order.sort_state import LAST_KEY, get_key_time_ms
+from onceflow.decisions.progress.tracker import Scope
 from onceflow.decisions.table_catch_up_wait import (
     TableReadProgress,
     check_circular_waits,
@@ -18,7 +22,7 @@ from onceflow.decisions.table_catch_up_wait import (
 )
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
-from onceflow.engine.execution.input_partition import ArrivalTime, InputPartitions
+from onceflow.engine.execution.input_partition import ArrivalTime
 from onceflow.environment import env
 from onceflow.errors import TopologyError
 from onceflow.ids import Partition
@@ -30,8 +34,10 @@ from onceflow.observe.logs import EventLogger
 if TYPE_CHECKING:
     from faust.types import AppT
 
-    from onceflow.engine.execution.consumer_lag_tracker import ReadProgress
     from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
+    from onceflow.engine.intake.global_table_wait import GlobalTableProgress
+    from onceflow.engine.intake.progress_poller import ProgressPoller
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 log = EventLogger(__name__)
 
@@ -64,7 +70,8 @@ class TableWaitTracker:
     def __init__(
         self,
         context: WorkerContext,
-        progress: ReadProgress,
+        graph: DataflowGraph,
+        poller: ProgressPoller,
         cursors: Callable[[Partition], list[SubscriptionCursor]],
         changed: Callable[[], None],
     ) -> None:
@@ -77,11 +84,16 @@ class TableWaitTracker:
         self.process_ms: Callable[[], int] = _monotonic_ms
         self.count_exempt: Callable[[RecordRun, Partition, str], int] = lambda *_: 0
         """How many records of a run need not wait for a table, because of a merge."""
+        self.global_waits: dict[str, dict[str, float]] = {}
+        """Maps topics to those of the global tables in ``after=``, each with the timeout."""
+        self.global_tables: GlobalTableProgress
+        self.find_frontier: Callable[[Partition, Scope, int, float], bytes]
         self._context = context
-        self._progress = progress
+        self._graph, self._poller = graph, poller
         self._cursors = cursors
         self._on_progress = changed
-        self._inputs: InputPartitions = progress.inputs
+        self._progress = poller.tracker.partitions
+        self._timed_out_s: dict[Partition, float] = {}
         self._warned_topics: set[str] = set()
 
     def add_wait_rule(
@@ -144,17 +156,9 @@ class TableWaitTracker:
         limit_ms = wall_ms() + self._context.settings.clock_ahead_ms
         latest_ms = summarize_timestamps(times_ms, limit_ms).latest_ms
         if latest_ms is not None:
-            known_ms = self._inputs[partition].materialized_ms
+            known_ms = self._progress[partition].materialized_ms
             known_ms[agent] = max(latest_ms, known_ms.get(agent, latest_ms))
         self._on_progress()
-
-    def get_awaited_partitions(self, partition: Partition) -> list[Partition]:
-        """Return the partitions that must catch up before ``partition``'s records are delivered.
-
-        They are the source partitions of the tables in an agent's ``after=`` option.
-        """
-        topics = self.waits[partition.topic].materializers
-        return [Partition(topic, partition.number) for topic in topics]
 
     def on_abort(self) -> None:
         """Forget the highest event time that the tables have read from each partition.
@@ -162,7 +166,7 @@ class TableWaitTracker:
         The abort has undone the tables' latest updates, so the tables may no longer be caught up
         to that time.
         """
-        for at in self._inputs.values():
+        for at in self._progress.values():
             at.materialized_ms.clear()
 
     def count_deliverable(self, run: RecordRun, arrival: ArrivalTime) -> int:
@@ -171,25 +175,17 @@ class TableWaitTracker:
         An agent's ``after=`` option makes records wait until the listed tables have caught up.
         ``arrival`` says when the records arrived, and so when their wait began.
         """
+        if self.find_awaited_global_topic(run, arrival) is not None:
+            return 0
         wait = self.waits.get(run.topic)
         if wait is None:
             return len(run)
-        followers = [
-            (Partition(topic, run.number), agent)
-            for topic, agents in wait.materializers.items()
-            if self._context.upgrade.should_consume_topic(topic)  # else a standby copies the table
-            for agent in agents
-        ]
-        tables = [
-            (exempt, self._get_table_progress(partition, agent, arrival.monotonic_s))
-            for partition, agent in followers
-            if (exempt := self.count_exempt(run, partition, agent)) < len(run)
-        ]
+        tables = self._list_tables(run, arrival)
 
         def count_records(*, has_waited: bool) -> int:
             counts = [
                 max(exempt, count_deliverable_records(run.event_times, [at], has_waited=has_waited))
-                for exempt, at in tables
+                for _, exempt, at in tables
             ]
             return min(counts, default=len(run))
 
@@ -198,10 +194,58 @@ class TableWaitTracker:
             return count
         late = count_records(has_waited=True) - count
         if late and wait.wait_ms:
-            self._report_timeout(run.topic, wait, late)
+            self._report_timeout(run.topic, wait.materializers, wait.wait_ms, late)
         return count + late
 
-    def _report_timeout(self, topic: str, wait: TableWaitRule, records: int) -> None:
+    def _list_tables(
+        self, run: RecordRun, arrival: ArrivalTime
+    ) -> list[tuple[Partition, int, TableReadProgress]]:
+        """Return each table's partition, how many records need not wait, and its progress."""
+        wait = self.waits.get(run.topic)
+        followers = [
+            (Partition(topic, run.number), agent)
+            for topic, agents in (wait.materializers.items() if wait else ())
+            if self._context.upgrade.should_consume_topic(topic)  # else a standby copies the table
+            for agent in agents
+        ]
+        return [
+            (partition, exempt, self._get_table_progress(partition, agent, arrival.monotonic_s))
+            for partition, agent in followers
+            if (exempt := self.count_exempt(run, partition, agent)) < len(run)
+        ]
+
+    def find_awaited_partition(self, run: RecordRun, arrival: ArrivalTime) -> Partition | None:
+        """Return the partition of a table that the first record of ``run`` waits for."""
+        for partition, exempt, at in self._list_tables(run, arrival):
+            if not (exempt or count_deliverable_records(run.event_times, [at], has_waited=False)):
+                return partition
+        return None
+
+    def find_awaited_global_topic(self, run: RecordRun, arrival: ArrivalTime) -> str | None:
+        """Return the topic of a global table that ``run`` waits for."""
+        if not (topics := self._graph.order.graph.loads.get(run.topic)):
+            return None
+        has_input_at, waits_ms = (
+            self.global_tables.has_input_at,
+            self.global_waits.get(run.topic, {}),
+        )
+        first_s, late = self._progress[run.partition].first_arrival_s, list[str]()
+        waited_ms = self.process_ms() - arrival.process_ms
+        for topic in sorted(topics):
+            if not has_input_at(topic, first_s):
+                return topic
+            if waits_ms.get(topic) and not has_input_at(topic, run.arrived_s):
+                if waited_ms < waits_ms[topic]:
+                    return topic
+                late.append(topic)
+        if late and self._timed_out_s.get(run.partition) != run.arrived_s:
+            self._timed_out_s[run.partition] = run.arrived_s
+            self._report_timeout(run.topic, late, waits_ms[late[0]], len(run))
+        return None
+
+    def _report_timeout(
+        self, topic: str, tables: Iterable[str], wait_ms: float, records: int
+    ) -> None:
         """Report that records have timed out while waiting for the ``after=`` tables.
 
         ``records`` is the number of such records, and is added to a metric. The first timeout
@@ -214,8 +258,8 @@ class TableWaitTracker:
         log.warning(
             LogEvent.TABLE_WAIT_OVER,
             topic=topic,
-            waited_for=sorted(wait.materializers),
-            waited_s=wait.wait_ms / 1000,
+            waited_for=sorted(tables),
+            waited_s=wait_ms / 1000,
             meaning="the wait timed out, so records are processed although the tables in after= "
             "may lack updates up to the records' event time",
             action="find out what delays the tables' source topics, or increase wait=; "
@@ -230,15 +274,22 @@ class TableWaitTracker:
         )
         if position is None:
             return TableReadProgress(has_all=False, has_start=False, latest_ms=None)
-        at = self._inputs[partition]
+        poller, topic = self._poller, partition.topic
+        scope = poller.get_scope(topic, Scope.WRITTEN)
+        key = self.find_frontier(partition, scope, position, since_s)
+        at = self._progress[partition]
         if at.first_end is None:
-            at.first_end = at.end_offset
-        # The client may have passed control records, or records of an open transaction.
-        has_passed = at.lag is not None and at.lag[0] == 0 and not at.has_records_from(position)
+            at.first_end = poller.find_end(partition, poller.get_scope(topic), at.restarted_s)
+        is_held = scope is Scope.UPSTREAM and at.has_records_from(position)
+        read = position if is_held else at.skip_markers(position)
+        latest_ms = at.materialized_ms.get(agent)
+        if scope is Scope.UPSTREAM:  # Another source may have older changes than those applied.
+            is_sorted = topic in self._graph.order.sorted_topics
+            latest_ms = max(latest_ms or 0, get_key_time_ms(key) - 1) if is_sorted else None
         return TableReadProgress(
-            has_all=self._progress.has_processed_all_as_of(at, position, since_s),
-            has_start=has_passed or (at.first_end is not None and position >= at.first_end),
-            latest_ms=at.materialized_ms.get(agent),
+            has_all=key == LAST_KEY,
+            has_start=at.first_end is not None and read >= at.first_end,
+            latest_ms=latest_ms,
         )
 
 

@@ -313,6 +313,8 @@ class TableJoin(ABC):
         self.sources = {*sources.get(self.left.name, ()), *sources.get(self.right.name, ())}
         self._has_unknown_sources = not {self.left.name, self.right.name} <= sources.keys()
         names = [str(topic) for topic in self.topics]
+        steps = [*names[1:], names[0]]  # The results follow the requests and the responses.
+        self.graph.join_steps |= {name: steps[:n][-1:] for n, name in enumerate(steps)}
         self.graph.add_forwarding_edges(names, self.sources)
         for topic in self.topics:
             await topic.declare()

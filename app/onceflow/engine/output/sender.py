@@ -86,6 +86,7 @@ from onceflow.kafka.records import total_size_bytes
 from onceflow.limits import PENDING_SENDS_MAX, TIMESTAMP_AHEAD_MAX_MS
 
 if TYPE_CHECKING:
+    from onceflow.decisions.order.order_plan import OrderPlan
     from onceflow.engine.clients.topic_creation import TopicCreator
     from onceflow.kafka.client_protocols import TxnProducerProtocol
     from onceflow.kafka.idempotent_producer import NonTransactionalProducer
@@ -151,10 +152,7 @@ class OutputRecordSender(EpochListener):
         self.commit_callbacks: list[Callable[[], None]] = []
         self.behind_max_ms = topic_creator.behind_max_ms
         self.timestamps = OutputTimestampPolicy(topic_creator, read)
-        self._inheriting_topics, self._safe_age_ms = (
-            self.timestamps.inheriting_topics,
-            topic_creator.safe_age_ms,
-        )
+        self._safe_age_ms = topic_creator.safe_age_ms
         self.sort_keys = SortKeyWriter()
         self.transaction: TxnProducerProtocol | None = None
         self.waiting: deque[PendingSend] = deque()
@@ -175,6 +173,11 @@ class OutputRecordSender(EpochListener):
         self._plain = plain
         self._accepted = AcceptedSendCache()
         self._delivery: ContextVar[str] = ContextVar("delivery")
+
+    def set_plan(self, plan: OrderPlan, inheriting_topics: frozenset[str]) -> None:
+        """Adopt the topics in which a record needs a sort key, or the time of its input."""
+        self.sort_keys.set_plan(plan)
+        self.timestamps.inheriting_topics = inheriting_topics
 
     def send(
         self,
@@ -244,7 +247,7 @@ class OutputRecordSender(EpochListener):
         record = current_record()
         if record is not None and topic not in record.channel.output_topics:
             self.gate.on_first_access(record, Access.SENDS, topic)  # It can change the answer.
-        return topic in self._inheriting_topics
+        return topic in self.timestamps.inheriting_topics
 
     def _report_producer_error(self, error: Exception) -> None:
         """Prevent the commit after an error that no record has caused, even if it is caught.
@@ -318,7 +321,7 @@ class OutputRecordSender(EpochListener):
         """
         first_ms, last_ms = min(times_ms), max(times_ms)
         if first_ms < 0:
-            if topic in self._inheriting_topics:
+            if topic in self.timestamps.inheriting_topics:
                 return False
             if last_ms < 0:
                 return True
@@ -391,6 +394,7 @@ class OutputRecordSender(EpochListener):
         ):
             raise errors[min(errors)]
         transaction = self._check_send_and_get_producer(record, topic, None)
+        headers = headers or self.sort_keys.build_batch_headers(topic, record, len(values))
         # Counted first: even after an error the epoch may contain some of them.
         self.sent += len(values)
         try:

@@ -1,45 +1,93 @@
-"""Computes the sort keys of records that are forwarded to a sorted repartition topic."""
+"""Computes the sort keys of the records that are written to a sorted topic.
+
+An output has the key of the input record that caused it. No key is below the committed watermark
+of that record's partition, because readers take the watermark as a bound.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from bisect import bisect_left
+from collections.abc import Callable, Hashable, Sequence
 from itertools import repeat
+from typing import TYPE_CHECKING
 
 from onceflow.decisions.order.sort_state import (
     FIRST_KEY,
+    NO_KEY,
     SORT_HEADER,
     get_source_id,
     pack_sort_key,
+    raise_key_time,
 )
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.execution.record_event import RecordEvent
 from onceflow.ids import Partition
 from onceflow.kafka.records import Headers, RecordRun
 
+if TYPE_CHECKING:
+    from onceflow.decisions.order.order_plan import OrderPlan
+
 
 class SortKeyWriter(EpochListener):
-    """Tracks the highest time that each source partition has forwarded.
+    """Keeps the keys of each sender rising, so that sorting preserves the order of its records.
 
     Attributes:
         topics: The sorted topics.
-        get_watermark_ms: Returns a partition's committed watermark, below which no key may be.
+        get_watermark_ms: Returns a partition's committed watermark.
         get_limits_ms: Returns the time at which keys are capped, and the highest plausible time.
     """
 
     def __init__(self) -> None:
-        self.topics: set[str] = set()
+        self.topics = frozenset[str]()
         self.get_watermark_ms: Callable[[Partition], int]
         self.get_limits_ms: Callable[[], tuple[int, int]]
-        self._committed_ms: dict[tuple[str, Partition], int] = {}
-        self._pending_ms: dict[tuple[str, Partition], int] = {}
+        self._plan: OrderPlan
+        self._committed_ms: dict[Hashable, int] = {}
+        self._pending_ms: dict[Hashable, int] = {}
+        self._committed_keys: dict[Hashable, bytes] = {}
+        self._pending_keys: dict[Hashable, bytes] = {}
+
+    def set_plan(self, plan: OrderPlan) -> None:
+        self._plan, self.topics = plan, plan.sorted_topics
 
     def build_headers(self, topic: str, run: RecordRun, start: int, stop: int) -> list[Headers]:
         """Return the header for each of the records from ``start`` to ``stop``."""
-        if run.sort_keys is not None:  # A key stays the same in a chain of repartitions.
-            return [[(SORT_HEADER, key or FIRST_KEY)] for key in run.sort_keys[start:stop]]
-        if run.topic in self.topics:  # These records were written before the chain was sorted.
-            return [[(SORT_HEADER, FIRST_KEY)] for _ in range(start, stop)]
-        route, (cap_ms, plausible_ms) = (topic, run.partition), self.get_limits_ms()
+        return [[(SORT_HEADER, key)] for key in self._build_keys(topic, run, start, stop)]
+
+    def build_batch_headers(
+        self, topic: str, record: RecordEvent, count: int
+    ) -> list[Headers] | None:
+        """Return the headers for several outputs of one record, if the topic is sorted."""
+        return [self.add_header(topic, record, None)] * count if topic in self.topics else None
+
+    def build_pair_headers(
+        self, topic: str, record: RecordEvent, offsets: Sequence[int], times_ms: Sequence[int]
+    ) -> list[Headers]:
+        """Return the headers of a join's pairs, which the records at ``offsets`` have completed.
+
+        A pair sorts by the later of its records, whichever the join has read first.
+        """
+        run, start, (cap_ms, plausible_ms) = record.batch.run, record.index, self.get_limits_ms()
+        stop = bisect_left(run.offsets, max(offsets)) + 1
+        keys = self._build_keys(topic, run, start, stop)
+        by_offset = dict(zip(run.offsets[start:stop], keys, strict=True))
+        return [
+            [(SORT_HEADER, raise_key_time(by_offset[e], min(ms, cap_ms) * (ms <= plausible_ms)))]
+            for e, ms in zip(offsets, times_ms, strict=True)
+        ]
+
+    def _build_keys(self, sender: Hashable, run: RecordRun, start: int, stop: int) -> list[bytes]:
+        """A key stays the same in a chain of sorted topics."""
+        if run.sort_keys is None and run.topic not in self.topics:
+            return self._compute_keys(sender, run, start, stop)
+        keys = run.sort_keys[start:stop] if run.sort_keys else [NO_KEY] * (stop - start)
+        if all(keys) or run.topic in self._plan.sortable:
+            return [each or FIRST_KEY for each in keys]  # It was written before it was sorted.
+        computed = self._compute_keys(sender, run, start, stop)  # It has other producers too.
+        return [given or own for given, own in zip(keys, computed, strict=True)]
+
+    def _compute_keys(self, sender: Hashable, run: RecordRun, start: int, stop: int) -> list[bytes]:
+        route, (cap_ms, plausible_ms) = (sender, run.partition), self.get_limits_ms()
         latest_ms = self._pending_ms.get(route) or max(
             self._committed_ms.get(route, 0), min(cap_ms, self.get_watermark_ms(run.partition))
         )
@@ -51,21 +99,35 @@ class SortKeyWriter(EpochListener):
             times_ms.append(latest_ms)
         self._pending_ms[route] = latest_ms
         source = repeat(get_source_id(run.partition))
-        keys = map(pack_sort_key, times_ms, source, run.offsets[start:stop])
-        return [[(SORT_HEADER, key)] for key in keys]
+        return [*map(pack_sort_key, times_ms, source, run.offsets[start:stop])]
 
     def add_header(self, topic: str, record: RecordEvent, headers: Headers | None) -> Headers:
         """Return ``headers`` with a sort key as the last one, which is where readers look."""
         others = [each for each in headers or () if each[0] != SORT_HEADER]
         if headers and headers[0][0] == SORT_HEADER:  # The record is part of a bulk send.
             return [*others, headers[0]]
-        [own] = self.build_headers(topic, record.batch.run, record.index, record.index + 1)
-        return others + own
+        return [*others, (SORT_HEADER, self._build_key(topic, record))]
+
+    def _build_key(self, topic: str, record: RecordEvent) -> bytes:
+        run, index = record.batch.run, record.index
+        agent = record.channel.cursor.owner if record.channel.is_read else ""
+        if (due_ms := getattr(record.batch, "due_ms", None)) is not None:
+            key = pack_sort_key(max(0, min(due_ms, self.get_limits_ms()[0])), 0, 0)
+        elif topic in self._plan.origins:
+            return self._build_keys(topic, run, index, index + 1)[0]
+        else:
+            [key] = self._build_keys((topic, agent), run, index, index + 1)
+        route = topic, self._plan.find_sender_group(topic, run.topic, agent), run.number
+        last = self._pending_keys.get(route) or self._committed_keys.get(route, NO_KEY)
+        key = self._pending_keys[route] = max(key, last)
+        return key
 
     def on_commit(self, ended: EpochEnded) -> None:
         self._committed_ms |= self._pending_ms
+        self._committed_keys |= self._pending_keys
         self.on_abort(ended)
 
     def on_abort(self, ended: EpochEnded) -> None:
         del ended
         self._pending_ms.clear()
+        self._pending_keys.clear()

@@ -54,6 +54,8 @@ from onceflow.engine.failures.store_failures import StoreFailureHandler
 from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandler
 from onceflow.engine.intake.async_io import AsyncCallManager
 from onceflow.engine.intake.entry_waits import EntryWaitPlanner
+from onceflow.engine.intake.global_table_wait import GlobalTableProgress
+from onceflow.engine.intake.initial_loads import InitialLoads
 from onceflow.engine.intake.merged_inputs import MergedInputs
 from onceflow.engine.intake.record_intake import RecordIntake
 from onceflow.engine.intake.sorted_inputs import SortedInputs
@@ -196,7 +198,7 @@ class EngineComponents:
         self.graph = DataflowGraph(
             context=context,
             state=self.state_registry,
-            caused=self.sender.timestamps.inheriting_topics,
+            on_change=self.sender.set_plan,
         )
         self.stores = StoreManager(
             context=context,
@@ -246,6 +248,7 @@ class EngineComponents:
         )
         self.intake = RecordIntake(
             context=context,
+            clients=self.clients,
             topic_registry=self.topic_registry,
             graph=self.graph,
             gate=self.gate,
@@ -254,8 +257,11 @@ class EngineComponents:
             dead_letters=dead_letters,
             held_bytes=lambda: self.epochs.work.estimate_memory_bytes(),  # noqa: PLW0108
         )
-        self.intake.sorted = SortedInputs(self.intake, self.graph, self.clients)
-        self.intake.merged = MergedInputs(self.intake, self.intake.sorted, self.graph, self.clients)
+        loads = InitialLoads(
+            self.clients, self.offset_backup, self.intake.poller, self.intake.inputs
+        )
+        self.intake.sorted = SortedInputs(self.intake, self.graph)
+        self.intake.merged = MergedInputs(self.intake, self.intake.sorted, self.graph, loads)
         self.failures = FailureHandler(
             context=context,
             gate=self.gate,
@@ -354,10 +360,13 @@ class EngineComponents:
         """Connect the merges and sorters with the lower layers that depend on them."""
         intake, writer, watermarks = self.intake, self.sender.sort_keys, self.tasks.watermarks
         intake.waits.count_exempt = intake.merged.count_records_before_table
-        writer.topics = self.graph.sorted
+        intake.waits.find_frontier = intake.sorted.find_frontier
+        intake.waits.global_tables = GlobalTableProgress(
+            self.context, self.inbox, intake.poller, self.replicas.wait_until_caught_up
+        )
         writer.get_watermark_ms = watermarks.get_highest_time_ms
         writer.get_limits_ms = lambda: self.context.get_order_limits_ms()  # noqa: PLW0108
-        watermarks.upstream.sorted = intake.sorted
+        watermarks.upstream.sorted, watermarks.upstream.poller = intake.sorted, intake.poller
         self.replay_checkpointer.sort_states = intake.sorted.committed
 
     def _create_sinks(self) -> None:

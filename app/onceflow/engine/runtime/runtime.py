@@ -40,6 +40,7 @@ from onceflow.engine.runtime.topology_description import (
     find_blocked_input_topics,
     warn_of_orphaned_records,
 )
+from onceflow.engine.runtime.wait_chain import LongWaitReporter
 from onceflow.engine.stores.table_lookup import LookupClient
 from onceflow.engine.stores.topic_materialization import make_agent_wait_for_tables
 from onceflow.engine.topology.agent_inspection import get_topic_names
@@ -143,6 +144,7 @@ class EngineRuntime(EngineComponents):
             membership=self.membership,
             get_epochs=self.get_epochs,
         )
+        self.wait_reporter = LongWaitReporter(self.intake)
         self.status = StatusCollector(self, self.queries)
         self.stall_detector = WorkerStallMonitor(
             context=self.context,
@@ -494,6 +496,7 @@ class EngineRuntime(EngineComponents):
         with self.store_failures.abandon_if_damaged():
             self.tasks.heartbeat()
         self.stall_detector.check(now_s)
+        self.wait_reporter.check(now_s, self.status.describe_wait)
         self.status.sample_lag()
         self._update_metrics_if_stale(_METRICS_REFRESH_S)
 

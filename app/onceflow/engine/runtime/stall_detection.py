@@ -28,6 +28,7 @@ from onceflow.decisions.stall_detection import (
     compute_stall_timeout_s,
 )
 from onceflow.engine.execution.input_partition import DeliveryWaitReason, InputPartition
+from onceflow.engine.runtime.wait_chain import find_order_wait
 from onceflow.errors import OnceflowError, StandsStill, Unreachable
 from onceflow.ids import Offset, Partition
 from onceflow.kafka.backpressure import BackpressureState
@@ -169,17 +170,14 @@ class WorkerStallMonitor:
         if intake.poll is not None and intake.poll.flow is not BackpressureState.OPEN:
             moved = sum(committed.values())
             for partition, at in committed.items():
-                if intake.inputs[partition].reached <= at:
+                if intake.inputs[partition].progress.reached <= at:
                     intake.inputs[partition].moved = moved
-        for held in intake.get_waiting_partitions(DeliveryWaitReason.TABLES):
-            awaited = intake.waits.get_awaited_partitions(held.partition)
-            held.moved = sum(committed.get(each, 0) for each in awaited)
         # A partition may wait for an agent that still reads earlier batches of other partitions.
         for cursor in self.gate.cursors:
             moved = sum(committed.get(each, 0) for each in cursor.done)
             for partition, done in cursor.done.items():
                 known, at = intake.inputs[partition], committed.get(partition, 0)
-                is_next = done <= at < known.reached
+                is_next = done <= at < known.progress.reached
                 is_tried_later = known.is_held_by_sink or known.retry is not None
                 if is_next and not is_tried_later and cursor.get_position(partition) == done:
                     known.moved = moved
@@ -189,12 +187,10 @@ class WorkerStallMonitor:
     def _is_held_on_purpose(self, partition: Partition) -> bool:
         """Return whether a partition is paused or waits for another, where a stall would show."""
         at = self.intake.inputs[partition]
-        return at.held_by in (DeliveryWaitReason.PAUSED, DeliveryWaitReason.AHEAD) or bool(
-            self.intake.merged.find_awaited_partition(at)
-        )
+        return at.held_by is DeliveryWaitReason.PAUSED or bool(find_order_wait(self.intake, at))
 
     def _has_pending_input(self, known: InputPartition, committed: int) -> bool:
-        is_behind = (known.lag or (0, 0.0))[0] > 0 or known.reached > committed
+        is_behind = (known.lag or (0, 0.0))[0] > 0 or known.progress.reached > committed
         return (
             is_behind
             and self.context.upgrade.can_process(known.partition, committed)

@@ -24,6 +24,7 @@ from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListen
 from onceflow.engine.execution.consumer_lag_tracker import compute_lag
 from onceflow.engine.execution.input_partition import DeliveryWaitReason, InputPartition
 from onceflow.engine.runtime.topology_description import TopicRole, Topology, describe_topology
+from onceflow.engine.runtime.wait_chain import find_order_wait
 from onceflow.environment import env
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
@@ -339,6 +340,13 @@ class StatusCollector(EpochListener):
                 event_time_waits_for="" if watermark is None else watermark.waits_for,
             )
 
+    def describe_wait(self, at: InputPartition) -> str:
+        """Return what holds back a partition, or "" if nothing does."""
+        count = self._runtime.context.topology.partition_counts[at.partition.topic]
+        states = self._runtime.context.health.get_task_states()
+        state = states.get(TaskId(count, at.partition.number), TaskState.TAKING_OVER)
+        return self._describe_partition_state(at, state)[1]
+
     def _describe_partition_state(
         self, at: InputPartition, of_task: TaskState
     ) -> tuple[PartitionState, str]:
@@ -361,16 +369,13 @@ class StatusCollector(EpochListener):
                 PartitionState.TAKING_OVER,
                 "waiting for the other partitions of its task to be assigned",
             )
-        why = self._runtime.intake.describe_order_wait(at)
-        if at.held_by is DeliveryWaitReason.TABLES:
-            awaited = self._runtime.intake.waits.get_awaited_partitions(at.partition)
-            names = ", ".join([f"{each.topic}[{each.number}]" for each in awaited])
-            why = f"waiting for a table materialized from {names}"
-        elif at.held_by is DeliveryWaitReason.PAUSED:
+        wait = find_order_wait(self._runtime.intake, at)
+        why = wait.reason if wait else ""
+        if at.held_by is DeliveryWaitReason.PAUSED:
             names = ", ".join(sorted(self._runtime.set_up.paused_by_operator))
             why = f"paused by 'onceflow agent pause': {names}"
             return PartitionState.HELD, why if names else "waiting for the set-up of an agent"
-        elif at.held_by is DeliveryWaitReason.SCHEMAS:
+        if at.held_by is DeliveryWaitReason.SCHEMAS:
             why = "its next record is waiting for its schema from the Schema Registry"
         elif at.held_by is DeliveryWaitReason.CALLS:
             why = "its next record is waiting for an async I/O call (ahead=)"

@@ -274,7 +274,7 @@ class BoundedRunDriver:
                 self.tasks.watermarks.progress.inputs,
                 self.inbox.machine.committed_offsets,
             )
-            busy = {p for p, at in own.items() if p in inputs and inputs[p].reached > at}
+            busy = {p for p, at in own.items() if p in inputs and inputs[p].progress.reached > at}
             if unsure := {p: at for p, at in offsets.items() if p not in busy}:
                 await self._ends.fetch_end_offsets(unsure)
             left = {

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 from onceflow.decisions.app_topology import DeclaredJoin
 from onceflow.decisions.dataflow import STREAM, Access, Edge, EdgeOrigin
+from onceflow.decisions.order.order_gaps import list_order_gaps
+from onceflow.decisions.order.order_plan import OrderPlan
 from onceflow.engine.clients.offset_backup import OFFSET_BACKUP_PLAN
 from onceflow.engine.clients.topic_creation import (
     DEAD_LETTER_PLAN,
@@ -32,6 +34,8 @@ from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.tables.windowed_aggregate import WindowedAggregate
+from onceflow.engine.topology.code_hints import may_call
+from onceflow.engine.topology.expected_edges import is_onceflow_function
 from onceflow.ids import LEADER_SUFFIX
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.limits import ADMIN_ATTEMPT_S
@@ -285,6 +289,21 @@ def describe_topology(runtime: EngineComponents) -> Topology:
     return _TopologyBuilder(runtime).build()
 
 
+def predict_order(runtime: EngineComponents) -> OrderPlan:
+    """Return the order in which agents get their records, even if they have not started."""
+    if runtime.inbox.is_running:
+        return runtime.graph.order
+    repartitions: dict[str, list[str]] = {}
+    for name, agent in runtime.app.agents.items():
+        if not is_onceflow_function(agent.fun):
+            topics = [*get_group_by_topics(runtime, agent)]
+            if not topics and may_call(agent.fun, "group_by"):
+                topics = [name + REPARTITION_SUFFIX]  # The full name is known only at run time.
+            deduplicated = agent.deduplication.topics if agent.deduplication else None
+            repartitions[name] = [*map(str, deduplicated or ()), *topics]
+    return runtime.graph.predict_order(repartitions)
+
+
 def get_group_by_topics(
     runtime: EngineComponents, agent: Any, prefix: str | None = None
 ) -> dict[str, int | None]:
@@ -323,6 +342,8 @@ class _TopologyBuilder:
             if not edge.processor.startswith(STREAM):
                 self._add_edge(edge, origin)
         self._notes += self._runtime.graph.describe_possible_edges()
+        gaps = list_order_gaps(predict_order(self._runtime))
+        self._notes += [f"{LogEvent.ORDER_NOT_GUARANTEED}: {e.meaning}; {e.action}" for e in gaps]
         tables = [self._add_table(source) for source in self._sources]
         agents = [self._add_agent(agent) for agent in self._app.agents.values()]
         self._add_outbox_topics()

@@ -210,16 +210,11 @@ def make_agent_wait_for_tables(agent: Any, sources: Iterable[Any], waits: TableW
     connections = find_agent_connections(agent, sources)
     followers: dict[str, frozenset[str]] = {}
     for table in agent.after:
-        if (
-            not isinstance(table, FaustTable)
-            or table.is_global
-            or not cast("StoredTable", table).materialized_topics
-        ):
+        if not isinstance(table, FaustTable) or not cast("StoredTable", table).materialized_topics:
             raise ConfigError(
                 f"Agent {agent.name}: after= accepts only tables that follow a topic, but got "
-                f"{table!r}. A GlobalTable is not accepted either, because other workers own some "
-                "of its partitions. No records were processed. Use app.Table(...).follow(topic). "
-                "See 'onceflow docs joins'."
+                f"{table!r}. No records were processed. Use app.Table(...).follow(topic). See "
+                "'onceflow docs joins'."
             )
         materialized = cast("StoredTable", table).materialized_topics
         fed = materialized.intersection(connections.sends)
@@ -230,7 +225,10 @@ def make_agent_wait_for_tables(agent: Any, sources: Iterable[Any], waits: TableW
                 "itself. No records were processed. Remove the table from after=, or send from "
                 "another agent."
             )
-        for topic in materialized:
+        for topic in connections.reads if table.is_global else ():
+            known = waits.global_waits.setdefault(topic, {})
+            known |= {e: max(known.get(e, 0), agent.wait_s * 1000) for e in materialized}
+        for topic in () if table.is_global else materialized:
             followers[topic] = followers.get(topic, frozenset()) | {
                 materializer_agent_name(cast("StoredTable", table).name)
             }

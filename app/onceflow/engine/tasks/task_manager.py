@@ -89,7 +89,7 @@ class TaskManager:
         self._replicas = replicas
         self.open: OpenTasks = {}
         inputs = progress.inputs
-        following = UpstreamWatermarks(context, clients, graph, inputs)
+        following = UpstreamWatermarks(context, graph, inputs)
         self.watermarks = TaskWatermarks(
             context, state_registry, graph, following, progress, self.open
         )

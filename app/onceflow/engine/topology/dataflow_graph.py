@@ -7,8 +7,7 @@ ones that occur at run time, and shares them with the other workers.
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from faust.types import AppT
@@ -32,7 +31,6 @@ from onceflow.decisions.event_time.versioned_values import HistoryRetention
 from onceflow.decisions.order.order_plan import OrderPlan
 from onceflow.decisions.upgrade.table_manifest import StoredEdge
 from onceflow.engine.clients.component_registry import get_component_registry
-from onceflow.engine.clients.topic_creation import DEDUPLICATED_SUFFIX
 from onceflow.engine.topology.agent_inspection import (
     AgentTopicsAndTables,
     find_agent_connections,
@@ -40,7 +38,8 @@ from onceflow.engine.topology.agent_inspection import (
     get_topic_names,
 )
 from onceflow.engine.topology.code_hints import find_names
-from onceflow.engine.topology.expected_edges import ExpectedEdges, is_onceflow_function
+from onceflow.engine.topology.expected_edges import ExpectedEdges
+from onceflow.engine.topology.order_planning import OrderPlanner
 from onceflow.engine.topology.table_declaration import AggregateDeclaration, TableDeclaration
 from onceflow.errors import ConfigError
 from onceflow.ids import LEADER_SUFFIX
@@ -74,22 +73,26 @@ class DataflowGraph:
     Fields:
         origins: Maps the target topic of each ``group_by`` or ``through`` to the topics whose
             records are forwarded there.
-        caused: The topics where a record that is sent without a timestamp inherits the event time
-            of its input record. `OutputRecordSender` uses the same set object.
         sortable: The internal topics of ``group_by`` and ``deduplicate``.
-        sorted: The topics whose records get sort keys. `SortKeyWriter` uses the same set object.
+        join_steps: Maps each topic of a table join to the one that precedes it, if any.
         stored: The edges that this or another worker has observed, also with earlier code.
         groupings: The ``(key, partitions)`` arguments of each `App.group_by` call. Each call
             declares an agent that does the repartitioning. The agent's name is the dict key.
     """
 
     def __init__(
-        self, context: WorkerContext, state: TableAndAggregateProvider, caused: set[str]
+        self,
+        context: WorkerContext,
+        state: TableAndAggregateProvider,
+        on_change: Callable[[OrderPlan, frozenset[str]], None],
     ) -> None:
-        self.caused = caused
+        """``on_change`` gets each new plan, and the topics where a send keeps its input's time."""
+        self._on_change = on_change
         self.origins: dict[str, set[str]] = {}
         self.sortable: set[str] = set()
-        self.sorted: set[str] = set()
+        self.join_steps: dict[str, list[str]] = {}
+        self._planner = OrderPlanner(context, state.list_tables, self._find_names)
+        self._polled_topics = frozenset[str]()
         self._order: OrderPlan
         self.groupings: dict[str, tuple[object, int | None]] = {}
         self._context = context
@@ -309,7 +312,7 @@ class DataflowGraph:
         return self.refresh()
 
     def refresh(self) -> Dataflow:
-        """Bring `flow` and ``caused`` up to date, and return the former."""
+        """Bring `flow` and `order` up to date, and return the former."""
         expected, context = self.expected, self._context
         # Which release the application last ran is known only after the start has begun.
         if self._flow is None or self._kept is not context.compatibility.kept:
@@ -332,14 +335,16 @@ class DataflowGraph:
                 awaited += [e for each in flow.history_readers.values() for e in each.topics]
                 flow = self._build_flow(edges, flow.possible, awaited)
             self._flow = flow
-            self._order = self._build_order_plan(flow)
-            self.sorted.clear()
-            self.sorted.update(self._order.sorted_topics if self.sortable else ())
-            self.caused.clear()
-            self.caused.update(flow.sources)
+            order = self._order = self._planner.build(flow, edges, self.sortable, self.join_steps)
+            timed = order.timed_topics.union(flow.sources)
             if inherits_always:
                 others = flow.feedback_topics.union(self.origins, self._topology.repartition_topics)
-                self.caused.update(self._topology.partition_counts.keys() - others)
+                timed |= self._topology.partition_counts.keys() - others
+            sources = [*self.origins.values(), *[each.topics for each in flow.sources.values()]]
+            self._polled_topics = order.graph.polled_topics.union(
+                *sources if self._topology.has_event_time else ()
+            )
+            self._on_change(order, frozenset(timed))
         return self._flow
 
     def _build_flow(
@@ -389,52 +394,24 @@ class DataflowGraph:
         return {topic for each in self._state.list_tables() for topic in each.materialized_topics}
 
     @property
-    def sortable_sources(self) -> set[str]:
-        return {source for each in self.sortable for source in self.origins.get(each, ())}
+    def polled_topics(self) -> frozenset[str]:
+        """The topics whose commits records or watermarks wait for."""
+        self.refresh()
+        return self._polled_topics
 
-    def _map_awaited_topics(self) -> dict[str, set[str]]:
-        """Map the input topics of agents with ``after=`` to the topics that those tables follow."""
-        tables, found = self._state.list_tables(), defaultdict[str, set[str]](set)
-        for agent in self._agents.values():
-            for table in [each for each in tables if any(each is e for e in agent.after)]:
-                for topic in get_topic_names(agent.channel):
-                    found[topic] |= table.materialized_topics
-        return {**found}
-
-    def _build_order_plan(self, flow: Dataflow) -> OrderPlan:
-        local = [each for each in self._state.list_tables() if not each.is_global]
-        tables = [each for each in local if each.is_merged_if_shared]
-        agents = {n: e.order for n, e in self._agents.items() if not is_onceflow_function(e.fun)}
-        deduplicating = {n: e for n, e in self._agents.items() if e.deduplication is not None}
-        return OrderPlan(
-            flow=flow,
-            agents=agents | {name: each.order for name, each in deduplicating.items()},
-            followers={each.follower for each in local if each.follower},
-            tables=[each.name for each in tables],
-            grace_ms={e.name: e.callback_delay_ms for e in tables if e.is_order_sensitive},
-            origins={topic: frozenset(sources) for topic, sources in self.origins.items()},
-            waits=self._map_awaited_topics(),
-            sortable=frozenset(self.sortable),
-            deduplicated={
-                topic: name
-                for name, agent in deduplicating.items()
-                for each in agent.deduplication.topics or [agent.channel]
-                for topic in each.topics
-            },
-            unique_topics=frozenset(e for e in self.sortable if e.endswith(DEDUPLICATED_SUFFIX)),
-            is_ordered_by_default=self._is_ordered_by_default(),
-        )
-
-    def _is_ordered_by_default(self) -> bool:
-        """Programs for Faust, like those for early releases, may need independent agents."""
-        kept = self._context.compatibility.kept
-        is_plain_faust = "onceflow_arguments" not in vars(self._context.app) and not any(
-            each.materialized_topics or each.is_order_sensitive
-            for each in self._state.list_tables()
-        )
-        if is_plain_faust:
-            return KeptBehavior.FAUST_APPS_MERGED in kept
-        return KeptBehavior.ARRIVAL_ORDER not in kept
+    def predict_order(self, repartitions: Mapping[str, Collection[str]]) -> OrderPlan:
+        """Return what `order` will be once agents have opened these repartition topics."""
+        edges, origins = self.map_edges_to_origins(), {**self.flow.origins}
+        for agent, topics in repartitions.items():
+            sources = frozenset(get_topic_names(self._agents[agent].channel))
+            for topic in topics:
+                edges[Edge(AGENT + agent, Access.READS, topic)] = EdgeOrigin.STRUCTURAL
+                origins.setdefault(topic, sources)
+                sources = frozenset([topic])
+        tables = {e.name: self._describe_table(e) for e in self._state.list_state_sources()}
+        flow = Dataflow(edges, tables, frozenset(), origins)
+        sortable = self.sortable.union(*repartitions.values())
+        return self._planner.build(flow, edges, sortable, self.join_steps)
 
     # -- event time --
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from onceflow.engine.intake.disorder_warning import report_order_gaps
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.engine.runtime.program_checks import check_declarations, check_stored_state
+from onceflow.engine.runtime.topology_description import predict_order
 from onceflow.errors import OnceflowError
 from onceflow.operate.check.rules import CheckFindingFactory, Finding
 
@@ -14,6 +16,7 @@ async def check_program(runtime: EngineComponents, timeout_s: float) -> list[Fin
     findings: list[Finding] = []
     try:
         check_declarations(runtime)
+        report_order_gaps(predict_order(runtime), diagnostics)
     except OnceflowError as error:
         return [overall.from_error(error)]
     runtime.clients.admin.timeout_s = timeout_s

@@ -278,7 +278,7 @@ class ReplayRunner:
         recorded = {
             p: at for p, at in self.start.offsets.items() if p.topic not in recomputed_topics
         }
-        runtime.intake.sorted.waits_for_sources = self._request.is_whole
+        runtime.intake.poller.waits_for_sources = self._request.is_whole
         states = {at: state for each in self._history.notes for at, state in each.sorts.items()}
         self._sorts = RecordedSorts(states, recorded)
         self._recorded = await asyncio.to_thread(

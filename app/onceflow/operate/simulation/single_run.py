@@ -157,7 +157,7 @@ class SimulationScenario:
 
     def _feed_live_or_as_backlog(self) -> None:
         is_live, [worker] = self._run.schedule is RunSchedule.LIVE, self._simulation.workers
-        self._runtime.intake.sorted.waits_for_producers = False  # It would only cost time.
+        self._runtime.intake.poller.waits_for_producers = False  # It would only cost time.
         if not is_live:
             worker.pause()
         for record in self._run.workload.records:

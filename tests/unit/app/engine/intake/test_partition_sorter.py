@@ -16,12 +16,7 @@ from onceflow.decisions.order.sort_state import (
     SortState,
     pack_sort_key,
 )
-from onceflow.decisions.order.source_progress import (
-    PartitionSnapshot,
-    Poll,
-    SortBound,
-    SourceProgress,
-)
+from onceflow.decisions.progress.bounds import Bound, Poll
 from onceflow.engine.intake.partition_sorter import PartitionSorter
 from onceflow.engine.intake.sort_buffer import SortBuffer
 from onceflow.errors import DataAtRisk
@@ -65,8 +60,8 @@ def test_each_record_is_committed_once_and_in_the_order_of_its_source(tmp_path, 
             sorter.add_run(run)
         sorter.advance(min(stop, 90))
         key = rng.choice((LAST_KEY, *[pack_sort_key(rng.randrange(80), 0, 0)] * 5))
-        sorter.add_bounds(0, [SortBound(Poll(stop, 0, {PARTITION: stop - rng.randrange(5)}), key)])
-        while rng.random() < 0.7 and (run := sorter.pop_run(rng.randint(1, 6))):
+        bounds = [Bound(Poll(stop, 0, {PARTITION: stop - rng.randrange(5)}), key)]
+        while rng.random() < 0.7 and (run := sorter.pop_run(rng.randint(1, 6), bounds)):
             delivered += zip(run.offsets, map(int, run.values), strict=True)
         if delivered and state.next_offset >= 0:
             assert delivered[0][1] == state.next_offset
@@ -128,18 +123,24 @@ def test_a_damaged_sort_state_is_parsed_or_refused():
     assert refused
 
 
-def test_a_source_is_waited_for_while_it_has_lag_or_has_just_advanced():
-    slow, fast = Partition("in", 0), Partition("in", 1)
-    progress = SourceProgress([[slow, fast]], lambda _: 1.0)
+def test_compaction_during_a_restart_neither_repeats_nor_loses_a_record(tmp_path):
+    times_ms = 4, 5, 6, 1, 2, 3
+    log = [(n, 0, [(SORT_HEADER, pack_sort_key(ms, 0, n))]) for n, ms in enumerate(times_ms)]
 
-    def poll(at_s, offset, fast_offset=10):
-        snapshots = {
-            slow: PartitionSnapshot(offset, 10, 100 + offset),
-            fast: PartitionSnapshot(fast_offset, fast_offset, 500 + fast_offset),
-        }
-        return progress.add_poll(Poll(at_s, 1000, {}), snapshots)[0].key[:8]
+    def restore(state, log, count):
+        sorter = PartitionSorter(PARTITION, state, lambda: SortBuffer(tmp_path, lambda: 10**6))
+        for run in read(log, sorter.read, 7):
+            sorter.add_run(run)
+        sorter.advance(7)
+        run = sorter.pop_run(count, [Bound(Poll(0, 0, {PARTITION: 7}), LAST_KEY)])
+        position = run.offsets[-1] + 1 if run else state.position
+        state = sorter.get_state(position) or SortState(position, position, ())
+        return run.log_offsets if run else [], state
 
-    assert poll(0, 5) == poll(60, 5, 90) == (105).to_bytes(8)
-    assert (progress.slowest, progress.find_sources_ahead(50)) == (slow, {fast})
-    assert poll(61, 10, 90) == (110).to_bytes(8)
-    assert (poll(62, 10, 90), progress.find_sources_ahead(50)) == (LAST_KEY, set())
+    for removed in range(64):
+        done, state = restore(SortState(0, 0, ()), log, 2)
+        compacted = [each for each in log if not removed >> each[0] & 1]
+        for _ in range(6):
+            more, state = restore(state, compacted, 1)
+            done += more
+        assert done == [3, 4, *[n for n in (5, 0, 1, 2) if not removed >> n & 1]]

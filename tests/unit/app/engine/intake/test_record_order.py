@@ -11,6 +11,7 @@ import pytest
 import onceflow
 from harness.awaiting import until
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.runtime.wait_chain import find_order_wait
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver
@@ -141,10 +142,10 @@ async def test_a_commit_does_not_skip_a_held_record_without_a_sort_key(tmp_path,
         intake, partition = get_runtime(shop.app).intake, Partition(first.get_topic_name(), 0)
         sorter, offsets = intake.sorted.sorters[partition], {partition: 1}
         with monkeypatch.context() as patch:  # A commit can come between the poll and the release.
-            patch.setattr(sorter, "pop_run", lambda _: None)
+            patch.setattr(sorter, "pop_run", lambda *_: None)
             await driver.feed(first, 1, key="k", timestamp=START_S + 1)
             await until(lambda: sorter.held)
-            intake.inputs[partition].fetched_to = 2  # Only Kafka's consumer reports its position.
+            intake.inputs[partition].progress.fetched_to = 2  # as Kafka's consumer reports it
             intake.sorted.publish_progress(offsets)
             assert offsets == {partition: 1}
         intake.sorted.release_soon(partition)
@@ -160,7 +161,7 @@ async def test_a_merge_says_what_it_waits_for(tmp_path):
         await driver.feed("a", 0, key="k")
         await driver.feed("b", 1, key="k")
         await until(lambda: intake.count_waiting_records()["b"] == 1)
-        assert "of a[0]" in intake.describe_order_wait(intake.inputs[Partition("b", 0)])
+        assert "of a[0]" in find_order_wait(intake, intake.inputs[Partition("b", 0)]).reason
         intake.set_paused_agents(frozenset())
         await driver.settle()
         assert driver.table("seen") == {"k": [0, 1]}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import random
-import time
 
 import duckdb
 import pyarrow as pa
@@ -12,7 +11,6 @@ import pytest
 
 import onceflow
 from harness.awaiting import until
-from harness.driver.rebalancing import RebalanceDriver
 from onceflow.engine.intake.record_intake import DeliveryWaitReason
 from onceflow.ids import Partition
 from onceflow.testing import TopologyDriver, WorkerFailed
@@ -46,6 +44,17 @@ def make_app(partitions=1, wait=5, **options):
 
 def found(driver):
     return sorted(json.loads(each.value) for each in driver.outputs("found"))
+
+
+def keep_a_transaction_open(app):
+    """Let the changes' high watermark stay ahead of all that can be read."""
+    admin = app.transport.runtime.clients.admin
+    fetch = admin.fetch_end_offsets
+
+    async def fetch_end_offsets(partitions):
+        return {p: end + 99 * (p == CHANGES) for p, end in (await fetch(partitions)).items()}
+
+    admin.fetch_end_offsets = fetch_end_offsets
 
 
 def asof(orders, changes):
@@ -82,12 +91,11 @@ async def test_waiting_records_that_arrive_one_by_one_use_only_their_share(tmp_p
     app = make_app(wait=float("inf"), in_flight_records=40, run_records=1)
     intake = app.transport.runtime.intake
     async with TopologyDriver(app, tmp_path) as driver:
-        intake.progress.has_ended_since = lambda *_: False
+        keep_a_transaction_open(app)
         for number in range(10, 70):
             await driver.feed("a-orders", number, key="a", timestamp=1000)
         await until(lambda: intake.inputs[ORDERS].paused_at)
         assert intake.inputs[ORDERS].queued_records < 20
-        intake.inputs[CHANGES].end_offset = 1
         await driver.feed("b-changes", 5, key="a", timestamp=1000)
         await driver.settle()
         assert found(driver) == [[number, 5] for number in range(10, 70)]
@@ -97,10 +105,9 @@ async def test_a_table_is_read_while_records_that_wait_for_it_fill_the_limit(tmp
     app = make_app(wait=float("inf"), in_flight_records=1, run_records=1)
     intake = app.transport.runtime.intake
     async with TopologyDriver(app, tmp_path) as driver:
-        intake.progress.has_ended_since = lambda *_: False
+        keep_a_transaction_open(app)
         await driver.feed("a-orders", 0, key="a", timestamp=1000)
         await until(intake.poll.flight.is_full)
-        intake.inputs[CHANGES].end_offset = 1
         await driver.feed("b-changes", 5, key="a", timestamp=1000)
         await driver.settle()
         assert found(driver) == [[0, 5]]
@@ -114,9 +121,7 @@ async def test_a_record_waits_until_the_table_reaches_its_time_or_the_wait_times
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("b-changes", 1, key="a", timestamp=1000)
         await driver.settle()
-        # As if there were always more to read.
-        inflow.progress.has_ended_since = lambda *_: False
-        inflow.inputs[Partition("b-changes", 0)].end_offset = 1
+        keep_a_transaction_open(app)
         await driver.feed("a-orders", 0, key="a", timestamp=1000)
         await driver.settle()
         assert found(driver) == [[0, 1]]
@@ -133,10 +138,7 @@ async def test_a_record_waits_until_the_table_reaches_its_time_or_the_wait_times
         why = "waiting for a table materialized from b-changes[0]"
         assert shown == {"a-orders": why, "b-changes": ""}
         watch = app.transport.runtime.stall_detector
-        watch._count_progress_of_awaited_partitions({Partition("b-changes", 0): 17})
-        assert inflow.inputs[Partition("a-orders", 0)].moved == 17, (
-            "they stand only if the table does"
-        )
+        assert ORDERS not in watch._collect_waiting_work(), "they stand only if the table does"
         await driver.feed("b-changes", 5, key="a", timestamp=1001)
         await driver.settle()
         assert found(driver) == [[0, 1], [1, 5], [2, None]]
@@ -152,70 +154,11 @@ async def test_a_record_waits_until_the_table_reaches_its_time_or_the_wait_times
         assert "table_wait_over topic=a-orders waited_for=['b-changes'] waited_s=30" in caplog.text
 
 
-def at_end(topic, offset, **more):
-    """Return what a client tells that has delivered a topic up to its end."""
-    row = {"partition": 0, "desired": True, "fetchq_cnt": 0, "fetch_state": "active", "broker": 1}
-    row |= dict.fromkeys(("app_offset", "next_offset", "ls_offset", "hi_offset"), offset)
-    brokers = {"b": {"nodeid": 1, "state": "UP", "rxidle": 0}}
-    topics = {topic: {"topic": topic, "partitions": {"0": row}}}
-    return json.dumps({"brokers": brokers, "topics": topics, **more})
-
-
-async def test_a_table_end_counts_only_once_all_earlier_changes_are_applied(tmp_path):
-    app = make_app(wait=float("inf"))
-    inflow, group, changes = app.transport.runtime.intake, RebalanceDriver(app), "b-changes"
-    async with TopologyDriver(app, tmp_path) as driver:
-        inflow.progress.has_ended_since, told = inflow.progress._was_at_end_since, []
-        inflow.poll.post_after_records = lambda call, what: told.append((call, what))
-        await driver.feed("a-orders", 0, key="a", timestamp=1000)
-        await driver._wait_for_processing()
-        # The client tells the end, while the last change is on its way to a busy event loop.
-        inflow.progress.on_statistics(at_end(changes, 1))
-        inflow._recheck_table_waits()
-        assert [
-            at.queued_records for at in inflow.get_waiting_partitions(DeliveryWaitReason.TABLES)
-        ] == [1]
-        await driver.feed(changes, 5, key="a", timestamp=999)
-        await driver._wait_for_processing()
-        assert [
-            at.queued_records for at in inflow.get_waiting_partitions(DeliveryWaitReason.TABLES)
-        ] == [1]
-        [(call, what)] = told
-        call(what)
-        await driver.settle()
-        assert found(driver) == [[0, 5]]
-        # What is told late of a partition that was lost says nothing of it when it comes back.
-        await group.revoke(Partition(changes, 0))
-        call(what)
-        assert not inflow.inputs
-
-
-async def test_a_table_end_observed_before_the_record_arrived_does_not_release_it(tmp_path):
-    """A busy worker may learn of that end much later."""
-    app = make_app(wait=float("inf"))
-    inflow, changes = app.transport.runtime.intake, "b-changes"
-    async with TopologyDriver(app, tmp_path) as driver:
-        inflow.progress.has_ended_since = inflow.progress._was_at_end_since
-        inflow.poll.post_after_records = lambda call, what: call(what)
-        before_us = time.monotonic() * 1_000_000
-        await driver.feed("a-orders", 0, key="a", timestamp=1000)
-        await driver._wait_for_processing()
-        inflow.progress.on_statistics(at_end(changes, 0, ts=before_us))
-        inflow._recheck_table_waits()
-        assert [
-            at.queued_records for at in inflow.get_waiting_partitions(DeliveryWaitReason.TABLES)
-        ] == [1]
-        inflow.progress.on_statistics(at_end(changes, 0, ts=time.monotonic() * 1_000_000))
-        inflow._recheck_table_waits()
-        assert inflow.get_waiting_partitions(DeliveryWaitReason.TABLES) == []
-
-
 async def test_unsupported_table_waits_are_rejected(tmp_path):
     def app_with(after, sends="elsewhere", wait=float("inf"), **options):
         app = onceflow.App("shop", topic_partitions=2)
         tables = {
             "free": app.Table("free"),
-            "shared": app.GlobalTable("shared", key_type=str).follow("changes"),
             "prices": app.Table("prices", key_type=str).follow("changes"),
         }
         target = app.topic(sends)
@@ -230,7 +173,6 @@ async def test_unsupported_table_waits_are_rejected(tmp_path):
     for number, (arguments, message) in enumerate(
         {
             ("free",): "after= accepts only tables that follow a topic",
-            ("shared",): "A GlobalTable is not accepted",
             ("prices", "changes"): "sends to changes, which that table follows",
             ("prices", "elsewhere", None): "wait=None is not a valid duration",
             ("prices", "elsewhere", -1): "wait=-1 is not a valid duration",

@@ -1,25 +1,27 @@
-"""Decides up to which sort key a repartition topic has all its records.
+"""Follows the input of an application to a topic that it writes itself.
 
 A *poll* reads the committed offsets of the sources, then the end offsets of all topics involved.
 It asks when the records that exist at that moment will have been forwarded. This and later polls
-answer with rising bounds. A source partition holds the bound at its watermark
+answer with rising bounds. An input partition holds the bound at its watermark
 
 - while it has not committed the records that existed at the poll, however long that takes; or
 - while its watermark is advancing but still behind the time of the poll. Its producer may just be
   slower than the others.
 
-A source without lag and without new records holds nothing back. Windows are not affected by that:
-they wait for the watermark, which is propagated separately.
+A partition without lag and without new records holds nothing back. Windows are not affected by
+that: a wrong guess would drop their records, so they keep their own idle timeout.
 
-If the source is itself sorted, as in ``deduplicate``, each bound becomes a question to its readers:
-when have they processed the records below that bound?
+At each topic on the way, a bound becomes a question to that topic's readers: when have they
+processed the records below it?
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeVar
+from dataclasses import dataclass, field
+from functools import reduce
+from graphlib import TopologicalSorter
+from typing import Final, NamedTuple
 
 from onceflow.decisions.order.sort_state import (
     LAST_KEY,
@@ -28,32 +30,17 @@ from onceflow.decisions.order.sort_state import (
     get_source_id,
     pack_sort_key,
 )
+from onceflow.decisions.progress.bounds import (
+    Bound,
+    Poll,
+    intersect_bounds,
+    reduce_bounds,
+    thin_out,
+)
 from onceflow.ids import Partition
-
-T = TypeVar("T")
 
 QUIET_S: Final = 1.0
 """How long a source without lag is waited for after its last record, unless it has idle_after=."""
-
-_PENDING_MAX: Final = 32
-"""The length at which a list of pending polls is thinned out. Bounds then rise in larger steps."""
-
-
-def thin_out(pending: list[T]) -> None:
-    """Drop every second item of a list that has grown too long, but not the first or the last."""
-    if len(pending) > _PENDING_MAX:
-        del pending[1:-1:2]
-
-
-class Poll(NamedTuple):
-    """The start of a poll, in monotonic time and by the wall clock.
-
-    ``written`` has offsets up to which the sorted partitions had been written before.
-    """
-
-    at_s: float
-    wall_ms: int
-    written: Mapping[Partition, int]
 
 
 class PartitionSnapshot(NamedTuple):
@@ -65,67 +52,83 @@ class PartitionSnapshot(NamedTuple):
     sort: SortState | None = None
 
 
-class SortBound(NamedTuple):
-    """Says that all records that existed at ``poll`` and sort before ``key`` were forwarded."""
+class Upstream(NamedTuple):
+    """The part of the wait graph that leads to one topic.
 
-    poll: Poll
-    key: bytes
+    Fields:
+        topics: The direct sources.
+        sources: Maps these and all topics before them to their own sources. Inputs have none.
+        partitions: The partitions of each topic in ``sources``.
+    """
 
+    topics: Sequence[str]
+    sources: Mapping[str, Sequence[str]]
+    partitions: Mapping[str, Sequence[Partition]]
 
-def reduce_bounds(bounds: Sequence[SortBound]) -> list[SortBound]:
-    """Drop the bounds that a later poll has reached too. The result starts with the latest poll."""
-    kept: list[SortBound] = []
-    for each in sorted(bounds, key=lambda each: (each.poll.at_s, each.key), reverse=True):
-        if not kept or each.key > kept[-1].key:
-            kept.append(each)
-    return kept
+    @property
+    def inputs(self) -> list[Partition]:
+        """The partitions at which the records enter."""
+        return [p for topic, of in self.sources.items() if not of for p in self.partitions[topic]]
 
 
 @dataclass(slots=True)
 class _Question:
     """Waits until the partitions in ``ends`` have passed on the records below a bound."""
 
-    wanted: SortBound
+    wanted: Bound
     ends: Mapping[Partition, int]
     reached: bytes = NO_KEY
 
 
+@dataclass(slots=True)
+class _Stage:
+    """The input that has been written to a topic, and the input that has passed through it."""
+
+    written: list[Bound] = field(default_factory=list[Bound])
+    passed: list[Bound] = field(default_factory=list[Bound])
+    questions: list[_Question] = field(default_factory=list[_Question])
+
+
 class SourceProgress:
-    """Follows the records of one sorted topic from their sources.
+    """Tracks how far the topics of an `Upstream` have passed their records on.
 
     Args:
-        stages: The source partitions, followed by those of each sorted topic on the way.
-        quiet_s: Returns for how long a source topic is waited for after it has advanced.
+        quiet_s: Returns for how long an input topic is waited for after it has advanced.
+
+    Attributes:
+        bounds: The input that has passed through all sources.
+        slowest: The first partition on the way that holds a bound back.
     """
 
-    def __init__(
-        self, stages: Sequence[Sequence[Partition]], quiet_s: Callable[[str], float]
-    ) -> None:
-        self.stages = stages
+    def __init__(self, upstream: Upstream, quiet_s: Callable[[str], float]) -> None:
+        self.upstream = upstream
+        self.bounds: list[Bound] = []
         self.slowest: Partition | None = None
         self._quiet_s = quiet_s
-        self._questions: list[list[_Question]] = [[] for _ in stages]
+        self._stages = {e: _Stage() for e in TopologicalSorter(upstream.sources).static_order()}
         self._snapshots: Mapping[Partition, PartitionSnapshot] = {}
-        self._history: dict[Partition, list[tuple[int, int]]] = {
-            each: [] for stage in stages[:1] for each in stage
-        }
-        """Pairs of a watermark and an offset that each source has committed."""
+        self._history: dict[Partition, list[tuple[int, int]]] = {e: [] for e in upstream.inputs}
+        """Pairs of a watermark and an offset that each input partition has committed."""
         self._advanced_s: dict[Partition, float] = {}
 
-    def add_poll(
-        self, poll: Poll, snapshots: Mapping[Partition, PartitionSnapshot]
-    ) -> list[SortBound]:
-        """Return new bounds. They apply once the sorted topic is read up to this poll's ends."""
+    def add_poll(self, poll: Poll, snapshots: Mapping[Partition, PartitionSnapshot]) -> None:
+        """Raise ``bounds``. Their records lie before the end offsets of this poll."""
         self._note_advances(poll, snapshots)
-        bounds, self.slowest = [SortBound(poll, LAST_KEY)], None
-        for stage, questions in zip(self.stages, self._questions, strict=True):
-            ends = {each: snapshots[each].end for each in stage}
-            questions.extend(_Question(each, ends) for each in reversed(bounds))
+        self.slowest = None
+        for topic, stage in self._stages.items():
+            ends = {each: snapshots[each].end for each in self.upstream.partitions[topic]}
+            before, stage.written = stage.written, self._combine(self.upstream.sources[topic], poll)
+            asked = [_Question(each, ends) for each in stage.written if each not in before]
+            questions = [*stage.questions, *reversed(asked)]
             risen = [bound for each in questions if (bound := self._answer(each, poll.at_s))]
-            questions[:] = [each for each in questions if each.reached < each.wanted.key]
-            thin_out(questions)
-            bounds = reduce_bounds(risen)
-        return bounds
+            stage.questions = [each for each in questions if each.reached < each.wanted.key]
+            thin_out(stage.questions)
+            stage.passed = reduce_bounds([*risen, *stage.passed])
+        self.bounds = self._combine(self.upstream.topics, poll)
+
+    def _combine(self, topics: Sequence[str], poll: Poll) -> list[Bound]:
+        passed = [self._stages[each].passed for each in topics]
+        return reduce(intersect_bounds, passed, [Bound(poll, LAST_KEY)])
 
     def _note_advances(self, poll: Poll, snapshots: Mapping[Partition, PartitionSnapshot]) -> None:
         for source, history in self._history.items():
@@ -142,7 +145,7 @@ class SourceProgress:
                 thin_out(history)
         self._snapshots = snapshots
 
-    def _answer(self, question: _Question, now_s: float) -> SortBound | None:
+    def _answer(self, question: _Question, now_s: float) -> Bound | None:
         poll, wanted = question.wanted
         key, slowest = min(
             (self._get_bound(each, end, poll, now_s), each) for each, end in question.ends.items()
@@ -152,7 +155,7 @@ class SourceProgress:
         if key <= question.reached:
             return None
         question.reached = min(key, wanted)
-        return SortBound(poll, question.reached)
+        return Bound(poll, question.reached)
 
     def _get_bound(self, partition: Partition, end: int, poll: Poll, now_s: float) -> bytes:
         at = self._snapshots[partition]

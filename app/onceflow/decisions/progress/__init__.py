@@ -1,0 +1,1 @@
+"""Answers one question for all waits: can an older record still come?"""

@@ -1,0 +1,92 @@
+"""The graph of all waits between topics, which keeps them free of deadlocks.
+
+The inputs of a merge may wait for each other, because the oldest record can always go. A wait for
+a source is different: it ends only with that source's commit. So it is left out if it would close
+a cycle. Ordering a cycle would take a commit for about every second record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from functools import cached_property
+
+from onceflow.decisions.dataflow import find_transitive_closure
+from onceflow.decisions.progress.source_progress import Upstream
+from onceflow.ids import Partition
+
+
+class WaitGraph:
+    """Says which topics the records of each topic wait for.
+
+    Args:
+        sorts: Maps the repartition topics that are sorted in any case to their sources.
+        fixed: The waits that cannot be left out: merges, ``after=`` and ``ask()``.
+
+    Attributes:
+        sources: Maps topics to the sources on which their frontiers depend.
+        loads: Maps topics to the topics of the global tables that they wait for.
+        cyclic: The topics of which a wait was left out.
+    """
+
+    def __init__(
+        self, sorts: Mapping[str, Collection[str]], *fixed: Mapping[str, Collection[str]]
+    ) -> None:
+        self._fixed = fixed
+        self.sources = {topic: {*sources} for topic, sources in sorts.items()}
+        self.loads: dict[str, set[str]] = {}
+        # These still wait for their sources, so nothing may wait for the records that they hold.
+        self._unawaited = {e for e, sources in sorts.items() if e in self.find_awaited(sources)}
+        self.cyclic = {*self._unawaited}
+
+    def find_awaited(self, topics: Iterable[str], *more: Mapping[str, Collection[str]]) -> set[str]:
+        """Return ``topics`` and all that they wait for, if there were ``more`` waits too."""
+        return find_transitive_closure(topics, self.sources, self.loads, *self._fixed, *more)
+
+    def add_loads(self, readers: Iterable[str], followed: Collection[str]) -> None:
+        """Let ``readers`` wait for the topics of a global table, except in a cycle."""
+        for topic in sorted(readers):
+            if topic in self.find_awaited(followed):
+                self.cyclic.update(followed)
+            elif followed:
+                self.loads.setdefault(topic, set()).update(followed)
+
+    def add_sources(self, topics: Iterable[str], senders: Mapping[str, Collection[str]]) -> None:
+        """Let ``topics`` wait for their ``senders``, and these for theirs, up to any cycle."""
+        waiting = sorted(topics)
+        for topic in waiting:
+            for source in sorted({*senders.get(topic, ())} - self.sources.get(topic, set())):
+                if topic in self.find_awaited({source}):
+                    self.cyclic.add(topic)
+                else:
+                    self.sources.setdefault(topic, set()).add(source)
+            waiting += sorted(self.sources.get(topic, set()).difference(waiting))
+
+    def can_wait_for_sources(self, topic: str) -> bool:
+        """Return whether other topics wait for records that are on their way to ``topic``."""
+        return topic in self.sources and topic not in self._unawaited
+
+    def list_new_waits(self, before: WaitGraph) -> list[str]:
+        """Return the topics that wait for more sources or global tables than they did."""
+        graphs = (self.sources, before.sources), (self.loads, before.loads)
+        return sorted(e for now, old in graphs for e in now if now[e] - old.get(e, set()))
+
+    def build_upstream(self, topics: Collection[str], counts: Mapping[str, int]) -> Upstream:
+        """Return the graph that ends with ``topics``, without those that nobody reads."""
+        names = sorted(find_transitive_closure(topics, self.sources) & counts.keys())
+        return Upstream(
+            sorted(counts.keys() & topics),
+            {each: sorted(counts.keys() & self.sources.get(each, ())) for each in names},
+            {each: [Partition(each, n) for n in range(counts[each])] for each in names},
+        )
+
+    @cached_property
+    def polled_topics(self) -> frozenset[str]:
+        """The topics whose commits other workers may wait for."""
+        return frozenset[str]().union(*self.sources.values(), *self.loads.values())
+
+    @cached_property
+    def pausable_topics(self) -> frozenset[str]:
+        """The sources that may be paused while they are ahead, since no source waits for them."""
+        graphs = self.loads, *self._fixed
+        needed = {e for topic in self.polled_topics for of in graphs for e in of.get(topic, ())}
+        return self.polled_topics - self.find_awaited(needed)

@@ -1,0 +1,112 @@
+"""Determines and stores where the initial load of each followed partition ends.
+
+`decisions.progress.initial_load` says what belongs to a load.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
+from onceflow.decisions.order.sort_state import get_source_id
+from onceflow.decisions.progress.initial_load import OPEN, InitialLoad
+from onceflow.decisions.progress.tracker import Scope, Target
+from onceflow.engine.clients.offset_backup import OffsetBackup, encode_backup_record
+from onceflow.engine.clients.upgrade_metadata import (
+    build_json_record,
+    get_initial_load_key,
+    get_load_sources_key,
+    read_json_record,
+)
+from onceflow.engine.execution.input_merge import UNKNOWN_HEAD_MS, MergedInput
+from onceflow.environment import env
+from onceflow.ids import Partition
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.kafka_clients import KafkaClients
+    from onceflow.engine.execution.input_partition import InputPartitions
+    from onceflow.engine.intake.progress_poller import ProgressPoller
+
+
+@dataclass(eq=False)
+class InitialLoads:
+    """The initial loads of this worker's partitions. They are stored, so they survive a crash."""
+
+    clients: KafkaClients
+    backup: OffsetBackup
+    poller: ProgressPoller
+    inputs: InputPartitions
+
+    async def take_over(
+        self, starts: Mapping[Partition, PartitionStartPosition], followed: Collection[str]
+    ) -> None:
+        """Begin the loads of the partitions that are read for the first time; resume the others."""
+        partitions = sorted([each for each in starts if each.topic in followed])
+        new = {each: self._list_inputs(each.topic) for each in partitions if starts[each].is_new}
+        wanted = sorted({*new}.union(*new.values()))
+        ends = await self.clients.admin.last_stable_offsets(wanted) if wanted else {}
+        for partition in partitions:
+            load = self._read(partition)
+            if partition in new:
+                sources = {get_source_id(each): ends[each] for each in new[partition]}
+                load = InitialLoad(OPEN, source_ends=sources)
+                if not any(sources.values()):
+                    is_empty = ends[partition] <= starts[partition].offset
+                    load = InitialLoad(ends[partition], is_undecided=is_empty)
+                self._store(partition, load)
+            load.since_s, self.inputs[partition].progress.load = env.monotonic(), load
+            self.try_close(partition)
+
+    def _list_inputs(self, topic: str) -> list[Partition]:
+        is_written = self.poller.get_scope(topic) is Scope.UPSTREAM
+        return self.poller.build_upstream(Target(topic)).inputs if is_written else []
+
+    def _read(self, partition: Partition) -> InitialLoad:
+        records = self.backup.cached_records
+        end = read_json_record(records, get_initial_load_key(partition), int) or 0
+        sources = read_json_record(records, get_load_sources_key(partition), list[tuple[int, int]])
+        return InitialLoad(end, source_ends=dict(sources or ()))
+
+    def _store(self, partition: Partition, load: InitialLoad) -> None:
+        stored, values = self._read(partition), dict[Partition, object]()
+        if load.source_ends or stored.source_ends:
+            values[get_load_sources_key(partition)] = sorted(load.source_ends.items())
+        if load.source_ends or load.end != stored.end:
+            values[get_initial_load_key(partition)] = load.end
+        records = [encode_backup_record(*build_json_record(*each)) for each in values.items()]
+        replaced = {e for e in self.backup.edge_records if e.key in {r.key for r in records}}
+        self.backup.edge_records = (self.backup.edge_records - replaced).union(records)
+
+    def try_close(self, partition: Partition) -> None:
+        """Give an open load its end, once the sources have forwarded their first input."""
+        load = self.inputs[partition].progress.load
+        if load.end == OPEN and (end := self._find_end(partition, load.since_s)) is not None:
+            load.end = end
+            self._store(partition, load)
+
+    def _find_end(self, partition: Partition, since_s: float) -> int | None:
+        return self.poller.find_end(partition, self.poller.get_scope(partition.topic), since_s)
+
+    def try_decide(self, table: MergedInput, record_ms: int, arrived_s: float) -> bool:
+        """Decide on a table that was empty at the first start, before a stream's first record.
+
+        A table that has been filled since is loaded too, if it begins after that record. Return
+        False while this is unknown.
+        """
+        at = self.inputs[table.partition]
+        load = at.progress.load
+        if not load.is_undecided:
+            return load.end != OPEN
+        head_ms, end = table.find_head_ms(arrived_s), self._find_end(table.partition, arrived_s)
+        if head_ms == UNKNOWN_HEAD_MS or end is None:
+            return False
+        load.is_undecided = False
+        if at.unfinished.committed_ms is None and head_ms > record_ms:
+            load.end = end
+            batches = [e for cursor in table.cursors for e in cursor.list_unfinished_batches()]
+            for each in (*batches, *at.queue):
+                each.run.merge_times = None
+            table.wake_readers()
+        return True

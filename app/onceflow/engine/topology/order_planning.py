@@ -1,0 +1,127 @@
+"""Collects from an application's agents and tables what its `OrderPlan` needs to know."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+from faust.types import AgentT
+
+from onceflow.decisions.compatibility import KeptBehavior
+from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, Dataflow, Edge, EdgeOrigin
+from onceflow.decisions.order.order_plan import OrderPlan
+from onceflow.engine.clients.topic_creation import DEDUPLICATED_SUFFIX
+from onceflow.engine.topology.agent_inspection import get_topic_names
+from onceflow.engine.topology.code_hints import find_reachable_objects
+from onceflow.engine.topology.expected_edges import is_onceflow_function
+
+if TYPE_CHECKING:
+    from onceflow.engine.clients.worker_context import WorkerContext
+
+_REQUEST_CALLS: Final = frozenset({"ask", "ask_nowait", "map", "kvmap", "join", "kvjoin"})
+_BATCH_CALLS: Final = frozenset(
+    {"batches", "take", "take_events", "take_with_timestamp", "noack", "noack_take"}
+)
+
+
+@dataclass(frozen=True)
+class OrderPlanner:
+    """``find_names`` returns the global and attribute names in the code of an agent."""
+
+    context: WorkerContext
+    list_tables: Callable[[], Sequence[Any]]
+    find_names: Callable[[str], frozenset[str]]
+
+    @property
+    def _agents(self) -> Mapping[str, Any]:
+        return self.context.app.agents
+
+    def build(
+        self,
+        flow: Dataflow,
+        edges: Mapping[Edge, EdgeOrigin],
+        sortable: Collection[str],
+        join_steps: Mapping[str, Collection[str]],
+    ) -> OrderPlan:
+        local = [each for each in self.list_tables() if not each.is_global]
+        tables = [each for each in local if each.is_merged_if_shared]
+        agents = {n: e for n, e in self._agents.items() if not is_onceflow_function(e.fun)}
+        deduplicating = {n: e for n, e in self._agents.items() if e.deduplication is not None}
+        unmatched = [
+            Edge(CALLBACK + each.name, Access.SENDS, topic)
+            for each in local
+            if each.unmatched_join is not None and each.closes_windows()
+            for topic in each.unmatched_join.pairs_topics
+        ]
+        return OrderPlan(
+            flow=flow,
+            agents={name: each.order for name, each in (agents | deduplicating).items()},
+            followers={each.follower for each in local if each.follower},
+            tables=[each.name for each in tables],
+            global_tables={
+                e.name: e.materialized_topics for e in self.list_tables() if e.is_global
+            },
+            grace_ms={e.name: e.callback_delay_ms for e in tables if e.is_order_sensitive},
+            sends=[edge for edge, origin in edges.items() if self._is_send(edge, origin)]
+            + unmatched,
+            join_steps={**join_steps},
+            requests={name: self._list_asked_topics(name) for name in agents},
+            batch_agents={
+                name
+                for name, each in agents.items()
+                if each.concurrency > 1 or self.find_names(name) & _BATCH_CALLS
+            },
+            bypassed={
+                topic
+                for each in local
+                for topic in each.pairs_topics
+                if f"{each.name}-join" not in self._agents
+            },
+            waits=self._map_awaited_topics(local),
+            versioned_waits=self._map_awaited_topics(
+                [each for each in local if not each.is_merged_if_shared]
+            ),
+            sortable=frozenset(sortable),
+            deduplicated={
+                topic: name
+                for name, agent in deduplicating.items()
+                for each in agent.deduplication.topics or [agent.channel]
+                for topic in each.topics
+            },
+            unique_topics=frozenset(e for e in sortable if e.endswith(DEDUPLICATED_SUFFIX)),
+            is_ordered_by_default=self._is_ordered_by_default(),
+        )
+
+    def _is_send(self, edge: Edge, origin: EdgeOrigin) -> bool:
+        """An agent that opens streams may name a topic in order to read it."""
+        is_guess = origin is EdgeOrigin.HINT and edge.processor.startswith(AGENT)
+        return edge.access is Access.SENDS and not (
+            is_guess and "stream" in self.find_names(edge.processor.removeprefix(AGENT))
+        )
+
+    def _list_asked_topics(self, agent: str) -> list[str]:
+        if not self.find_names(agent) & _REQUEST_CALLS:
+            return []
+        named = find_reachable_objects(self._agents[agent].fun, ())
+        return [t for e in named if isinstance(e, AgentT) for t in get_topic_names(e.channel)]
+
+    def _map_awaited_topics(self, tables: Sequence[Any]) -> dict[str, set[str]]:
+        """Map the input topics of agents with ``after=`` to the topics that ``tables`` follow."""
+        found = defaultdict[str, set[str]](set)
+        for agent in self._agents.values():
+            for table in [each for each in tables if any(each is e for e in agent.after)]:
+                for topic in get_topic_names(agent.channel):
+                    found[topic] |= table.materialized_topics
+        return {**found}
+
+    def _is_ordered_by_default(self) -> bool:
+        """Programs for Faust, like those for early releases, may need independent agents."""
+        kept = self.context.compatibility.kept
+        is_plain_faust = "onceflow_arguments" not in vars(self.context.app) and not any(
+            each.materialized_topics or each.is_order_sensitive for each in self.list_tables()
+        )
+        if is_plain_faust:
+            return KeptBehavior.FAUST_APPS_MERGED in kept
+        return KeptBehavior.ARRIVAL_ORDER not in kept
