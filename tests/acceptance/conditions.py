@@ -63,7 +63,6 @@ def silent_partition(run: Run) -> None:
     run.set_up()
     run.plan([now_s() - 2 * DAY_S] * 2, QUIET_KEYS)
     run.plan_live(30, BUSY_KEYS)
-    run.wait(10)  # Before its first live record, a topic looks like a pause in historical input.
     run.start()
 
 
@@ -134,7 +133,7 @@ def dependency_down(run: Run) -> None:
         run.plan_bulk_insert(now_s())
     run.plan(range(now_s(), now_s() + 120, 6))
     run.downtimes.append(Downtime(time.time(), time.time() + 120, is_partial=dependency != "kafka"))
-    run.true_warnings |= OUTAGE_WARNINGS[dependency] | {"stands_still"}
+    run.true_warnings |= OUTAGE_WARNINGS[dependency] | {"stands_still", "partition_waiting"}
     with run.deployment.take_down_dependency():
         run.wait(120)
     run.plan_live(10)

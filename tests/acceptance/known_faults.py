@@ -16,39 +16,11 @@ class Fault(NamedTuple):
     """The symptoms in each cell."""
 
 
-REORDERED = "warning records_reordered"
-STALE_LOOKUP = ("wrong enriched", "missing enriched", "warning table_wait_over", REORDERED)
 NO_TICKETS = ("missing labels", "missing counts", "late labels", "late counts")
 LIVELOCK = ("repeated call", "warning epoch_aborted", "warning stands_still", *NO_TICKETS)
 FENCED = ("warning fenced", "warning epoch_aborted")
 
 KNOWN_FAULTS = (
-    Fault(
-        "Lookups wait neither for the sources of a rekeyed table, nor for a global table's load",
-        {
-            "orders-large_reference_data": STALE_LOOKUP,
-            "orders-two_hour_outage": STALE_LOOKUP,
-            "orders-dependency_down": STALE_LOOKUP,
-        },
-    ),
-    Fault(
-        "Behind send(), a record cancels a timer that was due before it",
-        {
-            "devices-week_of_history": ("missing alarms",),
-            "devices-large_reference_data": ("missing alarms",),
-            "devices-silent_partition": ("missing alarms",),
-            "devices-two_hour_outage": ("missing alarms",),
-        },
-    ),
-    Fault(
-        "A merge does not wait for the pairs of a join",
-        {
-            "payments-week_of_history": ("wrong overdue", REORDERED),
-            "payments-silent_partition": (REORDERED, "wrong overdue"),
-            "payments-two_hour_outage": ("wrong overdue", REORDERED),
-            "payments-dependency_down": ("wrong overdue", REORDERED),
-        },
-    ),
     Fault(
         "A slow agent must catch up with a fast one within one timeout, so commits abort",
         {

@@ -70,6 +70,12 @@ RATE_READERS = {
     "group_by": ("", "b", '.group_by(lambda _: "k", name="all")', "await convert()"),
     "send": (SECOND.format("between"), "b", "", SEND),
     "join": ("", "app.join(b, c, within=(0, 1), grace=60)", "", "await convert()"),
+    "send_and_join": (
+        SECOND.format("app.join(between, c, within=(0, 1), grace=60)"),
+        "b",
+        "",
+        SEND,
+    ),
     "callback": (WINDOWS, "b", "", 'table["k"] += 1'),
 }
 
@@ -188,7 +194,43 @@ def delayed_usage(delay_s, before, shop):
     shop.expect([0, 3])
 
 
+STUCK_SENDER = """
+async def emit(key, units):
+    if units:
+        await out.send(value=units)
+
+usage = app.Table("usage", default=int, on_window_close=emit, late=late).tumbling(2, grace=1)
+
+@app.agent(a, on_error="wait", retry_backoff_ms=3000)
+async def forward(stream):
+    async for units in stream:
+        if down:
+            raise ConnectionError
+        await between.send(key="k", value=units)
+
+@app.agent(app.topic("between", "b", key_type=str, value_serializer="json"))
+async def add(stream):
+    async for units in stream{}:
+        usage["k"] += units
+"""
+
+
+def stuck_sender(route, shop):
+    """An empty topic is not idle while its sender has a backlog, whatever other inputs do."""
+    shop.deploy(STUCK_SENDER.format(route))
+    shop.start()
+    shop.down.append(True)
+    shop.append("a", shop.now_s, 5)
+    for _ in range(15):
+        shop.append("b", shop.now_s)
+        shop.sleep(1)
+    shop.down.clear()
+    shop.expect([5])
+
+
 SCENARIOS = {
+    "stuck_sender": partial(stuck_sender, ""),
+    "stuck_sender_and_group_by": partial(stuck_sender, '.group_by(lambda _: "k", name="all")'),
     **{f"history_{name}": partial(history, each) for name, each in RATE_READERS.items()},
     **{f"window_{name}": partial(overdue_window, e[0], e[1:]) for name, e in USAGES.items()},
     "window_of_its_reader": own_bill,

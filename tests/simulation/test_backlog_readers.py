@@ -6,7 +6,8 @@ from onceflow.simulation.runner import run_in_subprocesses
 from simulation.backlog_readers import SCENARIOS
 
 REGULAR = (
-    "history_send",
+    "stuck_sender",
+    "history_send_and_join",
     "history_callback",
     "window_chain",
     "window_of_its_reader",

@@ -100,6 +100,8 @@ class InputWriter:
         live, keys = self.get_partition(self.drawn[-1].key), map("quiet-{}".format, count())
         key = next(each for each in keys if self.get_partition(each) != live)
         event = Event(0, "a", key, key, at_ms, key=key)
+        if self.design.has("late owners"):
+            self.produce("owners", key, 0, at_ms - 1)
         self.write_partner(event, at_ms - 1)
         self.write_event(event)
         self.quiet_partition = self.get_partition(key)

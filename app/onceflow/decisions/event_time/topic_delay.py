@@ -2,11 +2,12 @@
 
 A partition alone cannot tell a day of silence from a producer that is a day behind. The other
 partitions of its topic, its *siblings*, can. The topic has the delay D if the newest watermark of
-the siblings has stayed within D of the wall clock for 2D, and the partition has been idle all that
-time, and for the minimum idle timeout.
+the siblings has kept advancing to within D of the wall clock for 2D, and the partition has been
+idle all that time, and for the minimum idle timeout. So neither historical input, nor a file that
+reaches one partition just before the others, makes a topic look live.
 
-A watermark that stands still ages too fast to meet that condition. So neither a pause in historical
-input, nor a file that reaches one partition before the others, makes a topic look live.
+If the whole topic pauses, the partition waits until a sibling's own idle timeout has expired, and
+then advances with the wall clock as that sibling does.
 
 The partition's owner advances the watermark, and commits it as usual. So its own timers fire first,
 and the readers of its output need no rule of their own.
@@ -17,7 +18,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from onceflow.decisions.event_time.watermarks import HOLD_MS_MAX, PartitionIdleTimeout
+from onceflow.decisions.event_time.watermarks import (
+    HOLD_MS_MAX,
+    IDLE_LAG_FACTOR,
+    PartitionIdleTimeout,
+    max_ignoring_none,
+)
 
 
 class SiblingSnapshot(NamedTuple):
@@ -47,12 +53,19 @@ class TopicDelayEstimator:
         self._first: Mapping[int, SiblingSnapshot] = {}
         self._newest_ms = 0
         self._delay_ms: int | None = None
+        self._offsets: Mapping[int, int | None] = {}
+        self._paused_ms = self._moved_ms = 0
+        """When an offset has last changed, and when the newest watermark has."""
+        self._sibling_lag_ms: int | None = None
+        """The age of the newest watermark, if it has advanced without a record since."""
+        self._idle_lag_ms: int | None = None
         self._peaks: list[tuple[int, int]] = []
         """Pairs of a time, and the highest age since then. The ages decrease along the list."""
 
     def add_poll(self, siblings: Mapping[int, SiblingSnapshot], now_ms: int, wall_ms: int) -> None:
         """Update the estimate from the topic's partitions, by number."""
         first = self._first = self._first or siblings
+        before_ms = self._newest_ms
         self._newest_ms = max(
             (
                 at.watermark_ms or 0
@@ -61,7 +74,21 @@ class TopicDelayEstimator:
             ),
             default=0,
         )
-        since_ms, age_ms = now_ms, max(0, wall_ms - self._newest_ms)
+        age_ms, has_moved = max(0, wall_ms - self._newest_ms), self._newest_ms != before_ms
+        if (offsets := {number: at.offset for number, at in siblings.items()}) != self._offsets:
+            self._offsets, self._paused_ms, self._sibling_lag_ms = offsets, now_ms, None
+        elif has_moved and age_ms <= HOLD_MS_MAX:
+            self._sibling_lag_ms = min(age_ms, self._sibling_lag_ms or age_ms)
+        delay_ms = (self._sibling_lag_ms or 0) // IDLE_LAG_FACTOR
+        is_idle = now_ms - self._paused_ms >= self._idle_timeout.idle_ms_before_advancing(delay_ms)
+        self._idle_lag_ms = self._sibling_lag_ms if is_idle else None
+        # A short gap between two records says nothing about their delay.
+        self._moved_ms = now_ms if has_moved else self._moved_ms
+        if has_moved or now_ms - self._moved_ms > self._idle_timeout.idle_after_ms:
+            self._add_sample(now_ms, age_ms)
+
+    def _add_sample(self, now_ms: int, age_ms: int) -> None:
+        since_ms = now_ms
         # Historical input would add a pair at every poll, and no timeout is long enough for it.
         is_forgetting = self._forgets_peaks or age_ms > HOLD_MS_MAX
         while self._peaks and (is_forgetting or self._peaks[-1][1] <= age_ms):
@@ -81,6 +108,10 @@ class TopicDelayEstimator:
     def get_watermark_ms(self, wall_ms: int) -> int | None:
         """Return the watermark of a partition that was idle until ``wall_ms``; None if unknown.
 
-        It never passes the newest sibling, so idle partitions cannot drive each other forward.
+        Until the topic is idle, it does not pass the newest sibling, so idle partitions cannot
+        drive each other forward.
         """
-        return None if self._delay_ms is None else min(self._newest_ms, wall_ms - self._delay_ms)
+        return max_ignoring_none(
+            None if self._delay_ms is None else min(self._newest_ms, wall_ms - self._delay_ms),
+            None if self._idle_lag_ms is None else wall_ms - self._idle_lag_ms,
+        )

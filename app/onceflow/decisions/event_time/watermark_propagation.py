@@ -39,6 +39,7 @@ from typing import NamedTuple
 from onceflow.decisions.event_time.watermarks import (
     CURRENT_AGE_MS_MAX,
     HOLD_MS_MAX,
+    IDLE_LAG_FACTOR,
     PartitionIdleTimeout,
     UpstreamWatermarkProgress,
     WatermarkBlockingPartition,
@@ -155,9 +156,9 @@ class SourceWatermarks:
             for each, snapshot in snapshots.items()
         }
         ages_ms = [
-            age_ms(snapshot.watermark_ms)
-            for snapshot in snapshots.values()
-            if snapshot.watermark_ms is not None
+            age_ms(at.snapshot.watermark_ms) // (IDLE_LAG_FACTOR if at.is_idle_advancing else 1)
+            for at in sources.values()
+            if at.snapshot.watermark_ms is not None
         ]
         unused_ms = idle_timeout.max_hold_back_ms(max(ages_ms, default=0))
         idle = {each: at.get_idle_since_ms(now_ms, idle_timeout) for each, at in sources.items()}
@@ -180,6 +181,17 @@ class SourceWatermarks:
             now_ms,
             sources,
         )
+
+    def held_by(
+        self, senders: SourceWatermarks, later_ms: int, before: SourceWatermarks
+    ) -> SourceWatermarks:
+        """Return a copy that waits for the ``senders`` of a source, which have a backlog.
+
+        That source may look idle, and so have been left out. ``before`` is the previous result.
+        """
+        limit_ms = min(self.watermark_ms or 0, (senders.watermark_ms or 0) - later_ms)
+        at_ms = max_ignoring_none(before.watermark_ms, limit_ms if limit_ms > 0 else None)
+        return replace(self, watermark_ms=at_ms, idle_since_ms=None)
 
     def _next_source_state(
         self,

@@ -63,6 +63,9 @@ CURRENT_AGE_MS_MAX: Final = 15_000
 It covers the default idle timeout, and the commits and polls that pass a watermark on.
 """
 
+IDLE_LAG_FACTOR: Final = 3
+"""An idle watermark trails the wall clock by the delay, plus the timeout of twice the delay."""
+
 _AGES_MAX: Final = 10
 """The number of samples used to estimate how far event time lags the wall clock."""
 
@@ -178,6 +181,7 @@ class Progress(NamedTuple):
             Records may have arrived since, so this time does not advance the watermark.
         prior_age_ms: the age of `InputWatermark.highest_ms` before this transaction.
         topic_watermark_ms: the watermark that the rest of the topic gives to an idle partition.
+        has_sender_backlog: whether the application is behind in the input that it sends here.
     """
 
     latest_ms: int | None = None
@@ -189,6 +193,7 @@ class Progress(NamedTuple):
     unconfirmed_ms: int = 0
     prior_age_ms: int = 0
     topic_watermark_ms: int | None = None
+    has_sender_backlog: bool = False
 
     @property
     def newest_age_ms(self) -> int:
@@ -238,6 +243,8 @@ class InputWatermark:
         is_left_out: whether tables ignore the idle partition whatever its own delay is, because
             it follows its topic or has reached `HOLD_MS_MAX`.
         topic_lag_ms: the age of the watermark while it follows its topic, or else None.
+        sender_ms: while the senders of an idle partition have a backlog, their watermark. No table
+            passes it, even if it ignores the partition.
         is_per_partition: see `PartitionIdleTimeout`.
     """
 
@@ -251,6 +258,7 @@ class InputWatermark:
     quiet_since_ms: int | None = None
     is_left_out: bool = False
     topic_lag_ms: int | None = None
+    sender_ms: int | None = None
     is_per_partition: bool = False
     _age_sampled_ms: int = 0
     _ended_idleness_ms: tuple[int, int] | None = None
@@ -383,6 +391,7 @@ class InputWatermark:
                 self,
                 watermark_ms=self._cap_watermark_at_limit(reached_ms, progress),
                 topic_lag_ms=None if topic_ms is None else progress.prior_age_ms,
+                sender_ms=progress.limit_ms if progress.has_sender_backlog else None,
                 is_left_out=progress.limit_ms is None
                 and (topic_ms is not None or self.has_reached_hold_limit(now_ms, idle_timeout)),
             )
@@ -415,6 +424,7 @@ class InputWatermark:
             quiet_since_ms=self.quiet_since_ms if is_quiet else now_ms,
             is_left_out=False,
             topic_lag_ms=None,
+            sender_ms=None,
             is_per_partition=idle_timeout.is_per_partition,
             _ended_idleness_ms=ended_ms if progress.latest_ms is None else None,
             _last_idle_since_ms=now_ms if progress.is_caught_up else since_ms,
@@ -540,7 +550,9 @@ class WatermarkState:
         known_ms = self.table_watermark_ms(feeds)
         own = _select_table_input_watermarks(inputs, feeds)
         deciding = _select_deciding_inputs(own, now_ms, idle_timeout).values()
-        return max_ignoring_none(known_ms, min_watermark(each.watermark_ms for each in deciding))
+        reached_ms = min_watermark(each.watermark_ms for each in deciding)
+        limits_ms = [each.sender_ms or None for each in own.values() if each.sender_ms is not None]
+        return max_ignoring_none(known_ms, min_watermark([reached_ms, *limits_ms]))
 
     def find_deciding_partition(
         self, feeds: FeedingTopics, now_ms: int, idle_timeout: Callable[[str], PartitionIdleTimeout]
@@ -548,6 +560,7 @@ class WatermarkState:
         """Return the input partition that a table's watermark depends on, even if it is idle."""
         own = _select_table_input_watermarks(self.inputs, feeds)
         deciding = _select_deciding_inputs(own, now_ms, idle_timeout) or own
+        deciding = {*deciding, *[each for each, at in own.items() if at.sender_ms is not None]}
         return min(sorted(deciding), key=lambda each: own[each].watermark_ms or 0, default=None)
 
     def with_final_watermarks(self, watermarks_ms: Mapping[FeedingTopics, int]) -> WatermarkState:
@@ -594,11 +607,9 @@ class WatermarkState:
         ``feeds`` is the set of the table's input topics. Partitions that have been idle for long
         enough are left out.
         """
-        return {
-            *_select_inputs_blocking_watermark(
-                _select_table_input_watermarks(self.inputs, feeds), now_ms, idle_timeout
-            )
-        }
+        own = _select_table_input_watermarks(self.inputs, feeds)
+        awaited = {partition for partition, at in own.items() if at.sender_ms is not None}
+        return awaited.union(_select_inputs_blocking_watermark(own, now_ms, idle_timeout))
 
     def with_tables_capped(self, watermark_ms: int, read: WatermarkState) -> WatermarkState:
         """Return a copy in which table watermarks are capped at ``watermark_ms``.
@@ -692,7 +703,7 @@ def _select_deciding_inputs(
     return {
         each: at
         for each, at in advancing.items()
-        if 3 * at.delay_ms <= CURRENT_AGE_MS_MAX  # An idle watermark lags by three delays.
+        if IDLE_LAG_FACTOR * at.delay_ms <= CURRENT_AGE_MS_MAX
         or not at.has_reached_hold_limit(now_ms, idle_timeout(each.topic))
     } or advancing
 

@@ -138,10 +138,7 @@ class TaskWatermarks(EpochListener):
         self._is_pending = self._is_due = False
         self._held: set[TaskId] = set()
         self._has_moved = False
-        """Whether the watermark of a source topic has advanced since the last commit.
-
-        A source topic is a topic that feeds an internal topic, such as a repartition topic.
-        """
+        """Whether a watermark that others wait for has advanced since the last commit."""
         self._committed_ms = 0
         self._stream_times: dict[tuple[SubscriptionCursor, Partition], _StreamTime] = {}
         self._replayed_ms: dict[Partition, int] = {}
@@ -658,6 +655,7 @@ class TaskWatermarks(EpochListener):
                 partition, position, self._get_idle_timeout(partition.topic), watermark.delay_ms
             ),
             unconfirmed_ms=unconfirmed_ms,
+            has_sender_backlog=partition.topic in self.upstream.backlogged_topics,
             prior_age_ms=self.age_ms(watermark.highest_ms) if watermark.highest_ms else 0,
             topic_watermark_ms=self.upstream.quiet.get_topic_watermark_ms(
                 partition, watermark, unconfirmed_ms
@@ -679,21 +677,23 @@ class TaskWatermarks(EpochListener):
         return False
 
     def _track_source_watermark_advance(self) -> None:
-        """Set ``_has_moved`` if this transaction advances the watermark of a source topic.
+        """Set ``_has_moved`` if this transaction advances a watermark that others wait for.
 
-        A source topic is a topic that feeds an internal topic, such as a repartition topic. The
-        readers of the internal topic learn of the new watermark only through a commit.
-        ``_has_moved`` makes that commit happen sooner.
+        They learn of it only through a commit. The readers of an internal topic need every advance
+        of its sources. A quiet partition needs to see that a sibling has begun to advance.
         """
-        source_topics = self._find_source_topics()
-        if source_topics and not self._has_moved:
-            self._has_moved = any(
-                partition.topic in source_topics
-                and at.watermark_ms != task.watermarks.inputs[partition].watermark_ms
-                for task in self.tasks.values()
-                if task.pending is not None
-                for partition, at in task.pending.inputs.items()
+        sources, counts = self._find_source_topics(), self._context.topology.partition_counts
+        self._has_moved = self._has_moved or any(
+            partition.topic in sources
+            or (
+                counts[partition.topic] > 1
+                and at.has_advanced_while_idle > old.has_advanced_while_idle
             )
+            for task in self.tasks.values()
+            if task.pending is not None
+            for partition, at in task.pending.inputs.items()
+            if at.watermark_ms != (old := task.watermarks.inputs[partition]).watermark_ms
+        )
 
     def _find_source_topics(self) -> set[str]:
         causes = [each.topics for each in self._graph.find_internal_topic_sources().values()]

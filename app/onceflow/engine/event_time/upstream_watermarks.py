@@ -74,6 +74,9 @@ class UpstreamWatermarks:
         self.sorted: SortedPartitions
         self.poller: ProgressPoller
         self.quiet = QuietPartitions(context)
+        self.backlogged_topics: set[str] = set()
+        """The topics whose senders have yet to process input that the previous poll has seen."""
+        self._ends: Mapping[Partition, int] = {}
         self._poll_lock = asyncio.Lock()
         self._senders: Mapping[str, UpstreamTopicSources] = {}
 
@@ -142,7 +145,7 @@ class UpstreamWatermarks:
         )
         sources = {
             topic: self._source_partitions(topic)
-            for topic in upstream_topics & origins.keys() | topics
+            for topic in upstream_topics & {*origins, *causes} | topics
         }
         wanted = self.quiet.list_wanted_partitions().union(own, *sources.values())
         markers, ends = await self.poller.poll_sources(wanted)
@@ -150,20 +153,39 @@ class UpstreamWatermarks:
         if self._refresh_senders() != causes:
             return
         idle_timeout = PartitionIdleTimeout(self._context.settings.idle_after_ms)
+        self._find_backlogs(markers, ends)
         for topic, partitions in sources.items():
             if partitions:
                 snapshots = {
                     p: self._build_source_snapshot(p, markers[p], ends, topic) for p in partitions
                 }
                 known = self._sources.get(topic) or SourceWatermarks.initial()
-                self._sources[topic] = known.with_poll_result(
-                    snapshots, now_ms, age_ms, idle_timeout
-                )
+                polled = known.with_poll_result(snapshots, now_ms, age_ms, idle_timeout)
+                for source in self.backlogged_topics & {each.topic for each in partitions}:
+                    senders = self._sources.get(source) or SourceWatermarks.initial()
+                    polled = polled.held_by(senders, causes[source].later_ms, known)
+                self._sources[topic] = polled
         for partition, at_ms in own.items():
             pending[partition].discard_reached_watermarks(at_ms)
             known = self._sources.get(partition.topic)
             if known is not None:
                 pending[partition].add(ends[partition], known)
+
+    def _find_backlogs(
+        self, markers: Mapping[Partition, CommittedOffset], ends: Mapping[Partition, int]
+    ) -> None:
+        before, self._ends = self._ends, ends
+        behind = {
+            each.topic
+            for each, end in ends.items()
+            if self.poller.skip_markers(each, markers[each].offset or 0) < before.get(each, end)
+            and self._context.upgrade.should_consume_topic(each.topic)
+        }
+        self.backlogged_topics = {
+            topic
+            for topic, senders in self._senders.items()
+            if behind and behind & self._graph.flow.find_upstream_topics(senders.topics)
+        }
 
     def _get_pending_watermarks(self, partition: Partition) -> PendingWatermarks:
         at = self._inputs[partition]

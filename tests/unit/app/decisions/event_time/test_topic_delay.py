@@ -48,3 +48,9 @@ def test_only_records_overrule_a_measured_delay():
 
 def test_the_waits_of_a_topic_and_of_its_senders_do_not_add_up():
     assert list_lags_s([86_400] * 6 + [2], has_senders=True)[-1] == 2
+
+
+def test_a_paused_topic_is_followed_once_a_sibling_has_advanced_without_a_record():
+    assert set(list_lags_s(range(4, 300), has_records=False)) == {None}
+    lags_s = list_lags_s([*range(4, 13), *range(12, 30)], has_records=False)
+    assert lags_s == [None] * 9 + [12] * 18, "the sibling need not commit again"
