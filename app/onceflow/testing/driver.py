@@ -390,6 +390,8 @@ class TopologyDriver:
             async with asyncio.timeout(self._settle_s):
                 while not self._is_all_input_committed():
                     await self._wait_for_processing()
+                    if self._waits_only_for_sinks():
+                        continue  # A commit would forget how long the paused inputs were idle.
                     await self._commit_current_epoch()
                     if self._is_all_input_committed():
                         await self._propagate_watermarks()
@@ -567,6 +569,10 @@ class TopologyDriver:
             for each in self._get_owned_partitions()
         }
         return {each: records for each, records in left.items() if records > 0}
+
+    def _waits_only_for_sinks(self) -> bool:
+        committed = self._runtime.inbox.machine.committed_offsets
+        return bool(self._runtime.epochs.paused.tasks) and not self._compute_lag(committed)
 
     def _is_all_input_committed(self) -> bool:
         runtime = self._runtime

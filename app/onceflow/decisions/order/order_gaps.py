@@ -11,7 +11,7 @@ _REASONS: Final = {
     DisorderCause.UNSORTED: "the application writes {origin}, which is not sorted",
     DisorderCause.CYCLE: "{origin} and its own source would wait for each other in a cycle",
     DisorderCause.CALLBACK: "callbacks or table joins write {origin} after newer records",
-    DisorderCause.BATCHES: "the records of {origin} are produced in batches or concurrently",
+    DisorderCause.BATCHES: "the records of {origin} are handled in batches or concurrently",
     DisorderCause.LOOKUP: "after= cannot wait for all of {origin}, which waits for {topic} in turn",
 }
 
@@ -23,7 +23,7 @@ _REMEDIES: Final = {
     "tolerate a delay, and add this diagnostic to ignore_diagnostics",
     DisorderCause.CALLBACK: "let a callback update the table itself. Otherwise make the program "
     "tolerate a delay, and add this diagnostic to ignore_diagnostics",
-    DisorderCause.BATCHES: "produce them one at a time: without take(), batches(), noack(), "
+    DisorderCause.BATCHES: "process them one at a time: without take(), batches(), noack(), "
     "at_once() and concurrency=",
     DisorderCause.LOOKUP: "let only versioned tables follow {origin}, and give its readers no "
     "after=. If its changes are always in timestamp order, add this diagnostic to "
@@ -65,6 +65,10 @@ def _iter_causes(plan: OrderPlan) -> Iterator[tuple[str, DisorderCause, str]]:
     awaited = set[str]().union(*plan.waits.values(), *plan.global_tables.values())
     for topic in plan.graph.cyclic & awaited.union(plan.merged_topics):
         yield topic, DisorderCause.CYCLE, topic
+    for topic, merge in plan.merges.items():
+        is_left_out = any((topic, agent) in merge for agent in plan.unmerged_agents)
+        if is_left_out and plan.list_time_ordered_agents(merge):
+            yield topic, DisorderCause.BATCHES, topic
     for topic in plan.order_dependent_topics:
         if (disorder := plan.find_disorder(topic)) is not None:
             yield topic, *disorder

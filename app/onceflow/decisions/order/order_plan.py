@@ -68,6 +68,7 @@ class OrderPlan:
         join_steps: Maps each topic of a table join to the one that precedes it, if any.
         requests: Maps agents to the topics of the agents that they may ``ask()``.
         batch_agents: The agents that may work on several records at a time.
+        unmerged_agents: Those of them that cannot take turns with other agents.
         bypassed: The topics of the joins with ``at_once()``.
         waits: Maps the input topics of agents with ``after=`` to the topics that the tables follow.
         versioned_waits: The same for versioned tables alone.
@@ -87,6 +88,7 @@ class OrderPlan:
     join_steps: Mapping[str, Collection[str]]
     requests: Mapping[str, Collection[str]]
     batch_agents: Collection[str]
+    unmerged_agents: Collection[str]
     bypassed: Collection[str]
     waits: Mapping[str, Collection[str]]
     versioned_waits: Mapping[str, Collection[str]]
@@ -113,7 +115,8 @@ class OrderPlan:
 
     def find_reader(self, topic: str) -> str:
         """Return the application's agent that is most closely affected by the order of a topic."""
-        waiting = {each for each, awaited in self.waits.items() if topic in awaited}
+        waits = *self.waits.items(), *self.graph.loads.items()
+        waiting = {each for each, awaited in waits if topic in awaited}
         inputs = [each for name in self.agents for each in sorted(self._get_inputs(name))]
         users = frozenset[AgentInput]().union(*self._users.values())
         merged = self.merges.get(topic, ())
@@ -284,13 +287,18 @@ class OrderPlan:
         graph.add_sources(self._requested_merges, self._senders)
         return graph
 
+    def _find_global_topics(self, readers: Collection[str]) -> set[str]:
+        """Return the topics of their global tables, whose order decides each key's last value."""
+        return set[str]().union(*[self.graph.loads.get(each, ()) for each in readers])
+
     @cached_property
     def sorted_topics(self) -> frozenset[str]:
         """The topics that are sorted, including all earlier ones on the way to them."""
         sources, excluded = self.graph.sources, {*self.bypassed, *self.join_steps}
         excluded |= self.graph.cyclic - self._sorted_repartitions
         chains = {topic: each for topic, each in sources.items() if topic not in excluded}
-        reached = find_transitive_closure(self._requested_merges, chains)
+        tables = self._find_global_topics(self._requested_topics)
+        reached = find_transitive_closure(self._requested_merges | tables, chains)
         return self._sorted_repartitions.union(reached & chains.keys())
 
     @cached_property
@@ -333,8 +341,8 @@ class OrderPlan:
 
     def find_disorder(self, topic: str) -> tuple[DisorderCause, str] | None:
         """Return why and where a topic's records lose the order of the input, if they do."""
-        senders = self._senders.get(topic)
-        if not senders:
+        senders = self._senders.get(topic, ())
+        if not senders and topic not in self.join_steps:
             return None
         if topic not in self.sorted_topics and topic in self.graph.find_awaited(
             senders, self._senders
@@ -367,7 +375,11 @@ class OrderPlan:
                 for each in self._users[table]
                 if used & self.flow.get_targets(AGENT + each.agent, Access.USES)
             )
-        return self._requested_topics | self.merged_topics | sensitive
+        ordered = [name for name, order in self.agents.items() if order is not RecordOrder.ARRIVAL]
+        readers = {each.topic for name in ordered for each in self._get_inputs(name)}
+        return sensitive.union(
+            self._requested_topics, self.merged_topics, self._find_global_topics(readers)
+        )
 
     @cached_property
     def watched_topics(self) -> Mapping[str, int]:

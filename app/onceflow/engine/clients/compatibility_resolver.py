@@ -78,6 +78,7 @@ class CompatibilityResolver:
         source: The reason for that release.
         key_format: The key format that is in effect.
         last_worker: The worker that most recently took over partitions, if any.
+        loaded_metadata: The records in which `load` has looked for the history.
     """
 
     def __init__(
@@ -99,6 +100,7 @@ class CompatibilityResolver:
         self._has_reported_assumption = False
         self._reported: set[str] = set()
         self.last_worker: WorkerRelease | None = None
+        self.loaded_metadata: MetadataRecords = {}
         self._adopt(_NEW)
 
     @property
@@ -180,6 +182,7 @@ class CompatibilityResolver:
         own = backup.cached_records if backup.has_read_topic else await self._read_metadata(app_id)
         history = find_release_history(own or {}) or await self._read_inherited_history(app_id)
         if not self._is_loaded:  # A send from another thread may finish after the worker started.
+            self.loaded_metadata = own or {}
             self.last_worker = next(reversed(list_worker_releases(own or {})), None)
             self._adopt(history or (_NO_BACKUP if own is None else _NEW))
             self._is_loaded = True

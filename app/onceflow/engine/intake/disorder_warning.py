@@ -26,10 +26,10 @@ _REQUEST_ORDER: Final = (
     'give the agent order="time", or order="arrival" if the order does not matter'
 )
 _ORDER_INPUT: Final = (
-    "the topic is sorted by the event time of the input that caused each send, so declare time= on "
-    "that input and omit timestamp=. Give other producers a topic of their own. If the input "
-    "itself was late, no action is needed"
+    "if the input was late, none. Otherwise omit timestamp= in sends to this topic, and declare "
+    "time= on the input, by whose event time it is sorted"
 )
+_SEPARATE_PRODUCERS: Final = "give the producers outside the application a topic of their own"
 
 
 def report_order_gaps(plan: OrderPlan, diagnostics: DiagnosticReporter) -> None:
@@ -77,7 +77,8 @@ class DisorderWarner:
         if grace_ms is not None:
             lag_ms = max(map(sub, accumulate(times_ms, max), times_ms))
             if lag_ms > grace_ms:
-                advice = _ORDER_INPUT if run.topic in order.sorted_topics else _REQUEST_ORDER
+                advice = _ORDER_INPUT if all(run.sort_keys or [b""]) else _SEPARATE_PRODUCERS
+                advice = advice if run.topic in order.sorted_topics else _REQUEST_ORDER
                 gaps = {each.topic: each.action for each in list_order_gaps(order)}
                 self._warn(run.topic, lag_ms, gaps.get(run.topic, advice))
 

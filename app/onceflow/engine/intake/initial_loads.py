@@ -15,6 +15,7 @@ from onceflow.decisions.progress.initial_load import OPEN, InitialLoad
 from onceflow.decisions.progress.tracker import Scope, Target
 from onceflow.engine.clients.offset_backup import OffsetBackup, encode_backup_record
 from onceflow.engine.clients.upgrade_metadata import (
+    MetadataRecords,
     build_json_record,
     get_initial_load_key,
     get_load_sources_key,
@@ -28,6 +29,12 @@ if TYPE_CHECKING:
     from onceflow.engine.clients.kafka_clients import KafkaClients
     from onceflow.engine.execution.input_partition import InputPartitions
     from onceflow.engine.intake.progress_poller import ProgressPoller
+
+
+def read_initial_load(records: MetadataRecords, partition: Partition) -> InitialLoad:
+    end = read_json_record(records, get_initial_load_key(partition), int) or 0
+    sources = read_json_record(records, get_load_sources_key(partition), list[tuple[int, int]])
+    return InitialLoad(end, source_ends=dict(sources or ()))
 
 
 @dataclass(eq=False)
@@ -48,7 +55,7 @@ class InitialLoads:
         wanted = sorted({*new}.union(*new.values()))
         ends = await self.clients.admin.last_stable_offsets(wanted) if wanted else {}
         for partition in partitions:
-            load = self._read(partition)
+            load = read_initial_load(self.backup.cached_records, partition)
             if partition in new:
                 sources = {get_source_id(each): ends[each] for each in new[partition]}
                 load = InitialLoad(OPEN, source_ends=sources)
@@ -63,14 +70,11 @@ class InitialLoads:
         is_written = self.poller.get_scope(topic) is Scope.UPSTREAM
         return self.poller.build_upstream(Target(topic)).inputs if is_written else []
 
-    def _read(self, partition: Partition) -> InitialLoad:
-        records = self.backup.cached_records
-        end = read_json_record(records, get_initial_load_key(partition), int) or 0
-        sources = read_json_record(records, get_load_sources_key(partition), list[tuple[int, int]])
-        return InitialLoad(end, source_ends=dict(sources or ()))
-
     def _store(self, partition: Partition, load: InitialLoad) -> None:
-        stored, values = self._read(partition), dict[Partition, object]()
+        stored, values = (
+            read_initial_load(self.backup.cached_records, partition),
+            dict[Partition, object](),
+        )
         if load.source_ends or stored.source_ends:
             values[get_load_sources_key(partition)] = sorted(load.source_ends.items())
         if load.source_ends or load.end != stored.end:

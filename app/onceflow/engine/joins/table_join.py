@@ -285,6 +285,9 @@ class TableJoin(ABC):
         clear_declared_partition_counts(app, topic.topics, like.changelog_topic_name)
         self.context.topology.repartition_topics.update(topic.topics)
         self.topics.append(topic)
+        results, *messages = map(str, self.topics)
+        steps = [*messages, results]
+        self.graph.join_steps |= {each: steps[:n][-1:] for n, each in enumerate(steps)}
         return topic
 
     def add_internal_table(self, name: str, like: StoredTable, make_part: Any) -> Any:
@@ -313,8 +316,6 @@ class TableJoin(ABC):
         self.sources = {*sources.get(self.left.name, ()), *sources.get(self.right.name, ())}
         self._has_unknown_sources = not {self.left.name, self.right.name} <= sources.keys()
         names = [str(topic) for topic in self.topics]
-        steps = [*names[1:], names[0]]  # The results follow the requests and the responses.
-        self.graph.join_steps |= {name: steps[:n][-1:] for n, name in enumerate(steps)}
         self.graph.add_forwarding_edges(names, self.sources)
         for topic in self.topics:
             await topic.declare()

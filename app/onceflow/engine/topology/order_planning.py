@@ -11,7 +11,7 @@ from faust.types import AgentT
 
 from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.dataflow import AGENT, CALLBACK, Access, Dataflow, Edge, EdgeOrigin
-from onceflow.decisions.order.order_plan import OrderPlan
+from onceflow.decisions.order.order_plan import OrderPlan, RecordOrder
 from onceflow.engine.clients.topic_creation import DEDUPLICATED_SUFFIX
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.engine.topology.code_hints import find_reachable_objects
@@ -68,10 +68,11 @@ class OrderPlanner:
             + unmatched,
             join_steps={**join_steps},
             requests={name: self._list_asked_topics(name) for name in agents},
-            batch_agents={
+            batch_agents={name for name in agents if self._is_batched(name)},
+            unmerged_agents={
                 name
                 for name, each in agents.items()
-                if each.concurrency > 1 or self.find_names(name) & _BATCH_CALLS
+                if self._is_batched(name, splits_batches=each.order is RecordOrder.TIME)
             },
             bypassed={
                 topic
@@ -93,6 +94,10 @@ class OrderPlanner:
             unique_topics=frozenset(e for e in sortable if e.endswith(DEDUPLICATED_SUFFIX)),
             is_ordered_by_default=self._is_ordered_by_default(),
         )
+
+    def _is_batched(self, agent: str, *, splits_batches: bool = False) -> bool:
+        calls = _BATCH_CALLS - {"batches"} if splits_batches else _BATCH_CALLS
+        return self._agents[agent].concurrency > 1 or bool(self.find_names(agent) & calls)
 
     def _is_send(self, edge: Edge, origin: EdgeOrigin) -> bool:
         """An agent that opens streams may name a topic in order to read it."""

@@ -19,6 +19,7 @@ import asyncio
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from types import TracebackType
@@ -35,6 +36,7 @@ from onceflow.decisions.replay_checkpoints import (
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.external_call_guard import find_unguardable_drivers
 from onceflow.engine.execution.timestamp_extraction import assign_event_times
+from onceflow.engine.intake.initial_loads import read_initial_load
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import TopicRole, describe_topology
 from onceflow.engine.runtime.ttl_cutoff import get_ttl_ms
@@ -279,6 +281,8 @@ class ReplayRunner:
             p: at for p, at in self.start.offsets.items() if p.topic not in recomputed_topics
         }
         runtime.intake.poller.waits_for_sources = self._request.is_whole
+        # The replicas stay at the start of the period. Lookups find changes in the tasks.
+        runtime.intake.waits.global_tables.catch_up = partial(asyncio.sleep, 0)
         states = {at: state for each in self._history.notes for at, state in each.sorts.items()}
         self._sorts = RecordedSorts(states, recorded)
         self._recorded = await asyncio.to_thread(
@@ -295,6 +299,9 @@ class ReplayRunner:
         except OnceflowError:
             await self._exit_stack.aclose()
             raise
+        for each in recorded.keys() & runtime.intake.inputs.keys():
+            if (load := read_initial_load(runtime.compatibility.loaded_metadata, each)).end > 0:
+                runtime.intake.inputs[each].progress.load = load
         return self
 
     async def __aexit__(

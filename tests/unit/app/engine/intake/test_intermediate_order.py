@@ -59,6 +59,7 @@ async def set_timers(stream):
     async for key, value in stream.items():
         timers.set(key, value)
 """
+GLOBAL = "app.agent(b)(forward); table = app.GlobalTable('global').follow(mid)"
 SORTED = "app.agent(mid, order='time')(emit)"
 
 
@@ -119,7 +120,7 @@ async def test_sorting_keeps_the_sends_of_agents_that_share_state_in_order(tmp_p
     [
         "app.agent(b)(forward); table.follow(mid)",
         "table.follow(app.group_by(b, same, name='all'))",
-        "app.agent(b)(forward); table = app.GlobalTable('global').follow(mid)",
+        GLOBAL,
     ],
 )
 async def test_a_table_is_loaded_when_its_sources_are(tmp_path, table, options):
@@ -131,9 +132,8 @@ async def test_a_table_is_loaded_when_its_sources_are(tmp_path, table, options):
 
 
 async def test_after_waits_for_each_change_of_a_global_table(tmp_path):
-    table = "app.agent(b)(forward); table = app.GlobalTable('global').follow(mid)"
     async with TopologyDriver(
-        create(table, "app.agent(a, after=table)(look_up)"), tmp_path
+        create(GLOBAL, "app.agent(a, after=table)(look_up)"), tmp_path
     ) as driver:
         for second in range(3):
             await feed(driver, "b", second)
@@ -149,7 +149,18 @@ async def test_a_rekeyed_table_is_read_as_of_each_record(tmp_path):
         assert await results(driver) == [[0], [3], [6], [9]]
 
 
+async def test_a_rekeyed_global_table_ends_with_the_latest_change(tmp_path):
+    app = create(GLOBAL, "app.agent(a, order='time')(look_up)")
+    async with TopologyDriver(app, tmp_path) as driver:
+        await feed(driver, "b", 1, 2)
+        await feed(driver, "a", 3, key="k")
+        assert await results(driver) == [[2]]
+
+
 GAPS = {
+    f"{GLOBAL}; app.agent(a)(look_up)": "unsorted",
+    "app.agent(a, concurrency=2)(look_up); app.agent(b, order='time')(update)": "batches",
+    "app.agent(table.follow(a).join(app.Table('b').follow(b)), order='time')(emit)": "callback",
     "app.agent(a)(forward); app.agent(mid)(emit)": None,
     "table.follow(b); app.agent(a)(forward); app.agent(mid)(look_up)": "unsorted",
     "table.follow(b); app.agent(a)(forward); app.agent(mid, order='time')(look_up)": None,
