@@ -151,6 +151,21 @@ def overdue_window(total, usage, shop):
     shop.expect([7], "late")
 
 
+def restart_in_the_backlog(shop):
+    """The request is read by a later worker than the usage, as after a rebalance."""
+    shop.deploy(BILLS.format(TUMBLING, "", None))
+    shop.start()
+    shop.stop()
+    shop.append("a", shop.now_s, 5)
+    shop.sleep(30)
+    shop.start()
+    shop.sleep(1)
+    shop.stop()
+    shop.append("b", shop.now_s - 5)
+    shop.worker.start()
+    shop.expect([5])
+
+
 def own_bill(shop):
     """A sorted record closes a window at once if its agent reads the callback's table."""
     source = BILLS.format(*USAGES["sorted"][1:])
@@ -233,6 +248,7 @@ SCENARIOS = {
     "stuck_sender_and_group_by": partial(stuck_sender, '.group_by(lambda _: "k", name="all")'),
     **{f"history_{name}": partial(history, each) for name, each in RATE_READERS.items()},
     **{f"window_{name}": partial(overdue_window, e[0], e[1:]) for name, e in USAGES.items()},
+    "window_across_a_restart": restart_in_the_backlog,
     "window_of_its_reader": own_bill,
     "window_after_a_long_outage": long_outage,
     "window_of_a_first_load": partial(delayed_usage, 600, ()),

@@ -10,6 +10,7 @@ REGULAR = (
     "history_send_and_join",
     "history_callback",
     "window_chain",
+    "window_across_a_restart",
     "window_of_its_reader",
     "window_after_a_long_outage",
     "window_of_a_first_load",

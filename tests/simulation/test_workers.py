@@ -11,6 +11,7 @@ from harness.tiers import revision
 from onceflow.simulation.scheduler import START_WALL_S
 from simulation.workers import coverage, mutations
 from simulation.workers.model import Agent, Error, Failure, Plan, Record, Source, Step, Style
+from simulation.workers.outage_design import FIRST_EXTENDED_SEED
 from simulation.workers.shrink import Shrinker
 from simulation.workers.sweep import (
     OUTAGE_TARGET,
@@ -91,7 +92,10 @@ def test_neither_hints_nor_an_unrelated_agent_change_results(seeds):
 )
 def test_an_outage_changes_no_result(seeds):
     # 290 and 1576 pause a worker with idle partitions. In 1207, a slow reader delays a timer.
-    expected = {seed: [] for seed in (*range(seeds - 3), 290, 1207, 1576)}
+    # The last two have a quiet partition: behind a send, and on another worker than its sibling.
+    extended = range(FIRST_EXTENDED_SEED, FIRST_EXTENDED_SEED + seeds)
+    named = 290, 1207, 1576, 973_105, 973_818
+    expected = {seed: [] for seed in (*range(seeds // 2), *extended, *named)}
     outcomes = run_requests([{"seed": seed} for seed in expected], OUTAGE_TARGET)
     assert {each.seed: each.problems for each in outcomes} == expected
 

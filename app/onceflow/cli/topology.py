@@ -115,6 +115,7 @@ def _load_observed_edges(runtime: EngineRuntime) -> None:
         check_local_broker_listens(runtime.clients.config.bootstrap_servers)
         runtime.clients.admin.timeout_s = _BROKER_WAIT_S
         load_stored_topology(runtime)
+        runtime.compatibility.assume_first_start()
     except OnceflowError:
         print_message("Kafka is unavailable: this is the topology of a first start.")
 

@@ -24,7 +24,7 @@ from onceflow.decisions.dataflow import (
     Edge,
     find_transitive_closure,
 )
-from onceflow.decisions.progress.wait_graph import WaitGraph
+from onceflow.decisions.order.wait_graph import WaitGraph
 
 MERGE_GRACE_MS: Final = 1_000
 """How far an unsorted input of a merge may be out of order without a warning."""

@@ -83,7 +83,10 @@ class BoundQueue:
 
     def get_bounds(self, offset: int) -> list[Bound]:
         """Return the bounds whose records all lie before ``offset``."""
-        return next((bounds for end, bounds in reversed(self._entries) if end <= offset), [])
+        for end, bounds in reversed(self._entries):
+            if end <= offset:
+                return bounds
+        return []
 
     def find_end(self, since_s: float) -> int | None:
         """Return an offset after all input that existed at ``since_s``, if one is known yet."""

@@ -30,6 +30,7 @@ from onceflow.decisions.order.sort_state import (
     get_source_id,
     pack_sort_key,
 )
+from onceflow.decisions.order.wait_graph import Upstream
 from onceflow.decisions.progress.bounds import (
     Bound,
     Poll,
@@ -50,25 +51,6 @@ class PartitionSnapshot(NamedTuple):
     end: int
     watermark_ms: int | None = None
     sort: SortState | None = None
-
-
-class Upstream(NamedTuple):
-    """The part of the wait graph that leads to one topic.
-
-    Fields:
-        topics: The direct sources.
-        sources: Maps these and all topics before them to their own sources. Inputs have none.
-        partitions: The partitions of each topic in ``sources``.
-    """
-
-    topics: Sequence[str]
-    sources: Mapping[str, Sequence[str]]
-    partitions: Mapping[str, Sequence[Partition]]
-
-    @property
-    def inputs(self) -> list[Partition]:
-        """The partitions at which the records enter."""
-        return [p for topic, of in self.sources.items() if not of for p in self.partitions[topic]]
 
 
 @dataclass(slots=True)

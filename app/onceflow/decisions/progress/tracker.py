@@ -18,9 +18,10 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.decisions.order.sort_state import LAST_KEY
+from onceflow.decisions.order.wait_graph import Upstream
 from onceflow.decisions.progress.bounds import Bound, BoundQueue, Poll, find_highest_key
 from onceflow.decisions.progress.initial_load import InitialLoad
-from onceflow.decisions.progress.source_progress import PartitionSnapshot, SourceProgress, Upstream
+from onceflow.decisions.progress.source_progress import PartitionSnapshot, SourceProgress
 from onceflow.ids import Partition
 
 if TYPE_CHECKING:

@@ -209,6 +209,11 @@ class CompatibilityResolver:
         if self._history in (_NEW, _NO_BACKUP):
             self._adopt(_UNRECORDED if await self._has_run(inputs, changelogs) else _NEW)
 
+    def assume_first_start(self) -> None:
+        """Take the application for a new one if it lacks a backup that workers would create."""
+        if not self.has_backup and self._context.app.conf.topic_allow_declare:
+            self._adopt(_NEW)
+
     async def _has_run(self, inputs: Collection[str], changelogs: Collection[str]) -> bool:
         """Return whether onceflow has committed offsets, or Faust has left offsets and state."""
         committed = await self._clients.offsets.fetch_committed(

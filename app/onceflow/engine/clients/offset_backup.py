@@ -517,6 +517,12 @@ class OffsetBackup:
         self._pending_records = frozenset(due.union(first))
         yield from sorted(due)
 
+    def replace_record(self, key: Partition, value: OffsetBackupRecord) -> None:
+        """Have the next transaction write a metadata record, instead of one that is pending."""
+        record = encode_backup_record(key, value)
+        others = [each for each in self.edge_records if each.key != record.key]
+        self.edge_records = frozenset([*others, record])
+
     def mark_metadata_committed(self) -> None:
         """Mark the pending metadata records as committed, so that they are not written again."""
         self._committed_records |= self._pending_records

@@ -94,6 +94,11 @@ def get_load_sources_key(partition: Partition) -> Partition:
     return Partition(f"manifest load sources {partition.topic}", partition.number)
 
 
+def get_resumed_empty_key(partition: Partition) -> Partition:
+    """Return the key of the last time at which a partition was resumed before its first record."""
+    return Partition(f"manifest resumed empty {partition.topic}", partition.number)
+
+
 def get_other_keys_key(table: str) -> Partition:
     """Return the key that says that a table's timers or entries are not keyed like its records."""
     return Partition(f"manifest other keys {table}", 0)

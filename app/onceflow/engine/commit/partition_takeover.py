@@ -32,9 +32,11 @@ from onceflow.decisions.recreated_topic_detection import (
 from onceflow.decisions.upgrade.cutover import SHADOW_STAGES
 from onceflow.engine.clients.kafka_clients import log_pending_offsets
 from onceflow.engine.clients.worker_context import WorkerContext
+from onceflow.engine.event_time.overdue_windows import restore_resume_times
 from onceflow.engine.joins.table_join import restart_stale_backfills
 from onceflow.engine.tables.global_table import list_non_global_changelogs
 from onceflow.engine.tasks.table_backfill import BACKFILL_RECORDS_MAX, BackfillRange
+from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 from onceflow.errors import DataAtRisk, Unreachable
 from onceflow.ids import Offset, Partition
 from onceflow.kafka.committed_offsets import OffsetReadConsistency, OffsetsPending
@@ -208,6 +210,8 @@ class PartitionTakeoverDriver:
                 self.membership.failures.policy.on_partitions_taken_over(starts)
                 self.tasks.watermarks.upstream.quiet.restore(self.offset_backup.cached_records)
                 self.tasks.watermarks.restore_watermarks(starts, backups)
+                if get_dataflow_graph(self.context.app).flow.tables_using_others:
+                    restore_resume_times(self.tasks.open.values(), starts, self.offset_backup)
                 self.offset_backup.first_offsets |= {
                     each: at.offset if at.is_first else None for each, at in starts.items()
                 }

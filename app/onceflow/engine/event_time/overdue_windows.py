@@ -13,17 +13,24 @@ watermark advances to it, so that it stays closed and an older record is reporte
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING
 
 from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.decisions.event_time.watermarks import HOLD_MS_MAX, InputWatermark, Progress
+from onceflow.engine.clients.upgrade_metadata import (
+    build_json_record,
+    get_resumed_empty_key,
+    read_json_record,
+)
 from onceflow.engine.event_time.idle_timeout import get_idle_timeout
 from onceflow.engine.event_time.per_record_watermarks import UNKNOWN_MS, ReaderWatermark
 
 if TYPE_CHECKING:
+    from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
+    from onceflow.engine.clients.offset_backup import OffsetBackup
     from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.event_time.task_watermarks import TaskWatermarks
     from onceflow.engine.event_time.timer_queues import DueTimeQueue
@@ -32,6 +39,20 @@ if TYPE_CHECKING:
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
     from onceflow.ids import Partition
     from onceflow.kafka.records import RecordRun
+
+
+def restore_resume_times(
+    tasks: Iterable[Task], starts: Mapping[Partition, PartitionStartPosition], backup: OffsetBackup
+) -> None:
+    """Set `Task.resumed_empty_ms`. It is stored, because a rebalance may interrupt the backlog."""
+    for task in tasks:
+        for partition in sorted(starts.keys() & task.watermarks.inputs.keys()):
+            key = get_resumed_empty_key(partition)
+            at_ms = read_json_record(backup.cached_records, key, int) or 0
+            if task.watermarks.inputs[partition].base_ms is None and not starts[partition].is_first:
+                at_ms = task.taken_over_ms
+                backup.replace_record(*build_json_record(key, at_ms))
+            task.resumed_empty_ms[partition] = at_ms
 
 
 @dataclass(eq=False)
@@ -120,7 +141,7 @@ class OverdueWindowFinder:
     def _guess_delay_ms(self, partition: Partition, last_ms: int) -> int:
         """Take old records for historical input, unless a short outage explains their age."""
         age_ms = self.watermarks.age_ms(last_ms)
-        is_new = partition in self.task.resumed_empty and last_ms < self.task.taken_over_ms
+        is_new = last_ms < self.task.resumed_empty_ms.get(partition, 0)
         return 0 if is_new and age_ms < HOLD_MS_MAX else age_ms
 
     @cached_property

@@ -412,8 +412,6 @@ class TaskWatermarks(EpochListener):
             task = self._find_task(partition)
             if task is not None:
                 task.taken_over_ms = self.wall_ms()
-                if base_ms is None and not start.is_first:
-                    task.resumed_empty.add(partition)
                 task.has_marked_due |= start.watermark is not None and start.watermark.has_due_left
                 awaited = self._context.topology.awaited_agents.values()
                 if task.is_running and not any(partition.topic in each for each in awaited):

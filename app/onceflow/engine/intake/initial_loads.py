@@ -13,7 +13,7 @@ from onceflow.decisions.commit.state_machine_events import PartitionStartPositio
 from onceflow.decisions.order.sort_state import get_source_id
 from onceflow.decisions.progress.initial_load import OPEN, InitialLoad
 from onceflow.decisions.progress.tracker import Scope, Target
-from onceflow.engine.clients.offset_backup import OffsetBackup, encode_backup_record
+from onceflow.engine.clients.offset_backup import OffsetBackup
 from onceflow.engine.clients.upgrade_metadata import (
     MetadataRecords,
     build_json_record,
@@ -71,17 +71,14 @@ class InitialLoads:
         return self.poller.build_upstream(Target(topic)).inputs if is_written else []
 
     def _store(self, partition: Partition, load: InitialLoad) -> None:
-        stored, values = (
-            read_initial_load(self.backup.cached_records, partition),
-            dict[Partition, object](),
-        )
+        stored = read_initial_load(self.backup.cached_records, partition)
         if load.source_ends or stored.source_ends:
-            values[get_load_sources_key(partition)] = sorted(load.source_ends.items())
+            ends = sorted(load.source_ends.items())
+            self.backup.replace_record(*build_json_record(get_load_sources_key(partition), ends))
         if load.source_ends or load.end != stored.end:
-            values[get_initial_load_key(partition)] = load.end
-        records = [encode_backup_record(*build_json_record(*each)) for each in values.items()]
-        replaced = {e for e in self.backup.edge_records if e.key in {r.key for r in records}}
-        self.backup.edge_records = (self.backup.edge_records - replaced).union(records)
+            self.backup.replace_record(
+                *build_json_record(get_initial_load_key(partition), load.end)
+            )
 
     def try_close(self, partition: Partition) -> None:
         """Give an open load its end, once the sources have forwarded their first input."""

@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset
 from onceflow.decisions.order.sort_state import LAST_KEY
+from onceflow.decisions.order.wait_graph import Upstream
 from onceflow.decisions.progress.bounds import Poll
-from onceflow.decisions.progress.source_progress import QUIET_S, PartitionSnapshot, Upstream
+from onceflow.decisions.progress.source_progress import QUIET_S, PartitionSnapshot
 from onceflow.decisions.progress.tracker import Scope, Target
 from onceflow.engine.clients.unread_record_detection import EndOffsetTracker
 from onceflow.engine.clients.worker_context import wall_ms

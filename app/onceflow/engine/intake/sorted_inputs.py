@@ -169,10 +169,12 @@ class SortedInputs(EpochListener):
         key = min(held, self._poller.find_frontier(partition, scope, read, since_s))
         if sorter is not None and at.reached > position:
             return NO_KEY
-        if at.load.extends_to(read if held == LAST_KEY else position) and scope is Scope.UPSTREAM:
-            return NO_KEY
-        is_sorted = partition.topic in self._graph.order.sorted_topics
-        return key if is_sorted or key == LAST_KEY else NO_KEY
+        if key == LAST_KEY:
+            return key
+        is_loading = at.load.extends_to(read if held == LAST_KEY else position)
+        return (
+            key if partition.topic in self._graph.order.sorted_topics and not is_loading else NO_KEY
+        )
 
     # -- commits and takeovers --
 

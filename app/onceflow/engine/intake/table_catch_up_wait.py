@@ -155,7 +155,7 @@ class TableWaitTracker:
         """
         limit_ms = wall_ms() + self._context.settings.clock_ahead_ms
         latest_ms = summarize_timestamps(times_ms, limit_ms).latest_ms
-        if latest_ms is not None:
+        if latest_ms is not None and partition in self._progress:
             known_ms = self._progress[partition].materialized_ms
             known_ms[agent] = max(latest_ms, known_ms.get(agent, latest_ms))
         self._on_progress()

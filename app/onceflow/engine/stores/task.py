@@ -32,7 +32,7 @@ class Task:
         punctuated: the watermarks up to which window and timer callbacks have already run
             in the open transaction.
         taken_over_ms: the Unix time at which this worker restored the watermarks.
-        resumed_empty: the partitions that the application had read before, without any record.
+        resumed_empty_ms: when each partition was last resumed before its first record.
         sender_limits_ms: the last `Progress.limit_ms` of each input partition.
         checkpointed: the table watermarks last recorded in a checkpoint for
             ``onceflow replay``; see `commit.replay_checkpointer`.
@@ -56,7 +56,7 @@ class Task:
     pending: WatermarkState | None = None
     punctuated: dict[frozenset[str], int] = field(default_factory=dict["frozenset[str]", "int"])
     taken_over_ms: int = 0
-    resumed_empty: set[Partition] = field(default_factory=set["Partition"])
+    resumed_empty_ms: dict[Partition, int] = field(default_factory=dict["Partition", int])
     sender_limits_ms: Mapping[Partition, int | None] = field(
         default_factory=dict["Partition", "int | None"]
     )

@@ -8,10 +8,10 @@ import pytest
 
 from harness.sampling import seeds
 from onceflow.decisions.order.sort_state import LAST_KEY, NO_KEY, get_key_time_ms
+from onceflow.decisions.order.wait_graph import WaitGraph
 from onceflow.decisions.progress.bounds import Poll
 from onceflow.decisions.progress.source_progress import PartitionSnapshot, SourceProgress
 from onceflow.decisions.progress.tracker import PartitionProgress, ProgressTracker, Scope, Target
-from onceflow.decisions.progress.wait_graph import WaitGraph
 from onceflow.ids import Partition
 
 LAST = Partition("last", 0)

@@ -7,12 +7,31 @@ a cycle. Ordering a cycle would take a commit for about every second record.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import cached_property
+from typing import NamedTuple
 
 from onceflow.decisions.dataflow import find_transitive_closure
-from onceflow.decisions.progress.source_progress import Upstream
 from onceflow.ids import Partition
+
+
+class Upstream(NamedTuple):
+    """The part of the wait graph that leads to one topic.
+
+    Fields:
+        topics: The direct sources.
+        sources: Maps these and all topics before them to their own sources. Inputs have none.
+        partitions: The partitions of each topic in ``sources``.
+    """
+
+    topics: Sequence[str]
+    sources: Mapping[str, Sequence[str]]
+    partitions: Mapping[str, Sequence[Partition]]
+
+    @property
+    def inputs(self) -> list[Partition]:
+        """The partitions at which the records enter."""
+        return [p for topic, of in self.sources.items() if not of for p in self.partitions[topic]]
 
 
 class WaitGraph:
