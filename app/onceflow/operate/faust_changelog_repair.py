@@ -20,12 +20,14 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from onceflow.engine.clients.kafka_clients import KafkaClients
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.row_decoders import SET_LAYOUTS
 from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 from onceflow.kafka.admin import describe_group
 from onceflow.kafka.changelog_reader import LOG_START, read_to_end
+from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.kafka.configuration import ClientConfig, Isolation
 from onceflow.operate.repair.changelog_check import survey_changelogs
 from onceflow.operate.upgrade_version_history import find_standby_copy_blockers
@@ -73,6 +75,7 @@ async def prepare_changelogs_for_faust(app: Any) -> list[ChangelogRepairResult]:
             f"{app.conf.id} cannot be handed back to Faust yet: {'; '.join(obstacles)}. Nothing "
             "was changed. See 'onceflow docs blue-green'."
         )
+    await _require_nothing_held(runtime.clients, app.conf.id)
     (await survey_changelogs(app)).require_complete(app.conf.id)
     results: list[ChangelogRepairResult] = []
     sources = {
@@ -92,6 +95,18 @@ async def prepare_changelogs_for_faust(app: Any) -> list[ChangelogRepairResult]:
             results.append(ChangelogRepairResult(partition, len(records)))
     await runtime.clients.stop()
     return results
+
+
+async def _require_nothing_held(clients: KafkaClients, app_id: str) -> None:
+    """Faust would take a position in a sorted topic for an offset, and skip and repeat records."""
+    partitions = await clients.admin.list_partitions()
+    committed = await clients.read_offsets(partitions, OffsetReadConsistency.LATEST)
+    if topics := sorted({each.topic for each, at in committed.items() if at.sort_state}):
+        raise ConfigError(
+            f"{app_id} cannot be handed back to Faust yet: records of {', '.join(topics)} wait to "
+            "be sorted. Nothing was changed. Stop the producers, and run the workers until "
+            "'onceflow lag' shows no lag."
+        )
 
 
 def _compute_repair_records(

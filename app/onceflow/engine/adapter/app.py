@@ -340,9 +340,10 @@ class App(faust.App):
             uses: The tables that the agent reads or writes and the topics that it sends to, as
                 objects or names. Workers find these themselves, so declare them only if a worker
                 asks for it, or to replace what workers have observed with earlier code.
-            order: `"time"` sorts the agent's repartitioned input by event time. `"arrival"` neither
-                sorts it nor merges it with other inputs. None merges inputs that share a table,
-                and sorts for timers, TTL, sliding windows and deduplication.
+            order: `"time"` restores the order of event time behind `group_by()`, `send()` and
+                joins. `"arrival"` neither sorts the input nor merges it with others. None merges
+                inputs that share a table, and sorts repartitions for timers, TTL, sliding windows
+                and deduplication.
             after: For a stream-table join, a table that is materialized with `Table.follow`, or a
                 list of such tables. Each record waits until these tables have read their topics up
                 to the record's event time, or to the end.

@@ -333,7 +333,8 @@ class PartitionTakeoverDriver:
             records = (start.offset - since) * len(tables)
             if records <= budget and topic not in self.topic_registry.schema_topics:
                 budget -= records
-                missed[partition] = BackfillRange(tables, since, start.offset)
+                sort = self._markers[partition].sort_state  # Later offsets may be done too.
+                missed[partition] = BackfillRange(tables, since, sort.end if sort else start.offset)
                 continue
             for table in tables:
                 log.warning(

@@ -158,7 +158,9 @@ class StandbyEpochListener(EpochListener):
         upgrade = self._upgrade
         # A standby skips the input that it does not need for its state. It commits the active
         # version's offsets for that input, to continue from there after the cutover.
-        offsets.update(self._get_skip_offsets(offsets))
+        if skipped := self._get_skip_offsets(offsets):
+            offsets.update(skipped)
+            self.intake.sorted.drop_partitions(frozenset(skipped))  # A sorter cannot skip.
         self.tasks.watermarks.advance_watermarks(offsets)
         self._has_adopted_watermarks = False
         if upgrade.policy.is_shadow and upgrade.latest_role is upgrade.role:
