@@ -33,7 +33,10 @@ def find_causes(design: Design) -> list[str]:
     """Return the true causes for ``order_not_guaranteed``. Workers must log the first."""
     is_indirect = {*design.routes.values()} != {"direct"} or design.has(*DERIVED_PRICES)
     is_unsorted = is_indirect and design.needs_explicit_order and design.order is None
-    return ["cycle"] * design.has(*CYCLES) + ["unsorted"] * is_unsorted
+    # Unless the user accepts late records, a window must wait for its other input.
+    has_two_inputs = [*design.routes.values()] == ["direct", "direct"]
+    is_delayed = has_two_inputs and design.has("tumbling") and design.order is None
+    return ["cycle"] * design.has(*CYCLES) + ["unsorted"] * is_unsorted + ["windows"] * is_delayed
 
 
 class AccountModel:
@@ -138,7 +141,7 @@ class Oracle:
         """Even in a program without order, tables are loaded at the first start."""
         causes = find_causes(self.design)
         is_loaded = self.is_first_start and column in ("price", "country") and "cycle" not in causes
-        return is_loaded or not causes
+        return is_loaded or not causes or (causes == ["windows"] and column != "bill")
 
     def check_rows(self, rows: Iterable[dict]) -> Iterator[tuple[str, str]]:
         """Check the order of each account's rows, so that a keyed sink ends with the last one."""

@@ -42,13 +42,14 @@ class TopicDelayEstimator:
             later records can then overrule it, not one that just advances with the wall clock.
         has_senders: whether the application writes the topic. The watermarks of its senders cap
             those of all partitions, so an earlier lag of the siblings says nothing about the data.
+            Its own samples may just reflect one quiet source.
     """
 
     def __init__(
         self, idle_timeout: PartitionIdleTimeout, *, has_own_samples: bool, has_senders: bool
     ) -> None:
         self._idle_timeout = idle_timeout
-        self._has_own_samples = has_own_samples
+        self._needs_records = has_own_samples and not has_senders
         self._forgets_peaks = has_senders and not has_own_samples
         self._first: Mapping[int, SiblingSnapshot] = {}
         self._newest_ms = 0
@@ -70,7 +71,7 @@ class TopicDelayEstimator:
             (
                 at.watermark_ms or 0
                 for number, at in siblings.items()
-                if not self._has_own_samples or at.offset != first.get(number, at).offset
+                if not self._needs_records or at.offset != first.get(number, at).offset
             ),
             default=0,
         )

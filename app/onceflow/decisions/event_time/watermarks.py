@@ -298,6 +298,14 @@ class InputWatermark:
         return median(self.ages_ms) if self.ages_ms else self.estimated_delay_ms
 
     @property
+    def peer_delay_ms(self) -> int:
+        """The delay to assume for another input of the same table that has had no record yet."""
+        if self.topic_lag_ms is not None:
+            return self.topic_lag_ms // IDLE_LAG_FACTOR
+        is_lag = self.follows_upstream and self.has_advanced_while_idle
+        return self.delay_ms // IDLE_LAG_FACTOR if is_lag else self.delay_ms
+
+    @property
     def highest_ms(self) -> int:
         """The highest time that the partition has reached, even if it is capped; 0 if none."""
         return max(self.watermark_ms or 0, self.base_ms or 0)
@@ -449,7 +457,8 @@ class InputWatermark:
         ended_ms = self._ended_idleness_ms
         if idle_since_ms is None and ended_ms and now_ms - ended_ms[1] <= _SAMPLE_WAIT_MS_MAX:
             idle_since_ms = ended_ms[0]
-        if idle_since_ms is None:
+        is_forwarded_late = progress.has_sender_backlog or progress.limit_ms == 0
+        if idle_since_ms is None or (is_forwarded_late and not idle_timeout.is_per_partition):
             # These records belong to a backlog. Estimate the delay from the last record, because
             # the end of a backlog is often detected only afterwards.
             return replace(self, estimated_delay_ms=progress.latest_age_ms or 0, prior_idle_ms=0)
@@ -675,11 +684,7 @@ def _select_inputs_blocking_watermark(
     idle_timeout: Callable[[str], PartitionIdleTimeout],
 ) -> dict[Partition, InputWatermark]:
     """Return the input partitions that keep a table's watermark from advancing."""
-    delays_ms = [
-        at.delay_ms if at.topic_lag_ms is None else at.topic_lag_ms
-        for at in inputs.values()
-        if at.watermark_ms is not None
-    ]
+    delays_ms = [at.peer_delay_ms for at in inputs.values() if at.watermark_ms is not None]
     peer_delay_ms = max(delays_ms, default=0)
     return {
         partition: watermark

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from onceflow.decisions.dataflow import AGENT, Access
 from onceflow.decisions.order.order_plan import DisorderCause, OrderPlan
 
 _REASONS: Final = {
@@ -13,9 +14,12 @@ _REASONS: Final = {
     DisorderCause.CALLBACK: "callbacks or table joins write {origin} after newer records",
     DisorderCause.BATCHES: "the records of {origin} are handled in batches or concurrently",
     DisorderCause.LOOKUP: "after= cannot wait for all of {origin}, which waits for {topic} in turn",
+    DisorderCause.WINDOWS: "it reads the results of {origin}, whose windows a quiet input delays",
 }
 
 _REMEDIES: Final = {
+    DisorderCause.WINDOWS: 'give agent {agent} order="time", and {origin} a grace= that covers the '
+    "delay between your producers",
     DisorderCause.UNSORTED: 'give agent {agent} order="time", or order="arrival" if the order does '
     "not matter",
     DisorderCause.CYCLE: "move the table lookups and after= out of the agents that send to "
@@ -58,6 +62,7 @@ def list_order_gaps(plan: OrderPlan) -> list[OrderGap]:
 
 
 def _iter_causes(plan: OrderPlan) -> Iterator[tuple[str, DisorderCause, str]]:
+    yield from _iter_delayed_windows(plan)
     for topic, followed in sorted(plan.mutual_waits):
         is_merged = followed in plan.peers.get(topic, ())
         if not is_merged or followed in plan.versioned_waits.get(topic, ()):
@@ -72,3 +77,16 @@ def _iter_causes(plan: OrderPlan) -> Iterator[tuple[str, DisorderCause, str]]:
     for topic in plan.order_dependent_topics:
         if (disorder := plan.find_disorder(topic)) is not None:
             yield topic, *disorder
+
+
+def _iter_delayed_windows(plan: OrderPlan) -> Iterator[tuple[str, DisorderCause, str]]:
+    """Yield the merged inputs whose agents fill a window, and use what its callback writes."""
+    for table in sorted(plan.ordered_inputs.keys() - plan.grace_ms.keys()):
+        inputs, written = plan.ordered_inputs[table], plan.flow.downstream_tables[table] - {table}
+        uses = {each: plan.flow.get_targets(AGENT + each.agent, Access.USES) for each in inputs}
+        topics = {each.topic for each in inputs if table in uses[each]}
+        if len(topics) > 1 and not (
+            topics & plan.sorted_topics or plan.list_time_ordered_agents(inputs)
+        ):
+            readers = [e for e in sorted(inputs) if table in uses[e] and written & uses[e]]
+            yield from ((each.topic, DisorderCause.WINDOWS, table) for each in readers)

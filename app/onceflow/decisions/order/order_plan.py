@@ -45,6 +45,7 @@ class DisorderCause(StrEnum):
     CALLBACK = "callback"
     BATCHES = "batches"
     LOOKUP = "lookup"
+    WINDOWS = "windows"
 
 
 class AgentInput(NamedTuple):

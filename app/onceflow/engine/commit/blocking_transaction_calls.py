@@ -27,7 +27,7 @@ from msgspec import structs
 from onceflow.decisions.commit import state_machine_effects as fx
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.crash_points import CrashPoint
-from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState
+from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupState, PartitionReleaseState
 from onceflow.decisions.commit.offset_tracking import PendingTransaction, TransactionPurpose
 from onceflow.engine.clients.kafka_clients import log_pending_offsets
 from onceflow.engine.clients.offset_backup import WorkerEndpoint, encode_backup_record
@@ -265,10 +265,16 @@ class KafkaTransactionRunner:
         These are offset backups, metadata records and a checkpoint for point-in-time replay.
         """
         backup, tasks = self.offset_backup, self.membership.tasks
+        offsets, committed = {**effect.offsets}, self.inbox.machine.committed_offsets
+        for partition in offsets.keys() & tasks.watermarks.iter_outdated_held_times():
+            if (at := offsets[partition]).backup is None and at.offset != committed.get(partition):
+                offsets[partition] = structs.replace(
+                    at, backup=OffsetBackupState(at.offset, is_last=False)
+                )
         due: list[tuple[str, bytes | None, bytes | None, int]] = [
             (backup.topic, record.value, record.key, 0)
             for record in backup.build_position_records(
-                effect.offsets,
+                offsets,
                 tasks.list_tables_needing_no_backfill,
                 tasks.watermarks.measured_delay_ms,
                 tasks.watermarks.get_held_time_ms,

@@ -65,6 +65,9 @@ An idle partition's watermark advances with the wall clock. After a crash, the w
 restarts from its last committed value. A window may then close up to one interval later.
 """
 
+_HELD_STEP_MS = 3_000
+"""How much of a partition's highest event time a crash may lose while its watermark is held."""
+
 _PROPAGATION_INTERVAL_MS = 1_000
 """How often to commit watermarks for idle partitions that feed an internal topic.
 
@@ -376,6 +379,18 @@ class TaskWatermarks(EpochListener):
         task = self._find_task(partition)
         at = None if task is None else (task.pending or task.watermarks).inputs.get(partition)
         return at.base_ms if at and (at.base_ms or 0) > (at.watermark_ms or 0) else None
+
+    def iter_outdated_held_times(self) -> Iterator[Partition]:
+        """Yield the partitions whose `get_held_time_ms` must be backed up with this commit.
+
+        After a crash, a watermark that was held far back would pass for that of historical input.
+        """
+        for task in self.tasks_with_pending_watermarks():
+            for partition, at in cast("WatermarkState", task.pending).inputs.items():
+                before_ms = task.watermarks.inputs[partition].highest_ms
+                has_risen = at.highest_ms // _HELD_STEP_MS > before_ms // _HELD_STEP_MS
+                if has_risen and at.highest_ms - (at.watermark_ms or 0) > _HELD_STEP_MS:
+                    yield partition
 
     def get_highest_time_ms(self, partition: Partition) -> int:
         """Return the highest time that a partition had reached before this epoch, or 0."""
