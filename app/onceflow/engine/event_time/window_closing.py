@@ -232,8 +232,9 @@ class _DueWindowAndTimerCloser:
         """
         if self.next_position is None:
             return False
-        due_rows = self._parts[self.next_position.rank]
-        if callbacks.skipped.is_paused(due_rows.table, due_rows.part):
+        due_rows, skipped = self._parts[self.next_position.rank], callbacks.skipped
+        may_wait = skipped.is_epoch_full or skipped.paused_tasks  # This runs for every window.
+        if may_wait and skipped.is_paused(due_rows.table, due_rows.part):
             return False
         store_key = self.queue.pop(self.next_position)
         self._has_more_stored = store_key == MORE_DUE_KEY
