@@ -17,7 +17,13 @@ class Fault(NamedTuple):
 
 
 NO_TICKETS = ("missing labels", "missing counts", "late labels", "late counts")
-LIVELOCK = ("repeated call", "warning epoch_aborted", "warning stands_still", *NO_TICKETS)
+LIVELOCK = (
+    "repeated call",
+    "warning epoch_aborted",
+    "warning stands_still",
+    "warning partition_waiting",
+    *NO_TICKETS,
+)
 FENCED = ("warning fenced", "warning epoch_aborted")
 
 KNOWN_FAULTS = (

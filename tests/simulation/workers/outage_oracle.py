@@ -110,12 +110,13 @@ class Oracle:
                 return
             self.passed_ms[event.token] = event.at_ms
         account = self.accounts[event.account]
-        account.run_callbacks(event.at_ms)
-        if event.failure != "always":
+        if event.failure != "always":  # A dead letter makes no callback urgent.
+            account.run_callbacks(event.at_ms)
             price, version = (self.entries[each, event.account] for each in ("prices", "versioned"))
             seen = (*account.process(event), price, account.bill, version, event.country.upper())
             self.outputs.append((event.account, event.number, *seen))
         if event.topic == "a" and self.design.has("second agent"):
+            account.run_callbacks(event.at_ms)
             account.digest = fold(account.digest, 7)
 
     def check_outputs(self, outputs: list[list]) -> Iterator[tuple[str, str]]:

@@ -161,6 +161,9 @@ class TakeBuffer:
         capacity = max(self.max_size - len(collected.records), 1)
         stop = min(len(batch.run.offsets), self.cursor.index + capacity)
         stop = self.cursor.find_turn_end(batch, stop)
+        if self.gate.closed and self.cursor.merge is not None:
+            # Later records have not had their turn, and the next commit would force them through.
+            stop = min(stop, self.gate.find_batch_read_limit(batch))
         collected.records.extend((batch, index) for index in range(self.cursor.index, stop))
         self.cursor.index = stop
         if stop == len(batch.run.offsets):

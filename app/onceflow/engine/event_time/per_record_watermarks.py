@@ -12,7 +12,7 @@ values until the transaction ends:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -45,6 +45,7 @@ class ReaderWatermark:
         is_idle: Whether the partition was idle when the transaction began. An idle partition
             can be left out of a table's watermark; see `min_reader_watermark_ms`.
         limit_ms: The watermark of the sources, if the partition is sorted.
+        peers: The topics of its merge, if any. Only their records show that its next one is due.
     """
 
     input: InputPartition
@@ -53,6 +54,7 @@ class ReaderWatermark:
     time_ms: int
     is_idle: bool
     limit_ms: int = WATERMARK_MS_MAX
+    peers: Collection[str] = ()
 
     def advance(self, position: int | None, now_ms: int) -> None:
         """Advance the watermark up to the record at the offset ``position``.

@@ -448,7 +448,8 @@ class DueCallbackPunctuator:
             own = reader.input.partition
             is_here = is_simple and reader.cursor is cursor and own == partition
             reader.advance(
-                offset if is_here else get_finished_offset(reader.cursor, own), record_ms
+                offset if is_here else get_finished_offset(reader.cursor, own),
+                record_ms if not reader.peers or partition.topic in reader.peers else UNKNOWN_MS,
             )
         for each in schedule.tables:
             if (
@@ -642,6 +643,7 @@ class DueCallbackPunctuator:
             )
             start_ms = UNKNOWN_MS if start_ms is None else start_ms
             made = ReaderWatermark(at, cursor, latest, start_ms, is_idle=True)
+            made.peers = self.graph.order.peers.get(partition.topic, ())
             position = self.failures.inbox.machine.committed_offsets.get(partition, 0)
             sorted_ms = watermarks.upstream.get_sorted_limit_ms(partition, position)
             if sorted_ms and not context.is_event_time_frozen:

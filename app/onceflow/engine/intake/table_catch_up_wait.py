@@ -10,7 +10,7 @@ A global table is also waited for without ``after=``, but only by a partition's 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from onceflow.decisions.event_time.watermarks import summarize_timestamps
 from onceflow.decisions.order.sort_state import LAST_KEY, get_key_time_ms
@@ -40,6 +40,9 @@ if TYPE_CHECKING:
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
 log = EventLogger(__name__)
+
+_POLL_MS: Final = 2_000
+"""The time in which polls show that a table without lag has caught up."""
 
 
 def _monotonic_ms() -> int:
@@ -93,6 +96,7 @@ class TableWaitTracker:
         self._cursors = cursors
         self._on_progress = changed
         self._progress = poller.tracker.partitions
+        self._first_asked: dict[Partition, ArrivalTime] = {}
         self._timed_out_s: dict[Partition, float] = {}
         self._warned_topics: set[str] = set()
 
@@ -190,12 +194,21 @@ class TableWaitTracker:
             return min(counts, default=len(run))
 
         count = count_records(has_waited=False)
-        if count == len(run) or self.process_ms() - arrival.process_ms < wait.wait_ms:
+        if count == len(run) or not self._has_timed_out(run, arrival, wait.wait_ms):
             return count
         late = count_records(has_waited=True) - count
         if late and wait.wait_ms:
             self._report_timeout(run.topic, wait.materializers, wait.wait_ms, late)
         return count + late
+
+    def _has_timed_out(self, run: RecordRun, arrival: ArrivalTime, wait_ms: float) -> bool:
+        """A run may have spent its timeout behind others, so its first poll gets some time too."""
+        asked, now_ms = self._first_asked.get(run.partition), self.process_ms()
+        if asked is None or asked.monotonic_s < arrival.monotonic_s:
+            asked = self._first_asked[run.partition] = self.get_arrival_time()
+        return now_ms >= max(
+            arrival.process_ms + wait_ms, asked.process_ms + min(wait_ms, _POLL_MS)
+        )
 
     def _list_tables(
         self, run: RecordRun, arrival: ArrivalTime
@@ -230,12 +243,11 @@ class TableWaitTracker:
             self.global_waits.get(run.topic, {}),
         )
         first_s, late = self._progress[run.partition].first_arrival_s, list[str]()
-        waited_ms = self.process_ms() - arrival.process_ms
         for topic in sorted(topics):
             if not has_input_at(topic, first_s):
                 return topic
             if waits_ms.get(topic) and not has_input_at(topic, run.arrived_s):
-                if waited_ms < waits_ms[topic]:
+                if not self._has_timed_out(run, arrival, waits_ms[topic]):
                     return topic
                 late.append(topic)
         if late and self._timed_out_s.get(run.partition) != run.arrived_s:
