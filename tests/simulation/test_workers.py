@@ -93,7 +93,7 @@ def test_neither_hints_nor_an_unrelated_agent_change_results(seeds):
 def test_an_outage_changes_no_result(seeds):
     # 290 and 1576 pause a worker with idle partitions. In 1207, a slow reader delays a timer.
     named = [290, 1207, 1576]
-    named += [973_105, 973_818, 974_029, 974_439, 975_046]  # A quiet partition delays timers.
+    named += [973_105, 973_818, 974_029, 974_439, 975_046, 978_090]  # quiet partitions
     named += [977_044, 977_281]  # An unmerged input, or take(), hurries a record that waits.
     extended = range(FIRST_EXTENDED_SEED, FIRST_EXTENDED_SEED + seeds)
     expected = {seed: [] for seed in (*range(seeds // 2), *extended, *named)}

@@ -169,8 +169,8 @@ class Progress(NamedTuple):
         is_caught_up: whether the partition is read up to its last stable offset, and none of
             its records is buffered, paused or held back.
         first_age_ms: the age of the first processed record; None if no record was processed.
-        latest_age_ms: the age of ``latest_ms``. If ``upstream`` is set, it is the age of the
-            upstream watermark instead.
+        latest_age_ms: the age of ``latest_ms``. If ``upstream`` is set, it is the delay of
+            the upstream partitions instead.
         limit_ms: an upper limit for the watermark, so that the watermark does not overtake
             records that are still on their way from upstream. It is 0 while the limit is
             unknown, and None if there is no limit.
@@ -300,10 +300,7 @@ class InputWatermark:
     @property
     def peer_delay_ms(self) -> int:
         """The delay to assume for another input of the same table that has had no record yet."""
-        if self.topic_lag_ms is not None:
-            return self.topic_lag_ms // IDLE_LAG_FACTOR
-        is_lag = self.follows_upstream and self.has_advanced_while_idle
-        return self.delay_ms // IDLE_LAG_FACTOR if is_lag else self.delay_ms
+        return self.delay_ms if self.topic_lag_ms is None else self.topic_lag_ms // IDLE_LAG_FACTOR
 
     @property
     def highest_ms(self) -> int:

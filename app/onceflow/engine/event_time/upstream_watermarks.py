@@ -22,6 +22,7 @@ from onceflow.decisions.event_time.watermark_propagation import (
 from onceflow.decisions.event_time.watermarks import (
     CURRENT_AGE_MS_MAX,
     HOLD_MS_MAX,
+    IDLE_LAG_FACTOR,
     PartitionIdleTimeout,
     Progress,
     UpstreamWatermarkProgress,
@@ -260,10 +261,18 @@ class UpstreamWatermarks:
             upstream_ms = pending.progress_at(sort.end).watermark_ms or 0
             at_ms = min(upstream_ms, get_key_time_ms(sort.get_done_bound(sort.end)) - 1)
             found = UpstreamWatermarkProgress(at_ms if at_ms > 0 else None)
-        return Progress(
-            upstream=found,
-            latest_age_ms=None if found.watermark_ms is None else age_ms(found.watermark_ms),
-        )
+        if found.watermark_ms is None:
+            return Progress(upstream=found)
+        factor = IDLE_LAG_FACTOR if self._is_idle_advancing(partition.topic) else 1
+        return Progress(upstream=found, latest_age_ms=age_ms(found.watermark_ms) // factor)
+
+    def _is_idle_advancing(self, topic: str) -> bool:
+        """Return whether a repartition topic's watermark follows the clock of an idle source."""
+        known = self._sources.get(topic)
+        if topic not in self._graph.origins or known is None or known.holder is None:
+            return False
+        source = known.holder.partition.topic
+        return known.find_blocking_source() is None or self._is_idle_advancing(source)
 
     def _get_progress_at(
         self, pending: PendingWatermarks, partition: Partition, position: int
