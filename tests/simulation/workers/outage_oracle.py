@@ -10,6 +10,7 @@ from simulation.workers.outage_design import (
     CYCLES,
     DERIVED_PRICES,
     GRACE_MS,
+    SENDS,
     SINKS,
     TIMER_MS,
     TTL_MS,
@@ -32,7 +33,9 @@ def fold(digest: int, value: int) -> int:
 def find_causes(design: Design) -> list[str]:
     """Return the true causes for ``order_not_guaranteed``. Workers must log the first."""
     is_indirect = {*design.routes.values()} != {"direct"} or design.has(*DERIVED_PRICES)
-    is_unsorted = is_indirect and design.needs_explicit_order and design.order is None
+    is_sent = design.has(*SENDS, "join", "prices by send")
+    is_sorted_anyway = design.has("timers", "ttl", "sliding") and not is_sent
+    is_unsorted = is_indirect and not is_sorted_anyway and design.order is None
     # Unless the user accepts late records, a window must wait for its other input.
     has_two_inputs = [*design.routes.values()] == ["direct", "direct"]
     is_delayed = has_two_inputs and design.has("tumbling") and design.order is None
