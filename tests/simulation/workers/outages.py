@@ -148,6 +148,8 @@ class Run:
         if design.has("late owners"):
             terms["retries"] = RETRY_BACKOFF_S_MAX
         if design.has("quiet"):
+            if any(each.failure for each in self.input.events):  # Its partition is paused.
+                terms["retries"], age_s = RETRY_BACKOFF_S_MAX, age_s + RETRY_BACKOFF_S_MAX
             terms["idle timeout"] = max(IDLE_S, 2 * age_s)
         sorts = max(len({*design.get_steps(each)} - {"direct"}) for each in design.routes)
         return terms | {"quiet sources": (sorts + design.has(*DERIVED_PRICES)) * QUIET_SOURCE_S}
