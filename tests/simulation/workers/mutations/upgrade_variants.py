@@ -18,8 +18,8 @@ MUTATIONS = (
         "A standby does not adopt the offsets of skipped input, and a cutover does not require it.",
         Edit(
             "engine.upgrade.epoch_listener",
-            "offsets.update(self._get_skip_offsets(offsets))",
-            "pass",
+            "if skipped := self._get_skip_offsets(offsets):",
+            "if skipped := {}:",
         ),
         Edit("engine.upgrade.epoch_listener", " or self._get_skip_offsets(committed)", ""),
         Edit(
