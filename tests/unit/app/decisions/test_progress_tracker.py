@@ -100,3 +100,26 @@ def test_a_source_that_another_source_waits_for_is_never_paused():
     graph = WaitGraph({"sorted": ["orders", "changes", "clicks"]}, {"orders": ["table"]})
     graph.add_sources(["table"], {"table": ["changes"]})
     assert graph.pausable_topics == {"orders", "clicks"}
+
+
+def test_a_topic_is_not_processed_while_it_has_lag():
+    tracker, source = ProgressTracker(), Partition("in", 0)
+    targets = {Target("in", is_processed=True): WaitGraph({}).build_upstream(["in"], {"in": 1})}
+
+    def poll(at_s, offset):
+        snapshots = {source: PartitionSnapshot(offset, 10, 100)}
+        tracker.add_sources(Poll(at_s, 1000, {}), targets, snapshots, lambda *_: 0)
+        return tracker.find_processed_s("in")
+
+    assert poll(1, 5) < 1
+    assert poll(2, 9) < 1
+    assert poll(3, 10) >= 1
+
+
+def test_queued_records_are_not_mistaken_for_idleness_or_transaction_markers():
+    at = PartitionProgress()
+    at.on_queued(last_offset=4, now_s=1)
+    at.fetched_to = 6
+    at.on_consumer_report(10)
+    assert (at.is_idle(4, since_s=5), at.skip_markers(4)) == (False, 4)
+    assert (at.is_idle(5, since_s=5), at.skip_markers(5)) == (True, 6)
