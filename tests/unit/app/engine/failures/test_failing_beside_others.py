@@ -146,25 +146,6 @@ def an_app_with_aborts():
     return app
 
 
-async def test_suspects_that_delayed_other_partitions_wait_until_those_have_caught_up(
-    tmp_path, monkeypatch
-):
-    monkeypatch.setattr(poison_pill_search, "_LOST_S_MAX", -1)
-    app = an_app_with_aborts()
-    async with TopologyDriver(app, tmp_path) as driver:
-        await driver.feed("orders", 7)
-        await driver.feed("clicks", 1)
-        await until(lambda: get_runtime(app).intake.isolation.plan)
-        for _ in range(5):
-            await driver._commit_current_epoch()
-        assert app.tried == [1], "the order has not had its time yet"
-        app.answers.set()
-        await driver.settle()
-        assert app.added == [7]
-        assert app.tried == [1] * 4
-        assert len(driver.outputs("shop-dead-letter")) == 1
-
-
 async def test_the_retry_of_a_single_record_waits_until_other_partitions_have_caught_up(
     tmp_path, monkeypatch
 ):
@@ -187,6 +168,7 @@ async def test_the_retry_of_a_single_record_waits_until_other_partitions_have_ca
         await driver.feed("bulk", 2)
         await driver.settle()
         assert app.tried == [1] * 4
+        assert len(driver.outputs("shop-dead-letter")) == 1
 
 
 async def test_an_abort_does_not_fetch_buffered_records_again(tmp_path):
