@@ -95,6 +95,7 @@ def test_an_outage_changes_no_result(seeds):
     named = [290, 1207, 1576]
     named += [973_105, 973_818, 974_029, 974_439, 975_046, 978_090]  # quiet partitions
     named += [977_044, 977_281]  # An unmerged input, or take(), hurries a record that waits.
+    named += [981_019, 981_091]  # One partition of a table is empty at the first start.
     extended = range(FIRST_EXTENDED_SEED, FIRST_EXTENDED_SEED + seeds)
     expected = {seed: [] for seed in (*range(seeds // 2), *extended, *named)}
     outcomes = run_requests([{"seed": seed} for seed in expected], OUTAGE_TARGET)

@@ -3,7 +3,7 @@
 Take ``@app.agent(orders, after=[prices], wait=5)``, where the table ``prices`` is filled
 from a topic. An order is delivered to the agent as soon as one of these is true:
 
-- The table has read its topic up to the order's event time.
+- The table has read all committed changes, and one of them is as new as the order.
 - The table has read every change that existed when the order arrived.
 - The order has waited for 5 seconds.
 
@@ -32,7 +32,7 @@ class TableReadProgress(NamedTuple):
         has_all: Whether the table has read all changes that existed when the waiting records
             arrived.
         has_start: Whether the table has read all changes that existed when the worker started.
-        latest_ms: The latest event time that the table has read, or None if unknown.
+        latest_ms: The event time up to which the table is complete, or None if unknown.
     """
 
     has_all: bool

@@ -26,7 +26,7 @@ class InitialLoad:
         since_s: The monotonic time whose input an open load waits for.
         source_ends: The first end offsets of the sources, by their ids in sort keys. In a sorted
             topic, they tell the load from the changes that were made while it ran.
-        is_undecided: Whether there was nothing to load. The stream's first record then decides.
+        is_undecided: Whether the whole topic was empty. The stream's first record then decides.
     """
 
     end: int = 0

@@ -198,7 +198,9 @@ class PartitionTakeoverDriver:
                 await self._backfill_tables(starts, backups)
                 await self.callback_pauser.take_over(starts)
                 intake, followed = self.membership.intake, self.state_registry.materialized_topics
-                await intake.merged.loads.take_over(starts, followed)
+                await intake.merged.loads.take_over(
+                    starts, followed, self.context.topology.partition_counts
+                )
                 intake.sorted.take_over({each: self._markers[each] for each in starts})
                 restart_stale_backfills(
                     self.state_registry.table_joins, self.context.topology.partition_counts, starts

@@ -47,12 +47,19 @@ class InitialLoads:
     inputs: InputPartitions
 
     async def take_over(
-        self, starts: Mapping[Partition, PartitionStartPosition], followed: Collection[str]
+        self,
+        starts: Mapping[Partition, PartitionStartPosition],
+        followed: Collection[str],
+        partition_counts: Mapping[str, int],
     ) -> None:
         """Begin the loads of the partitions that are read for the first time; resume the others."""
         partitions = sorted([each for each in starts if each.topic in followed])
         new = {each: self._list_inputs(each.topic) for each in partitions if starts[each].is_new}
-        wanted = sorted({*new}.union(*new.values()))
+        siblings = {
+            topic: [Partition(topic, each) for each in range(partition_counts[topic])]
+            for topic in {each.topic for each in new}
+        }
+        wanted = sorted(set[Partition]().union(*new.values(), *siblings.values()))
         ends = await self.clients.admin.last_stable_offsets(wanted) if wanted else {}
         for partition in partitions:
             load = read_initial_load(self.backup.cached_records, partition)
@@ -60,7 +67,10 @@ class InitialLoads:
                 sources = {get_source_id(each): ends[each] for each in new[partition]}
                 load = InitialLoad(OPEN, source_ends=sources)
                 if not any(sources.values()):
-                    is_empty = ends[partition] <= starts[partition].offset
+                    is_empty = all(
+                        ends[each] <= (starts[each].offset if each in new else 0)
+                        for each in siblings[partition.topic]
+                    )
                     load = InitialLoad(ends[partition], is_undecided=is_empty)
                 self._store(partition, load)
             load.since_s, self.inputs[partition].progress.load = env.monotonic(), load

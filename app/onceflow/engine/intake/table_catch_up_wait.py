@@ -222,7 +222,7 @@ class TableWaitTracker:
             for agent in agents
         ]
         return [
-            (partition, exempt, self._get_table_progress(partition, agent, arrival.monotonic_s))
+            (partition, exempt, self._get_table_progress(partition, agent, run, arrival))
             for partition, agent in followers
             if (exempt := self.count_exempt(run, partition, agent)) < len(run)
         ]
@@ -279,14 +279,14 @@ class TableWaitTracker:
         )
 
     def _get_table_progress(
-        self, partition: Partition, agent: str, since_s: float
+        self, partition: Partition, agent: str, run: RecordRun, arrival: ArrivalTime
     ) -> TableReadProgress:
         position = next(
             (c.get_position(partition) for c in self._cursors(partition) if c.owner == agent), None
         )
         if position is None:
             return TableReadProgress(has_all=False, has_start=False, latest_ms=None)
-        poller, topic = self._poller, partition.topic
+        poller, topic, since_s = self._poller, partition.topic, arrival.monotonic_s
         scope = poller.get_scope(topic, Scope.WRITTEN)
         key = self.find_frontier(partition, scope, position, since_s)
         at = self._progress[partition]
@@ -298,6 +298,10 @@ class TableWaitTracker:
         if scope is Scope.UPSTREAM:  # Another source may have older changes than those applied.
             is_sorted = topic in self._graph.order.sorted_topics
             latest_ms = max(latest_ms or 0, get_key_time_ms(key) - 1) if is_sorted else None
+        elif key != LAST_KEY and latest_ms is not None and latest_ms >= run.event_times[0]:
+            # Any unread change may be backdated. Only those of open transactions are passed.
+            has_committed = self.find_frontier(partition, Scope.COMMITTED, position, since_s)
+            latest_ms = latest_ms if has_committed == LAST_KEY else None
         return TableReadProgress(
             has_all=key == LAST_KEY,
             has_start=at.first_end is not None and read >= at.first_end,

@@ -156,7 +156,9 @@ class VersionedPartition(GraceWindowPartition):
     def _write_version_node(
         self, text: bytes, address: VersionNodeAddress, node: VersionNode
     ) -> None:
-        self._write_decoded_row(build_version_node_key(address, text), node)
+        store_key = build_version_node_key(address, text)
+        self.expiry.rewind_scan_to(store_key)  # A reader that was idle takes the watermark back.
+        self._write_decoded_row(store_key, node)
 
     def find_stored_key_encoding(self, key: Any) -> bytes:
         """Return the encoded key under which the versions of ``key`` are stored.

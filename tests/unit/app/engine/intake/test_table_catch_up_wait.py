@@ -184,3 +184,18 @@ async def test_unsupported_table_waits_are_rejected(tmp_path):
     with pytest.raises(WorkerFailed, match="partition counts 3 and 2"):
         async with TopologyDriver(app_with("prices", partitions=3), tmp_path / "counts"):
             pass
+
+
+async def test_a_record_waits_for_a_backdated_change(tmp_path):
+    async with TopologyDriver(make_app(), tmp_path) as driver:
+        await driver.feed("b-changes", 10, key="a", timestamp=2000)
+        await driver.feed("a-orders", 1, key="a", timestamp=2000)
+        await driver.settle()
+        intake = driver._runtime.intake
+        intake.set_paused_agents(frozenset(each.owner for each in intake.get_cursors(CHANGES)))
+        await driver.feed("b-changes", 20, key="b", timestamp=1500)
+        await driver.feed("a-orders", 2, key="b", timestamp=1600)
+        await until(lambda: intake.inputs[ORDERS].progress.reached == 2)
+        intake.set_paused_agents(frozenset())
+        await driver.settle()
+        assert found(driver) == [[1, 10], [2, 20]]
