@@ -244,6 +244,13 @@ class LogEvent(StrEnum):
     Action: Give the agent ``order="time"``, or ``order="arrival"`` if the order does not matter.
     """
 
+    CALLBACK_ROWS_DEFERRED = "callback_rows_deferred"
+    """warning: A callback of ``table`` and the functions in its ``sink=`` took a quarter of
+    ``record_timeout_s``. Its other ``rows`` reach the sinks later, so newer rows can overtake them.
+
+    Action: Move slow functions from ``sink=`` to an agent, or raise ``record_timeout_s``.
+    """
+
     PARTITION_WAITING = "partition_waiting"
     """warning: A partition has records, but has committed none for ``waited_s``. ``chain`` says
     what it waits for, what that waits for, and so on. The event is repeated every ten minutes.

@@ -320,6 +320,10 @@ class Agent(faust.Agent):
         sinks = (*self.participants, *self.outbox_sinks, *self._sinks)
         return {tuple(each.topics) if isinstance(each, Topic) else id(each) for each in sinks}
 
+    @property
+    def has_function_sinks(self) -> bool:
+        return not all(isinstance(each, (faust.Agent, faust.Channel)) for each in self._sinks)
+
     async def send_to_faust_sinks(self, value: Any, reader: StreamReader | None = None) -> None:
         """Pass a value to the sinks that are topics, agents or functions."""
         record = current_record()

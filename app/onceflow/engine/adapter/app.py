@@ -71,6 +71,7 @@ from onceflow.engine.tables.table import Table
 from onceflow.engine.tables.timers import Timers
 from onceflow.engine.tables.versioned_table import VersionedTable
 from onceflow.engine.tables.windowed_aggregate import Sessions, WindowedAggregate, Windows
+from onceflow.environment import env
 from onceflow.errors import ConfigError
 from onceflow.observe.redaction import redact_text
 from onceflow.output_name_suffix import add_name_suffix, has_name_suffix
@@ -114,6 +115,7 @@ def attach_table_sinks(table: Table, sinks: Any) -> None:
     has_window = not isinstance(table, Timers) and table.kind.ttl_ms is None
 
     async def write_callback_rows(key: Any, value: Any) -> None:
+        begun_s, row_key = env.monotonic(), key[0] if has_window else key
         # Each row is encoded immediately, because the callback may change the object afterwards.
         encoded = [
             EncodedCallbackRow.from_row(row)
@@ -121,8 +123,12 @@ def attach_table_sinks(table: Table, sinks: Any) -> None:
             for row in split_yielded_rows(found, compatibility)
         ]
         if encoded:
-            key_bytes = await encode_topic_key(cast("Topic", rows), key[0] if has_window else key)
-            await get_runtime(app).callback_rows.write(agent, rows, key_bytes, encoded)
+            key_bytes = await encode_topic_key(cast("Topic", rows), row_key)
+            writer = get_runtime(app).callback_rows
+            for row in await writer.write(agent, rows, key_bytes, encoded, begun_s):
+                await rows.send(
+                    key=row_key, value=row.value, value_serializer="raw", headers=row.headers
+                )
 
     async def write(stream: StreamT[Any]) -> AsyncIterator[Any]:
         async for event in cast("Stream[Any]", stream).events():

@@ -49,6 +49,8 @@ from onceflow.limits import (
     PARTICIPANT_ROWS_BYTES_MAX,
     REFUSED_BACKOFF_S,
 )
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
 from onceflow.text_sanitizing import REASON_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -62,8 +64,16 @@ if TYPE_CHECKING:
     from onceflow.sinks.outbox import OutboxSink
     from onceflow.sinks.participant import Participant
 
+log = EventLogger(__name__)
+
 _EPOCH_BYTES_MAX: Final = PARTICIPANT_ROWS_BYTES_MAX // 8
 """The size of rows at which a transaction ends, well before a sink would reject more."""
+
+_FUNCTION_SHARE: Final = 1 / 4
+"""The share of a callback's timeout after which no further function sink is called in it.
+
+The remaining rows pass through the rows topic, where each has a timeout of its own.
+"""
 
 _FORGET_S: Final = 600.0
 """How long after its retry was due a failure is forgotten. Its timer may have been cancelled."""
@@ -78,6 +88,9 @@ class RowsAgent(Protocol):
     name: str
     participants: list[Participant]
     outbox_sinks: list[OutboxSink]
+
+    @property
+    def has_function_sinks(self) -> bool: ...
 
     async def send_to_faust_sinks(self, value: Any, reader: StreamReader | None = None) -> None:
         """Pass a value to the sinks that are topics, agents or functions."""
@@ -146,9 +159,17 @@ class CallbackRowWriter(EpochListener):
         """Limits a transaction's rows after a failed PREPARE, which may have been too slow."""
 
     async def write(
-        self, agent: RowsAgent, topic: Any, key: bytes | None, rows: Sequence[EncodedCallbackRow]
-    ) -> None:
-        """Pass the rows of the running callback to the sinks. ``topic`` is the rows topic."""
+        self,
+        agent: RowsAgent,
+        topic: Any,
+        key: bytes | None,
+        rows: Sequence[EncodedCallbackRow],
+        begun_s: float,
+    ) -> Sequence[EncodedCallbackRow]:
+        """Pass the rows of the callback that has run since ``begun_s`` to the sinks.
+
+        Return the rows for which no time is left. The caller sends them to the rows ``topic``.
+        """
         event = cast("RecordEvent", current_record())
         admit_send_or_write(self.failures.gate, event, SINK_ROWS, agent.name)
         event.has_effects = True
@@ -157,7 +178,18 @@ class CallbackRowWriter(EpochListener):
         times_ms = callback.run.kafka_timestamps
         is_wall = callback.table.kind.time_source is ExpiryTimeSource.WALL
         call = partition, callback.run.keys[0], None if is_wall else times_ms[0]
-        for row in rows:
+        until_s = begun_s + self.failures.context.settings.record_bound_s * _FUNCTION_SHARE
+        for index, row in enumerate(rows):
+            if agent.has_function_sinks and env.monotonic() > until_s:
+                log.warning(
+                    LogEvent.CALLBACK_ROWS_DEFERRED,
+                    table=callback.table.name,
+                    rows=len(rows) - index,
+                    meaning="these rows reach the sinks later, so newer rows can overtake them",
+                    action="move slow functions from sink= to an agent, or raise record_timeout_s",
+                )
+                self.callbacks.is_epoch_full = True
+                return rows[index:]
             self._positions[call] += 1
             run = RecordRun(
                 partition, [NO_OFFSET], [key], [row.value], times_ms, [row.headers], 0, 0
@@ -175,6 +207,7 @@ class CallbackRowWriter(EpochListener):
         self._rows += len(rows)
         if self._rows >= self._rows_max or self._size_bytes > _EPOCH_BYTES_MAX:
             self.callbacks.is_epoch_full = True
+        return ()
 
     async def _write_row(
         self, agent: RowsAgent, batch: CallbackRowBatch, record: RecordEvent

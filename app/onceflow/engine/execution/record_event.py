@@ -74,7 +74,8 @@ class RecordEvent(Event, Generic[V_co]):
         value: The decoded value.
         headers: The record headers, as a dict.
         timestamp: The event time, in seconds since the Unix epoch.
-        offset: The record's offset in its partition.
+        offset: The record's offset in its partition; in a sorted topic, its position in that order.
+        log_offset: The offset at which Kafka stores the record, also in a sorted topic.
         message: Faust's message object, with `topic`, `partition` and the encoded key and value.
 
     Inherited from Faust:
@@ -160,6 +161,11 @@ class RecordEvent(Event, Generic[V_co]):
     def offset(self) -> int:
         """Return the record's offset."""
         return self.batch.run.offsets[self.index]
+
+    @property
+    def log_offset(self) -> int:
+        """Return the offset at which Kafka stores the record."""
+        return self.batch.run.get_log_offset(self.index)
 
     @property
     def message(self) -> Message:  # pyright: ignore[reportIncompatibleVariableOverride]
@@ -249,8 +255,7 @@ class RecordEvent(Event, Generic[V_co]):
             self.sequence += 1
         except AttributeError:
             self.sequence = 0
-        offset = self.batch.run.get_log_offset(self.index)
-        return f"{self.batch.format_record_id(offset)}-{self.sequence}"
+        return f"{self.batch.format_record_id(self.log_offset)}-{self.sequence}"
 
     def ack(self) -> bool:
         """Mark the record as processed, as streams with `noack` require.

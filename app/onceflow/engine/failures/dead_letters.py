@@ -71,9 +71,9 @@ An empty set cannot express this, because an empty set means "all agents".
 """
 
 NO_OFFSET: Final = 999_999_999_999_999
-"""The offset in the dead letter of a callback's row, which was never in a topic.
+"""The offset of a callback's row, which was never in a topic.
 
-Every release needs a non-negative offset to replay a dead letter.
+Its dead letter gets a unique offset above this one, because consumers may deduplicate by origin.
 """
 
 TOPIC = "onceflow-topic"
@@ -367,6 +367,7 @@ class DeadLetterWriter(EpochListener):
         self.written: list[tuple[SuspectedFailureRecords, str]] = []
         self.on_given_up: Callable[[str, Partition, int], None] = lambda *_: None
         """Is told the agent, partition and offset of each record whose retries are exhausted."""
+        self._row_offset = NO_OFFSET
         self._failed: Counter[str] = Counter()
         self._ended: Counter[str] = Counter()
         """For each agent, how many records were dead-lettered or skipped in this transaction."""
@@ -488,7 +489,9 @@ class DeadLetterWriter(EpochListener):
         who = [(TIMESTAMP, str(run.kafka_timestamps[index])), (AGENT, culprit.agent), readers]
         if run.log_offsets is not None:
             who.insert(0, (LOG_OFFSET, str(run.log_offsets[index])))
-        headers = build_dead_letter_headers(run.partition, run.offsets[index], who, error.reason)
+        if (offset := run.offsets[index]) == NO_OFFSET:
+            offset = self._row_offset = max(self._row_offset + 1, NO_OFFSET + wall_ms() * 1000)
+        headers = build_dead_letter_headers(run.partition, offset, who, error.reason)
         stack = (STACK, encode_utf8(error.stack, slice(-DEAD_LETTER_HEADER_BYTES_MAX, None)))
         original = run.headers[index] if run.headers is not None else None
         topic = self.context.dead_letter_topic

@@ -179,7 +179,7 @@ async def add_version_effects_to_reset_plan(
     replayed = [
         (each.source, each.offset)
         for each in affected
-        if each.was_replayed and each.offset != NO_OFFSET and (has_repairs or not each.is_shadow)
+        if each.was_replayed and each.offset < NO_OFFSET and (has_repairs or not each.is_shadow)
     ]
     blockers = [*plan.refusals, *await find_standby_copy_blockers(runtime)]
     return replace(plan, notes=records, obsolete_letters=len(obsolete), refusals=blockers), replayed

@@ -80,7 +80,30 @@ async def test_a_rejected_row_is_dead_lettered_alone(tmp_path, path, names, bad,
         assert committed_rows(path, name) == rows_of("abcz")
     headers = dict(letter.headers)
     assert headers["onceflow-topic"] == b"sinks-timers-rows"
-    assert int(headers["onceflow-offset"]) == NO_OFFSET
+    assert int(headers["onceflow-offset"]) > NO_OFFSET
+
+
+async def test_dead_lettered_rows_have_distinct_offsets(tmp_path, path):
+    sink = SqliteParticipant(path, refuse="x", lasting=True)
+    letters = await run(build_app([sink], "xxx"), tmp_path)
+    first, second, third = [int(dict(each.headers)["onceflow-offset"]) for each in letters]
+    assert first < second < third < 2**53
+
+
+async def test_slow_functions_get_the_remaining_rows_outside_the_callback(
+    tmp_path, path, monkeypatch, caplog
+):
+    monkeypatch.setattr("onceflow.engine.delivery.callback_rows._FUNCTION_SHARE", 0.002)
+    seen = []
+
+    async def notify(row):
+        await asyncio.sleep(0.04)
+        seen.append(row)
+
+    assert await run(build_app([SqliteParticipant(path), notify], "bcd"), tmp_path) == []
+    assert committed_rows(path) == seen
+    assert [each for each in seen if each != {"word": "z"}] == rows_of("abcd")
+    assert "callback_rows_deferred" in caplog.text
 
 
 async def test_a_replayed_row_reaches_the_sink(tmp_path, path):

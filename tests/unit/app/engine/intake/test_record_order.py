@@ -201,6 +201,7 @@ async def test_new_applications_sort_for_a_ttl(tmp_path, caplog, release, order,
         async for event in stream.group_by(lambda _: "k", name="all").events():
             recent["k"] = event.value
             keys.append(int(event.idempotency_key().split("-")[-2]))
+            assert event.log_offset == keys[-1]
             await shop.out.send(key="k", value=[event.value, len(event.headers)])
 
     async with TopologyDriver(shop.app, tmp_path) as driver:
