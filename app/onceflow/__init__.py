@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from onceflow.engine.api_types import Duration
     from onceflow.engine.event_time.windowed_table import WindowSet, WindowWrapper
     from onceflow.engine.execution.record_event import RecordEvent
+    from onceflow.engine.failures.service_errors import is_transient_error
     from onceflow.engine.stores.table_lookup import Found, FoundRow
     from onceflow.engine.tables.global_table import GlobalTable
     from onceflow.engine.tables.set_table import SetGlobalTable, SetTable
@@ -89,6 +90,7 @@ __all__ = [
     "WindowWrapper",
     "WindowedAggregate",
     "Windows",
+    "is_transient_error",
     "simulate",
 ]
 
@@ -117,6 +119,7 @@ _MODULE_OF_EXPORT = {
     "WindowWrapper": "onceflow.engine.event_time.windowed_table",
     "WindowedAggregate": "onceflow.engine.tables.windowed_aggregate",
     "Windows": "onceflow.engine.tables.windowed_aggregate",
+    "is_transient_error": "onceflow.engine.failures.service_errors",
     "simulate": "onceflow.operate.simulation.seed_sweep",
 }
 

@@ -184,6 +184,9 @@ A rejection means that the worker's group membership is outdated. The next heart
 updates the membership. Until then, the broker would reject a new commit too.
 """
 
+RETRY_AFTER_S_MAX = 60.0
+"""The longest delay that a service can impose on a retry with the header ``Retry-After``."""
+
 RUN_RECORDS_MAX = 2_000
 """Maximum records in a `RecordRun`, a batch of consecutive records of one partition.
 

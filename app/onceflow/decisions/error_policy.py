@@ -11,6 +11,9 @@ memory, per agent.
 the same cause, the agent stops retrying such failures. A small sample of records still gets all
 retries. A successful retry turns retries back on.
 
+**Transient errors.** An error that the agent's ``transient=`` names is always retried, and uses up
+no retry.
+
 **Crashes.** A record that crashes the process is a *poison pill*. A crash does not show
 which record caused it, and the poison pill may be thousands of records past the committed
 offset. The search begins once ``PROBATION_ATTEMPTS`` workers have died at the same
@@ -30,7 +33,7 @@ engine waits for them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from enum import Enum, StrEnum, auto
 from typing import TYPE_CHECKING, Final
 
@@ -140,6 +143,8 @@ class FailureOptions(Struct, frozen=True):
     backoff_s: float = 0.1
     """The delay before the first retry. It doubles with each further retry."""
     backoff_s_max: float = 5.0
+    is_transient: Callable[[BaseException], bool] | None = None
+    """Recognizes the errors that are retried without limit."""
 
 
 class FailureKind(StrEnum):
@@ -168,6 +173,8 @@ class RecordFailure(Struct, frozen=True):
             gaps.
         cause: a string that identifies the cause, so that repeated failures can be recognized. It
             is empty if the failure may be transient.
+        raised: the exception, if the record could be decoded.
+        retry_after_s: the delay that a service has asked for.
     """
 
     partition: Partition
@@ -178,6 +185,8 @@ class RecordFailure(Struct, frozen=True):
     kind: FailureKind
     error: str
     cause: str = ""
+    raised: BaseException | None = None
+    retry_after_s: float = 0.0
 
 
 class ApplyFailureActionNow(Struct, frozen=True):
@@ -323,6 +332,8 @@ class _FailingOffsetRange(Struct):
 
     It is higher than ``offset`` if the range begins with a gap in the offsets.
     """
+    transient_failures: int = 0
+    """The number of failures with a transient error, which ``attempts`` does not include."""
 
     def is_isolated_record(self, offset: Offset) -> bool:
         """Return whether this range is retried record by record, and ``offset`` is next."""
@@ -379,6 +390,8 @@ class FailurePolicy:
 
         The structure is ``{partition: {offset: names of the agents that failed}}``.
         """
+        self._transient_failures: Final[dict[tuple[Partition, Offset, str], int]] = {}
+        """The number of transient errors per record and agent, in retries that need no abort."""
         self._causes: Final = RepeatedFailureTracker()
 
     @property
@@ -523,7 +536,7 @@ class FailurePolicy:
             records = max(1, min([failure.count, *tried]) // 2)
             half = _FailingOffsetRange(failure.offset, failure.end_offset, records)
             self._add_failing_range(failure.partition, half)
-            return AbortAndRetry()
+            return AbortAndRetry(after_s=failure.retry_after_s)
         return self._handle_single_failure(failure, options)
 
     def isolate_possibly_failing_record(self, failure: RecordFailure) -> None:
@@ -546,6 +559,12 @@ class FailurePolicy:
             `AbortAndRetry` to retry the record or stop the worker. Despite the name, the retry
             needs no abort, because there is nothing to undo.
         """
+        record = failure.partition, failure.offset, failure.agent
+        excused = min(self._transient_failures.get(record, 0), tried - 1)
+        if self.is_transient(failure):
+            self._transient_failures[record] = excused + 1
+        else:
+            tried -= excused
         verdict = self.choose_retry_or_action(failure, tried)
         if isinstance(verdict, ApplyFailureActionNow):
             self._mark_retries_exhausted(failure)
@@ -556,11 +575,33 @@ class FailurePolicy:
     ) -> ApplyFailureActionNow | AbortAndRetry:
         """Decide what follows the failure number ``tried``, without remembering the record."""
         options = self.get_options(failure.agent)
-        if self.get_action_if_not_retried(failure) is None and tried <= options.retries_max:
-            return AbortAndRetry(after_s=_compute_backoff_s(options, tried))
+        has_retries = tried <= options.retries_max or self.is_transient(failure)
+        if has_retries and self.get_action_if_not_retried(failure) is None:
+            return self.plan_retry(failure, tried)
         if options.action is OnRetriesExhausted.STOP:
             return AbortAndRetry(stop_message=_format_stop_message(failure))
         return ApplyFailureActionNow(options.action)
+
+    def is_transient(self, failure: RecordFailure) -> bool:
+        """Return whether the agent's ``transient=`` names the error, and a retry can help."""
+        is_transient = self.get_options(failure.agent).is_transient
+        return (
+            is_transient is not None
+            and failure.raised is not None
+            and failure.kind is not FailureKind.REFUSED
+            and is_transient(failure.raised)
+        )
+
+    def plan_retry(self, failure: RecordFailure, tried: int) -> AbortAndRetry:
+        """Return the decision to retry, with the delay after the failure number ``tried``."""
+        backoff_s = _compute_backoff_s(self.get_options(failure.agent), tried)
+        return AbortAndRetry(after_s=max(backoff_s, failure.retry_after_s))
+
+    def forget_transient_failures(self, committed: Mapping[Partition, Offset]) -> None:
+        """Forget the transient errors of records that are committed, or no longer owned."""
+        for partition, offset, agent in list(self._transient_failures):
+            if partition not in committed or offset < committed[partition]:
+                del self._transient_failures[partition, offset, agent]
 
     def on_retry_succeeded(self, agent: str) -> None:
         """Reset the agent's count of repeated failures after a successful retry."""
@@ -579,6 +620,8 @@ class FailurePolicy:
 
         A caller that applies the action immediately must also call `on_action_applied`.
         """
+        if self.is_transient(failure):
+            return None
         options = self.get_options(failure.agent)
         is_permanent = (
             failure.kind is FailureKind.REFUSED
@@ -617,6 +660,9 @@ class FailurePolicy:
         self, failure: RecordFailure, options: FailureOptions
     ) -> AbortAndRetry:
         suspect = self._isolate_record(failure)
+        if self.is_transient(failure):
+            suspect.transient_failures += 1
+            return self.plan_retry(failure, suspect.transient_failures)
         suspect.recorded = _IsAttemptCountCommitted.NO
         # Attempts that killed the process were recorded and are in the marker's count. An attempt
         # that failed here is in that count too, and must not count twice.
@@ -629,7 +675,7 @@ class FailurePolicy:
         if used_up:
             self._causes.count_exhausted_record(failure.agent, failure.cause)
             return AbortAndRetry()
-        return AbortAndRetry(after_s=_compute_backoff_s(options, suspect.attempts[failure.agent]))
+        return self.plan_retry(failure, suspect.attempts[failure.agent])
 
     def get_failure_action(
         self, partition: Partition, offset: Offset, agent: str
@@ -675,7 +721,7 @@ class FailurePolicy:
         """
         for suspect in self._suspects.get(partition, ()):
             if suspect.offset <= offset < suspect.end_offset:
-                return max(suspect.attempts.values(), default=0)
+                return max(suspect.attempts.values(), default=0) + suspect.transient_failures
         return None
 
     def plan_isolation(
@@ -744,7 +790,7 @@ class FailurePolicy:
             firsts,
             key=lambda first: (
                 first[1].recorded is _IsAttemptCountCommitted.NO,
-                sum(first[1].attempts.values()),
+                sum(first[1].attempts.values()) + first[1].transient_failures,
                 first[0],
             ),
         )

@@ -46,6 +46,9 @@ standard library use the same convention.
 
 WindowCloseCallback: TypeAlias = Callable[[tuple[K, tuple[float, float]], V], object]
 
+ErrorTest: TypeAlias = type[BaseException] | Callable[[Any], object]
+"""An exception class, or a function that takes an exception and says whether it matches."""
+
 Clock: TypeAlias = Literal["event", "wall"]
 ConsistencyLevel: TypeAlias = Literal["weak", "strong", "eventual"]
 Delivery: TypeAlias = Literal["exactly_once", "at_least_once"]

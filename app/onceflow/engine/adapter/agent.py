@@ -45,6 +45,7 @@ from onceflow.engine.execution.record_event import (
 )
 from onceflow.engine.execution.task_interruption_check import reraise_interruption
 from onceflow.engine.failures.fault_watching import watch_engine_faults
+from onceflow.engine.failures.service_errors import parse_transient
 from onceflow.engine.intake.async_io import AsyncCallManager, AsyncCallSpec
 from onceflow.engine.output.sender import OutputRecordSender, get_sender
 from onceflow.engine.runtime.background_tasks import wait_until_active
@@ -147,6 +148,16 @@ def _parse_order(order: str | None) -> RecordOrder | None:
     return None if order is None else RecordOrder(order)
 
 
+def _check_rate_limit(rate_limit: object, *, has_calls: bool) -> None:
+    is_positive = isinstance(rate_limit, int | float) and rate_limit > 0
+    if rate_limit is not None and not (is_positive and has_calls):
+        raise ConfigError(
+            f"Invalid rate_limit={rate_limit!r} for an agent. No records were processed. Use a "
+            'positive number of calls per second, together with ahead= or in_order="key". See '
+            "'onceflow docs async-io'."
+        )
+
+
 class Agent(faust.Agent):
     """A stream processing function with its input and sinks. `@app.agent` creates it.
 
@@ -166,6 +177,8 @@ class Agent(faust.Agent):
         after: The tables that must catch up before the agent receives a record. A record waits
             at most ``wait_s`` seconds.
         ahead: The async function to call for each record before the agent receives it, or None.
+        in_order, call_timeout_s, rate_limit: The options of the agent's calls; see `App.agent`.
+        is_transient: The predicate that ``transient=`` describes, or None.
         deduplication: The state table of the agent's ``deduplicate`` call, or None.
     """
 
@@ -182,12 +195,19 @@ class Agent(faust.Agent):
         after: Any = (),
         wait: Any = 0,
         ahead: AsyncCallSpec | None = None,
+        in_order: str | None = None,
+        call_timeout_s: float = 60,
+        rate_limit: float | None = None,
+        transient: Any = None,
         uses: Any = None,
         order: str | None = None,
         **options: Any,
     ) -> None:
         """Create the agent. ``error_policy`` is the ``on_error`` argument of `App.agent`."""
         self.ahead = ahead
+        _check_rate_limit(rate_limit, has_calls=ahead is not None or in_order == "key")
+        self.in_order, self.call_timeout_s, self.rate_limit = in_order, call_timeout_s, rate_limit
+        self.is_transient = parse_transient(transient)
         self.uses = parse_uses(uses, "An agent")
         self.after: tuple[Any, ...] = tuple(after) if isinstance(after, list | tuple) else (after,)
         self.wait_s = want_seconds(wait)

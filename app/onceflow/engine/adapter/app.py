@@ -44,6 +44,7 @@ from onceflow.engine.api_types import (
     DeclaredType,
     Duration,
     ErrorPolicy,
+    ErrorTest,
     JoinType,
     K,
     Right,
@@ -316,6 +317,7 @@ class App(faust.App):
         on_error: ErrorPolicy | None = None,
         retries_max: int | None = None,
         retry_backoff_ms: int | None = None,
+        transient: ErrorTest | tuple[ErrorTest, ...] | None = None,
         uses: Iterable[object] | None = None,
         order: Literal["time", "arrival"] | None = None,
         after: Any = (),
@@ -324,6 +326,7 @@ class App(faust.App):
         at_once: int = 100,
         batch: int | None = None,
         in_order: Literal["key"] | None = None,
+        rate_limit: float | None = None,
         call_timeout_s: float | None = None,
         call_bound_s: float | None = None,
         **options: Any,
@@ -343,6 +346,9 @@ class App(faust.App):
                 `retries_max`.
             retry_backoff_ms: The delay before the first retry. None uses the setting
                 `retry_backoff_ms`.
+            transient: The errors that are retried without limit, whatever `on_error` says: an
+                exception class, a function such as `is_transient_error` that takes the exception,
+                or a tuple of these.
             uses: The tables that the agent reads or writes and the topics that it sends to, as
                 objects or names. Workers find these themselves, so declare them only if a worker
                 asks for it, or to replace what workers have observed with earlier code.
@@ -366,8 +372,12 @@ class App(faust.App):
             batch: If set, `ahead` receives a list of up to this many values of one partition and
                 returns a list with one result per value.
             in_order: With `"key"`, calls of `ahead` for the same record key run one after another.
-                With None, all calls may run concurrently.
-            call_timeout_s: The timeout of one call of `ahead`, in seconds. None means 60.
+                Without `ahead`, the agent itself processes up to `concurrency` keys at a time, and
+                each key's records in order.
+            rate_limit: The greatest number of calls per second, including retries, that each worker
+                starts for this agent. It needs `ahead` or `in_order="key"`.
+            call_timeout_s: The timeout in seconds of one call of `ahead`, or else of one record
+                with `in_order="key"`. None means 60.
             call_bound_s: The original name of `call_timeout_s`.
             name: The agent's name. None uses the names of the module and the function.
             sink: A list of sinks, topics, agents or functions that receive the values that the
@@ -391,8 +401,8 @@ class App(faust.App):
                         await large.send(key=customer, value=order)
             ```
         """
+        timeout_s = _resolve_call_timeout(call_timeout_s, call_bound_s)
         if ahead is not None:
-            timeout_s = _resolve_call_timeout(call_timeout_s, call_bound_s)
             ahead = AsyncCallSpec(ahead, at_once, batch, in_order, timeout_s)
             ahead.validate()
         retrying = {"retries_max": retries_max, "retry_backoff_ms": retry_backoff_ms}
@@ -404,6 +414,10 @@ class App(faust.App):
             after=after,
             wait=wait,
             ahead=ahead,
+            in_order=in_order,
+            call_timeout_s=timeout_s,
+            rate_limit=rate_limit,
+            transient=transient,
             **retrying,
             **options,
         )

@@ -17,6 +17,7 @@ from onceflow.engine.api_types import (
     DeclaredType,
     Duration,
     ErrorPolicy,
+    ErrorTest,
     K,
     V,
     WindowCloseCallback,
@@ -84,6 +85,7 @@ class AgentOptions(FaustAgentOptions, total=False):
     on_error: ErrorPolicy | None
     retries_max: int | None
     retry_backoff_ms: int | None
+    transient: ErrorTest | tuple[ErrorTest, ...] | None
     uses: Iterable[object] | None
     order: Literal["time", "arrival"] | None
     after: object
@@ -91,6 +93,7 @@ class AgentOptions(FaustAgentOptions, total=False):
     at_once: int
     batch: int | None
     in_order: Literal["key"] | None
+    rate_limit: float | None
     call_timeout_s: float | None
     call_bound_s: float | None
 

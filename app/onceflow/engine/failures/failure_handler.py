@@ -867,6 +867,7 @@ class FailureHandler(EpochListener):
                 del at.failed[offset, agent]
                 at.fails_since_ms = None
                 self.policy.on_retry_succeeded(agent)
+        self.policy.forget_transient_failures(ended.offsets)
         if not self.policy.has_no_pending_failures:
             self.policy.on_commit(ended.offsets, self.inbox.machine.committed_attempts)
         if self.policy.has_no_pending_failures:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
 from onceflow.decisions.error_policy import (
     UNLIMITED_RETRIES,
     FailureOptions,
@@ -17,6 +21,7 @@ def resolve_failure_options(
     policy: OnError | None = None,
     retries_max: int | None = None,
     backoff_ms: int | None = None,
+    is_transient: Callable[[BaseException], bool] | None = None,
 ) -> FailureOptions:
     """Return an agent's error-handling options. Arguments that are None use ``settings``."""
     on_error = policy or settings.on_error
@@ -27,9 +32,8 @@ def resolve_failure_options(
         retries_max=UNLIMITED_RETRIES if on_error is OnError.WAIT else retries_max,
         backoff_s=backoff_ms / 1000,
         backoff_s_max=max(RETRY_BACKOFF_S_MAX, backoff_ms / 1000),
+        is_transient=is_transient,
     )
     if on_error in {OnError.RETRY, OnError.WAIT}:
         return retrying
-    return without_retries(
-        FailureOptions(action=OnRetriesExhausted(on_error.value), backoff_s=retrying.backoff_s)
-    )
+    return without_retries(replace(retrying, action=OnRetriesExhausted(on_error.value)))

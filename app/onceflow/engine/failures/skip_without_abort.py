@@ -22,6 +22,7 @@ from onceflow.engine.execution.stream_reader import (
     StreamReader,
     SuspectedFailureRecords,
 )
+from onceflow.engine.failures.service_errors import read_retry_after_s
 from onceflow.engine.output.oversized_records import RecordTooLarge
 from onceflow.errors import (
     ColumnDecodeError,
@@ -269,6 +270,8 @@ def build_record_failure(
         kind or (FailureKind.REFUSED if is_permanent else FailureKind.RAISED),
         reason,
         _fingerprint_error(error),
+        error,
+        read_retry_after_s(error),
     )
 
 

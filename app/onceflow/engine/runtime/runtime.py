@@ -277,7 +277,11 @@ class EngineRuntime(EngineComponents):
         policy.default = resolve_failure_options(self.context.settings)
         for name, agent in self.app.agents.items():
             policy.options[name] = resolve_failure_options(
-                self.context.settings, agent.policy, agent.retries_max, agent.retry_backoff_ms
+                self.context.settings,
+                agent.policy,
+                agent.retries_max,
+                agent.retry_backoff_ms,
+                agent.is_transient,
             )
             if self.context.topology.has_event_time and _may_repartition(agent):
                 self.context.topology.pending_repartitions.add(name)
