@@ -50,8 +50,8 @@ develop: $(DEVELOPING) ## like setup, plus the dependencies of checks, tests and
 programs: $(BIN)/python ## download the non-Python programs that tests need, without a system-wide install
 	@$(PREREQUISITES)
 
-long-programs: programs ## like programs, plus PgBouncer, MySQL and SeaweedFS, which only the long tests need
-	@$(PREREQUISITES) pgbouncer mysql seaweedfs
+long-programs: programs ## like programs, plus PgBouncer, MySQL, pgvector and SeaweedFS, which only the long tests need
+	@$(PREREQUISITES) pgbouncer mysql pgvector seaweedfs
 
 maven: $(BIN)/python
 	@$(PREREQUISITES) maven

@@ -2,6 +2,7 @@
 
 Instances of subclasses of the built-in types are converted too. A `numpy.float64` or an enum member
 can therefore be written like any number or string: to JSON, to tables and to the columns of sinks.
+`array_to_list` does the same for arrays in the rows of sinks.
 """
 
 from __future__ import annotations
@@ -30,6 +31,11 @@ _NUMPY_NUMBER_KINDS: Final = frozenset("biuf")
 The codes of ``datetime64`` and ``timedelta64`` are not included.
 """
 
+_ARRAY_CLASSES: Final = frozenset(
+    {("numpy", "ndarray"), ("pyarrow.lib", "Array"), ("pyarrow.lib", "ListScalar")}
+)
+"""The modules and names of the base classes of arrays, so that no library has to be imported."""
+
 
 def to_builtin_scalar(value: Any) -> Any:
     """Convert a scalar, such as a numpy float or an enum member, to a built-in Python type.
@@ -46,6 +52,20 @@ def to_builtin_scalar(value: Any) -> Any:
         is_number = value.shape == () and value.dtype.kind in _NUMPY_NUMBER_KINDS
         return value.item() if is_number else value
     return operator.index(value) if hasattr(value, "__index__") else value
+
+
+def is_array_class(cls: type[Any]) -> bool:
+    """Return whether `array_to_list` might change an instance of the class ``cls``."""
+    return any((each.__module__, each.__name__) in _ARRAY_CLASSES for each in cls.__mro__)
+
+
+def array_to_list(value: Any) -> Any:
+    """Convert a numpy array of numbers, or an Arrow array or list, to a list; keep other values."""
+    if value.__class__ in _BUILTIN_TYPES or not is_array_class(value.__class__):
+        return value
+    if hasattr(value, "dtype"):
+        return value.tolist() if value.dtype.kind in _NUMPY_NUMBER_KINDS else value
+    return value.as_py() if hasattr(value, "as_py") else value.to_pylist()
 
 
 def may_convert_to_builtin_scalar(cls: type[Any]) -> bool:

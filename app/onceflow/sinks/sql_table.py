@@ -28,7 +28,7 @@ import msgspec
 
 from onceflow.errors import ConfigError, ParticipantUnavailable, SerializationError
 from onceflow.public_names import repr_error
-from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
+from onceflow.serialization.builtin_scalar_conversion import array_to_list, to_builtin_scalar
 from onceflow.serialization.models.plain_data_conversion import json_default
 from onceflow.sinks.participant import EncodedRows
 from onceflow.sinks.row_conversion import (
@@ -239,7 +239,7 @@ def refit_optional_fields(
 
 def _tag(value: Any) -> object:
     """Return a value as msgpack can store it: unchanged, or as ``[type name, plain data]``."""
-    value = to_builtin_scalar(value)
+    value = to_builtin_scalar(array_to_list(value))
     if value is None or isinstance(value, bool | float | str | bytes):
         return value
     for name, (python, to_plain, _) in _TYPES.items():

@@ -21,14 +21,19 @@ class PostgresServer:
     Args:
         max_prepared_transactions: the setting.
         primary: a running server, of which this one becomes a hot standby.
+        initdb: the program whose installation is used.
     """
 
     def __init__(
-        self, *, max_prepared_transactions: int = 64, primary: PostgresServer | None = None
+        self,
+        *,
+        max_prepared_transactions: int = 64,
+        primary: PostgresServer | None = None,
+        initdb: str = "initdb",
     ) -> None:
         self.process = ServerProcess("postgres", "postgres", "nobody")
         # All binaries of a version share a directory; a symlink in PATH points into it.
-        self._binaries = Path(require_program("initdb")).resolve().parent
+        self._binaries = Path(require_program(initdb)).resolve().parent
         self.settings = {
             "listen_addresses": "127.0.0.1",
             "unix_socket_directories": "",
@@ -160,6 +165,12 @@ class PostgresSandbox:
 def postgres():
     """A server with 64 slots for prepared transactions; each test has its own schema."""
     yield from serve(PostgresServer())
+
+
+@pytest.fixture(scope="module")
+def pgvector():
+    """A server that can create the extension ``vector``, for long tests."""
+    yield from serve(PostgresServer(initdb="initdb-18"))
 
 
 @pytest.fixture

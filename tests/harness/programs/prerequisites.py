@@ -64,9 +64,10 @@ LONG_PACKAGES = (Package("pgbouncer", "usr/sbin", ("pgbouncer",)),)
 
 CONDA_PACKAGES = {
     "mysql": ("mysql-server", "8.4", "mysqld"),
+    "pgvector": ("postgresql", "18", "initdb", "pgvector=0.8"),
     "seaweedfs": ("seaweedfs", "4.18", "weed"),
 }
-"""The package, version and program of servers for long tests that Debian does not package.
+"""The package, version, program and extensions of servers for long tests that Debian lacks.
 
 Tests find a program as PROGRAM-VERSION, because MariaDB has a mysqld too.
 """
@@ -151,12 +152,13 @@ def unpack(packages):
 
 def get_from_conda_forge(name):
     """Put one of ``CONDA_PACKAGES`` into the cache, unless its program is there."""
-    package, version, program = CONDA_PACKAGES[name]
+    package, version, program, *extensions = CONDA_PACKAGES[name]
     prefix, link = CACHE / name, CACHE / "bin" / f"{program}-{version}"
     if find(link.name):
         return
     command = ["micromamba", "create", "--yes", "--quiet", "--prefix", str(prefix)]
     command += ["--override-channels", "--channel", "conda-forge", f"{package}={version}"]
+    command += extensions
     if shutil.which("micromamba") is None or subprocess.run(command, check=False).returncode:
         print(
             f"{package} {version} is missing, so its tests cannot run. Install micromamba, or link "

@@ -17,6 +17,7 @@ from faust.serializers.codecs import Codec
 
 from onceflow.decisions.compatibility import Compatibility
 from onceflow.errors import SerializationError
+from onceflow.serialization.builtin_scalar_conversion import array_to_list
 from onceflow.serialization.json_parsing import bytes_to_json_value, read_json
 from onceflow.serialization.libraries.external_form import SerializedFieldSet
 from onceflow.serialization.models.plain_data_conversion import (
@@ -89,10 +90,11 @@ def _encode_deletion(item: Any) -> Any:
 
 
 def _convert_column_value(value: Any) -> Any:
-    """Convert objects such as dataclasses in a column's value to plain dicts and lists.
+    """Convert objects such as dataclasses and arrays in a column's value to plain dicts and lists.
 
     The sinks convert such objects in the same way.
     """
+    value = array_to_list(value)
     is_nested = isinstance(value, dict | list | tuple) or has_fields(value.__class__)
     return _AS_IN_SINKS(value) if is_nested and may_contain_custom_objects(value) else value
 
@@ -138,7 +140,8 @@ class DisplayRowCodec(Codec):
 
 
 def format_nested_bytes(value: Any) -> Any:
-    """Replace all bytes inside a value with a readable JSON representation."""
+    """Replace all bytes inside a value with a readable JSON form, and arrays with lists."""
+    value = array_to_list(value)
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes_to_json_value(bytes(value))
     if isinstance(value, dict):

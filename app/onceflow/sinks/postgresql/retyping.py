@@ -42,6 +42,7 @@ _CODES: Final = {
     ColumnTypeCategory.INTERVAL: "v",
     ColumnTypeCategory.UUID: "u",
     ColumnTypeCategory.JSON: "j",
+    ColumnTypeCategory.VECTOR: "o",  # Every release reads a vector as the text of another type.
     ColumnTypeCategory.OTHER: "o",
 }
 """The letter of each type category. Outbox messages store these letters, so they never change."""

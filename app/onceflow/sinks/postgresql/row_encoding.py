@@ -34,6 +34,7 @@ from onceflow.sinks.postgresql.type_encoding import (
     find_text_converter,
     format_array,
     format_column_value,
+    format_vector,
     quote_array_element,
 )
 from onceflow.sinks.row_conversion import (
@@ -313,7 +314,7 @@ class PostgreSQLRowEncoder:
             names,
             is_delete,
             "\t".join(parts),
-            values.count(None),
+            sum([value is None for value in values]),
             tuple(conversions),
             tuple(texts),
             self.get_type_codes(names),
@@ -328,6 +329,8 @@ class PostgreSQLRowEncoder:
         )
         if convert is format_array:
             return partial(format_array, element=column.element)
+        if convert is format_vector:
+            return partial(format_vector, column=column)
         if convert is None:
             raise SerializationError(
                 f"column {name!r} of table {self._validator.table} has type {column.type_name} and "

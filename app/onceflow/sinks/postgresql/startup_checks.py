@@ -20,6 +20,7 @@ from onceflow.sinks.postgresql.type_encoding import (
     ROUNDING_KINDS,
     PostgreSQLColumn,
     classify_column_type,
+    parse_dimensions,
 )
 from onceflow.sinks.row_conversion import format_column_definitions, quote_identifier
 
@@ -239,6 +240,7 @@ class _TableValidator:
                 collation=collation,
                 element=classify_column_type(element, ""),
                 is_checked=is_checked,
+                dimensions=parse_dimensions(whole_type),
             )
             for (
                 name,

@@ -21,6 +21,7 @@ This module must never import psycopg, and does no I/O.
 
 from __future__ import annotations
 
+import math
 import re
 import struct
 import uuid
@@ -36,6 +37,8 @@ import msgspec
 
 from onceflow.errors import SerializationError
 from onceflow.serialization.builtin_scalar_conversion import (
+    array_to_list,
+    is_array_class,
     may_convert_to_builtin_scalar,
     to_builtin_scalar,
 )
@@ -159,6 +162,8 @@ class ColumnTypeCategory(StrEnum):
     UUID = "uuid"
     JSON = "json"
     ARRAY = "array"
+    VECTOR = "vector"
+    """A ``vector`` or ``halfvec`` of the extension pgvector."""
     OTHER = "other"
     """Any other type; its values must be strings in PostgreSQL's input format."""
 
@@ -190,6 +195,7 @@ _KINDS: Final = {
     "interval": ColumnTypeCategory.INTERVAL,
     "uuid": ColumnTypeCategory.UUID,
     **dict.fromkeys(("json", "jsonb"), ColumnTypeCategory.JSON),
+    **dict.fromkeys(("vector", "halfvec"), ColumnTypeCategory.VECTOR),
 }
 
 
@@ -216,6 +222,8 @@ class PostgreSQLColumn:
     """The type category of the elements, if the column is an array."""
     is_checked: bool = False
     """Whether a CHECK constraint or a generated column may depend on this column."""
+    dimensions: int | None = None
+    """The number of dimensions of a vector column, if its type declares one."""
 
 
 ROUNDING_KINDS: Final = frozenset(
@@ -241,6 +249,12 @@ def classify_column_type(base_type: str, category: str) -> ColumnTypeCategory:
     if category == "A":
         return ColumnTypeCategory.ARRAY
     return _KINDS.get(base_type, ColumnTypeCategory.OTHER)
+
+
+def parse_dimensions(type_name: str) -> int | None:
+    """Return the number of dimensions of a type such as ``vector(384)``; None for other types."""
+    found = re.search(r"\b(?:vector|halfvec)\((\d+)\)$", type_name)
+    return int(found[1]) if found else None
 
 
 _DOUBLE_MAX: Final = 2**53
@@ -304,16 +318,44 @@ def _format_int_if_exact(number: int, form: struct.Struct) -> str:
     )
 
 
+_KINDS_OF_LISTS: Final = frozenset({ColumnTypeCategory.JSON, ColumnTypeCategory.VECTOR})
+"""The element kinds for which a list is one element of an array, not a further dimension."""
+
+
+def format_vector(value: Any, column: PostgreSQLColumn | None = None) -> str:
+    """Format a list or an array of finite numbers in pgvector's text form."""
+    subject = f"the vector for column {column.name!r}" if column else "a vector"
+    numbers: list[Any] = list(array_to_list(value))
+    if set(map(type, numbers)) != {float} or not math.isfinite(sum(numbers)):
+        numbers = list(map(to_builtin_scalar, numbers))
+        for index, each in enumerate(numbers):
+            is_number = type(each) in {float, int, Decimal}
+            if not is_number or not math.isfinite(each):
+                found = each if is_number else f"a {type(each).__name__} value"
+                raise SerializationError(
+                    f"{subject} has {found} at index {index}. pgvector stores only a flat list of "
+                    "finite numbers"
+                )
+    if column and column.dimensions not in {None, len(numbers)}:
+        raise SerializationError(
+            f"{subject} has {len(numbers)} dimensions instead of {column.dimensions}"
+        )
+    return "[" + ",".join(map(str, numbers)) + "]"
+
+
 def format_array(value: Any, element: ColumnTypeCategory = ColumnTypeCategory.OTHER) -> str:
     """Format a list as a PostgreSQL array literal.
 
-    Nested lists become a multidimensional array, except in an array of JSON values.
+    Nested lists become a multidimensional array, except in an array of JSON values or vectors.
     """
+    value = array_to_list(value)
+    if not isinstance(value, list | tuple):
+        raise SerializationError(f"array columns do not accept this {type(value).__name__} value")
     parts: list[str] = []
     for each in cast("list[Any]", value):
         if each is None:
             parts.append("NULL")
-        elif isinstance(each, list | tuple) and element is not ColumnTypeCategory.JSON:
+        elif isinstance(each, list | tuple) and element not in _KINDS_OF_LISTS:
             parts.append(format_array(each, element))
         else:
             parts.append(quote_array_element(format_column_value(element, each)))
@@ -346,6 +388,7 @@ _STR_FORMATTED_TYPES: Final[dict[ColumnTypeCategory, set[type]]] = {
     ColumnTypeCategory.ZONED_TIME: {time},
     ColumnTypeCategory.INTERVAL: {str},
     ColumnTypeCategory.UUID: {uuid.UUID, str},
+    ColumnTypeCategory.VECTOR: {str},
     ColumnTypeCategory.OTHER: {str},
 }
 """Maps each column kind to the Python types that can be written with ``str()``.
@@ -366,6 +409,7 @@ _CONVERTERS: Final[dict[ColumnTypeCategory, tuple[tuple[type, Callable[[Any], st
     ColumnTypeCategory.INTERVAL: ((timedelta, _format_interval),),
     ColumnTypeCategory.JSON: ((object, _format_json),),
     ColumnTypeCategory.ARRAY: ((list, format_array), (tuple, format_array)),
+    ColumnTypeCategory.VECTOR: ((list, format_vector), (tuple, format_vector)),
 }
 """Maps each column kind to converters for the types that ``str()`` cannot format.
 
@@ -386,6 +430,8 @@ def find_text_converter(kind: ColumnTypeCategory, python: type) -> Callable[[Any
 
     Return None if a column of the category ``kind`` does not accept that type.
     """
+    if kind in {ColumnTypeCategory.ARRAY, ColumnTypeCategory.VECTOR} and is_array_class(python):
+        python = list
     if may_convert_to_builtin_scalar(python):
         return partial(_format_as_builtin_scalar, kind)
     if python is bool and kind is not ColumnTypeCategory.JSON:

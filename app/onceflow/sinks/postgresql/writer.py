@@ -70,7 +70,9 @@ BEGIN: Final = (
 It fixes the time zone and date formats, so that server settings do not affect parsing.
 """
 
-_TEXT_ARRAY_KINDS: Final = frozenset({ColumnTypeCategory.ARRAY, ColumnTypeCategory.OTHER})
+_TEXT_ARRAY_KINDS: Final = frozenset(
+    {ColumnTypeCategory.ARRAY, ColumnTypeCategory.VECTOR, ColumnTypeCategory.OTHER}
+)
 """The kinds of column whose values must be sent to PostgreSQL as ``text[]``.
 
 An upsert or delete sends one array per column, and ``unnest`` turns the arrays into rows.
