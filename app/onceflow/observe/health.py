@@ -11,7 +11,8 @@ import any Kafka code.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
@@ -96,7 +97,9 @@ _ADVICE = {
         "read the error in the log; after exit code 4, fix the cause before you restart (see "
         "'onceflow docs troubleshooting')"
     ),
-    HealthReason.WARMING_UP: "wait; the worker joins its group within warm_up_timeout_s",
+    HealthReason.WARMING_UP: (
+        "wait; after its start-up code, the worker joins its group within warm_up_timeout_s"
+    ),
     HealthReason.NOT_ASSIGNED: (
         "the consumer group has not assigned partitions to this worker yet: check that the broker "
         "is reachable"
@@ -220,6 +223,7 @@ class WorkerHealth:
         }
         begun_s = clock()
         self._beats_s = dict.fromkeys(HeartbeatSource, begun_s)
+        self._is_in_lifespan = False
         self._lock = env.lock()
         self._facts = _ReportedHealth()
         self.authentication_failure: Callable[[], str] = str
@@ -230,6 +234,19 @@ class WorkerHealth:
         This call is cheap enough to make on every poll.
         """
         self._beats_s[source] = self._clock()
+
+    @contextmanager
+    def running_start_up_code(self) -> Generator[None]:
+        """Expect no heartbeats: nothing polls yet, and loading a model may block the event loop."""
+        self._is_in_lifespan = True
+        self.set_warm_up_progress("the start-up code of the application (lifespan) is running")
+        try:
+            yield
+        finally:
+            for source in HeartbeatSource:
+                self.record_heartbeat(source)
+            self._is_in_lifespan = False
+            self.set_warm_up_progress("")
 
     def worker(self, state: WorkerState) -> None:
         """Record the state of the worker as a whole."""
@@ -422,7 +439,7 @@ class WorkerHealth:
         reasons: list[dict[str, str]] = []
         for source, timeout_s in self._timeouts_s.items():
             age_s = at_s - self._beats_s[source]
-            if age_s > timeout_s:
+            if age_s > timeout_s and not self._is_in_lifespan:
                 why = f"no heartbeat for {age_s:.1f} s (timeout {timeout_s:.1f} s)"
                 reasons.append(_build_health_reason_entry(source.value, _STALLED[source], why))
         return reasons

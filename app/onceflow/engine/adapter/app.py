@@ -60,6 +60,7 @@ from onceflow.engine.execution.timestamp_extraction import (
 )
 from onceflow.engine.execution.topic_subscription import SubscribedTopic
 from onceflow.engine.intake.async_io import AsyncCallSpec
+from onceflow.engine.runtime.lifespan import Lifespan, check_lifespan
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.serde.sink_row_codec import (
     EncodedCallbackRow,
@@ -166,6 +167,9 @@ class App(faust.App):
             an application with a new id starts without offsets and state.
         broker: The Kafka brokers, as `"onceflow://host:port"`. `kafka://host:port`, `host:port` and
             lists are also accepted.
+        lifespan: Start-up and shutdown code, as in FastAPI: a function that takes the app and
+            returns an async context manager. Each worker process enters it before its agents
+            start, and exits it after they have stopped.
         **options: Any argument of `faust.App`, such as `topic_partitions`, `version` or `datadir`.
 
     Raises:
@@ -197,11 +201,14 @@ class App(faust.App):
         ```
     """
 
+    onceflow_lifespan: Lifespan | None = None
+
     def __init__(  # noqa: PLR0913 - a test compares it with the settings
         self,
         id: str,  # noqa: A002 - Faust's argument
         *,
         broker: Any = "onceflow://localhost:9092",
+        lifespan: Lifespan | None = None,
         commit_interval_ms: int = 100,
         commit_interval_max_ms: int = 2_000,
         commit_early_ms: int = 20,
@@ -272,6 +279,7 @@ class App(faust.App):
         # Only the arguments that were passed may override the environment and the settings file.
         @wraps(__init__)
         def __init__(self, id: str, **options: Any) -> None:  # noqa: A002 - Faust's argument
+            self.onceflow_lifespan = check_lifespan(options.pop("lifespan", None))
             check_argument_spelling(options, self.Settings)
             arguments = {
                 name: options.pop(name)
@@ -283,6 +291,12 @@ class App(faust.App):
                 options.get("broker", "onceflow://localhost:9092")
             )
             super().__init__(add_name_suffix(id), **options)
+
+    async def on_shutdown(self) -> None:
+        """Exit the lifespan. Faust calls this after all agents, tasks and services have stopped."""
+        await super().on_shutdown()
+        if self.onceflow_lifespan is not None:
+            await get_runtime(self).lifespan.stop()
 
     # mypy infers V only from the first overload. Pyright needs the second to give the same result.
     @overload

@@ -83,6 +83,8 @@ class Consumer(FaustConsumer):
             cast("Any", app)._crashed = RaisingCrashEvent(app)  # noqa: SLF001 - its creation has no hook
         with _exit_on_fatal_error(self.runtime):
             await self.runtime.start_worker()
+        if app.should_stop and not self.runtime.sender.in_worker:
+            return  # It was stopped during the start-up part of its lifespan.
         log_ignored_settings(self.app)
         self.runtime.epochs.start()
 
@@ -434,7 +436,7 @@ class TableManager(FaustTableManager):
         """Wait until record processing starts. Return True if the app stopped instead."""
         runtime = get_runtime(self.app)
         if not runtime.inbox.is_running:
-            return False
+            return self.app.should_stop
         waiter = asyncio.ensure_future(runtime.epochs.ready.wait())
         stopping = asyncio.ensure_future(self.wait_for_stopped(waiter))
         await stopping

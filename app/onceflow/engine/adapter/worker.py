@@ -157,6 +157,13 @@ class Worker(faust.Worker):
             get_runtime(self.app).context.fail(error)
             raise
 
+    def stop_and_shutdown(self) -> None:
+        """Stop the worker, without waiting for the threads of cancelled start-up code."""
+        super().stop_and_shutdown()
+        runtime = get_runtime(self.app)
+        if runtime.lifespan.was_interrupted:
+            env.exit(int(runtime.bounded_run.is_unfinished))
+
     # Faust would write "-INT- -INT- -INT-"; the runtime logs that the worker stops.
 
     def _on_sigint(self) -> None:

@@ -155,7 +155,7 @@ class AgentSetUpWaiter:
                         agents=late,
                         meaning=f"these agents have not started to read within {SET_UP_S_MAX:.0f} "
                         "s, so the worker continues without the further topics that they may open",
-                        action="load data before the worker starts, or at the agent's first record",
+                        action="load models and data in App(lifespan=...)",
                     )
                 return False
             await asyncio.sleep(_POLL_S)

@@ -25,6 +25,7 @@ from onceflow.engine.execution.external_call_guard import ExternalCallGuard
 from onceflow.engine.failures.failure_options import resolve_failure_options
 from onceflow.engine.runtime.background_tasks import BackgroundTaskController
 from onceflow.engine.runtime.component_wiring import EngineComponents
+from onceflow.engine.runtime.lifespan import LifespanRunner
 from onceflow.engine.runtime.program_checks import check_declarations, check_stored_state
 from onceflow.engine.runtime.query_service import QueryService
 from onceflow.engine.runtime.repartition_topic_names import (
@@ -160,6 +161,7 @@ class EngineRuntime(EngineComponents):
         )
         self.call_guard = ExternalCallGuard(self.context, self.gate.loop)
         self.background = BackgroundTaskController(self.context)
+        self.lifespan = LifespanRunner(self.context)
         self.lookup_client = LookupClient(
             self.gate.loop, partial(look_up_key, self.queries.execute)
         )
@@ -198,6 +200,8 @@ class EngineRuntime(EngineComponents):
             librdkafka_version(),
         )
         self._configure_agents()
+        if not await self.lifespan.start():
+            return
         self.branches.start_early_fencing(self.stores.liveness_files.find_dead_workers())
         self.membership.connect()
         topics = {
