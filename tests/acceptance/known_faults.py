@@ -24,7 +24,6 @@ LIVELOCK = (
     "warning partition_waiting",
     *NO_TICKETS,
 )
-FENCED = ("warning fenced", "warning epoch_aborted")
 
 KNOWN_FAULTS = (
     Fault(
@@ -39,16 +38,6 @@ KNOWN_FAULTS = (
     Fault(
         "An agent that waits for its service holds back the other agents of its topic",
         {"tickets-dependency_down": ("late counts",)},
-    ),
-    Fault(
-        "A new owner fences a healthy worker whose release is committed, but not visible yet",
-        {
-            "orders-added_worker": FENCED,
-            "devices-added_worker": FENCED,
-            "payments-added_worker": FENCED,
-            "clicks-added_worker": FENCED,
-            "tickets-added_worker": FENCED,
-        },
     ),
 )
 

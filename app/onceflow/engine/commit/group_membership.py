@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.commit.copartition import check_tasks_not_split, find_missing_partitions
+from onceflow.decisions.commit.prepared_txn_recovery import find_owners_that_may_still_write
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
@@ -48,6 +49,10 @@ If the release fails, the next owner must fence this worker. A worker with two-p
 needs a new instance id.
 """
 
+_VISIBLE_S_MAX = 1.0
+"""How long a rebalance may wait for a release to become visible, which takes milliseconds."""
+
+_VISIBLE_POLL_S = 0.01
 
 _STATISTICS_MS = 1000
 _PARTITIONS_MANY = 500
@@ -404,10 +409,31 @@ class GroupMembership:
         )
         started_s = env.monotonic()
         deferred = self.inbox.machine.deferred
+        owned = left.intersection(self.inbox.machine.committed_offsets)
         await self.revoke(left, self.context.settings.revoke_bound_s)
+        left_s = started_s + self.context.settings.revoke_bound_s - env.monotonic()
+        await self._wait_until_release_is_visible(owned, min(_VISIBLE_S_MAX, left_s))
         await self.tasks.release_standbys(deferred & left)
         await self.hooks.revoked(partitions)
         self.context.metrics.record_rebalance(RebalanceKind.REVOKED, env.monotonic() - started_s)
+
+    async def _wait_until_release_is_visible(
+        self, partitions: frozenset[Partition], timeout_s: float
+    ) -> None:
+        """Wait until the next owner can see the release, so that it does not fence this worker.
+
+        Kafka acknowledges a commit before the group coordinator shows its offsets. Being fenced
+        only costs an abort, so a failed read is ignored.
+        """
+        if not partitions or timeout_s <= 0 or self.context.is_stopping:
+            return
+        with suppress(TimeoutError, OnceflowError):
+            async with asyncio.timeout(timeout_s):
+                while True:
+                    read = await self.clients.read_offsets(partitions, OffsetReadConsistency.LATEST)
+                    if self.context.incarnation not in find_owners_that_may_still_write(read):
+                        return
+                    await asyncio.sleep(_VISIBLE_POLL_S)
 
     async def revoke(self, partitions: frozenset[Partition], timeout_s: float) -> None:
         """Commit the open transaction, and release ``partitions`` for reassignment.
