@@ -105,6 +105,15 @@ class Environment:
         """Return a thread pool of size ``threads`` that starts calls in order of submission."""
         return concurrent.futures.ThreadPoolExecutor(threads, thread_name_prefix=name)
 
+    def grow_default_executor(self, loop: Any, threads: int) -> None:
+        """Let `asyncio.to_thread` use more threads, unless the program has set its own pool."""
+        pool = getattr(loop, "_default_executor", None)
+        if pool is None:
+            pool = concurrent.futures.ThreadPoolExecutor(thread_name_prefix="asyncio")
+            loop.set_default_executor(pool)
+        if getattr(pool, "_thread_name_prefix", "") == "asyncio":
+            pool._max_workers += threads  # noqa: SLF001 - a pool has no public way to grow
+
     def event(self) -> Event:
         return threading.Event()
 

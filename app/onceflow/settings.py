@@ -244,12 +244,18 @@ class Settings(BaseModel):
 
     record_bound_s: Annotated[float, Field(gt=0, le=450)] = 15
     """Processing timeout: the seconds that an agent may spend on one record before the record
-    counts as failed. The transaction timeout is twice this value, and by default brokers reject a
+    counts as failed. A call that blocks the event loop cannot be interrupted, and may pass although
+    it takes longer. The transaction timeout is twice this value, and by default brokers reject a
     transaction timeout above 900 s (transaction.max.timeout.ms)."""
 
     revoke_bound_s: Annotated[float, Field(gt=0, le=60)] = 5
     """Seconds that a worker may take to commit its open transaction when a rebalance revokes a
     partition. After that, the transaction is aborted."""
+
+    drain_timeout_s: Annotated[float, Field(ge=0, le=3600)] = 10
+    """Seconds that a graceful shutdown first waits for the calls in flight of agents with ahead= or
+    in_order="key". Calls that take longer are cancelled, and the next owner repeats them. If you
+    raise it, raise your service manager's stop timeout too."""
 
     session_timeout_ms: Annotated[int, Field(ge=6_000, le=1_800_000)] = 10_000
     """Session timeout of the consumer group: the milliseconds without a heartbeat after which Kafka

@@ -64,6 +64,7 @@ PAGES = (
                 "topic agent Table GlobalTable SetTable SetGlobalTable Timers join group_by "
                 "deduplicate windowed_aggregate is_shadow is_silent",
             ),
+            Class(":is_transient_error"),
         ),
     ),
     Page(

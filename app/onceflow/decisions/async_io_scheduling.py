@@ -6,7 +6,8 @@ example to query an external service. These calls run concurrently.
 Calls start in offset order, round-robin across partitions. If calls are ordered by key, a
 record's call waits for the calls of all earlier records with that key. Agents receive the
 records of a partition in order. A record may therefore have to wait for an earlier record,
-even though its own call has completed.
+even though its own call has completed. A completed record can *hold* its key until it is
+committed, so that the key's next call sees its effects.
 
 A call's result stays in memory until its record is committed. All partitions share one
 memory budget. A partition may start a call only while it uses less memory than is still
@@ -53,8 +54,9 @@ class _PartitionCallQueue:
             is finished when it needs no further call.
         size_bytes: the total size of the results in ``completed``.
         ready: a heap of the offsets whose calls may start.
-        keys: the key of each unfinished record, by offset. It is used only if calls are
-            ordered by key.
+        keys: the key of each record that is unfinished or in ``holding``, by offset. It is used
+            only if calls are ordered by key.
+        holding: the offsets of the finished records that hold their keys.
         waiting_by_key: for each key, the offsets that wait for the key's current call.
         batch_limits: maps the offset of each record whose call failed to the maximum batch
             size for the retry.
@@ -69,6 +71,7 @@ class _PartitionCallQueue:
     ready: list[int] = field(default_factory=list[int])
     keys: dict[int, bytes] = field(default_factory=dict[int, bytes])
     waiting_by_key: dict[bytes, deque[int]] = field(default_factory=dict[bytes, deque[int]])
+    holding: set[int] = field(default_factory=set[int])
     batch_limits: dict[int, int] = field(default_factory=dict[int, int])
     running: int = 0
     urgent_offset: int | None = None
@@ -87,6 +90,10 @@ class AsyncCallScheduler:
         self._concurrency = concurrency
         self._batch_size = batch_size
         self._budget = budget
+        self.reserved = 0
+        """The number of slots that are taken by something other than the calls in flight."""
+        self.last_offsets: dict[Partition, int] | None = None
+        """While the worker drains, the last offset of each partition whose call may start."""
         self._average_bytes = 0.0
         """The moving average of the size of call results.
 
@@ -129,22 +136,27 @@ class AsyncCallScheduler:
         heappush(self._partitions[partition].ready, offset)
         self._ready_partitions.setdefault(partition)
 
+    def may_call(self, partition: Partition, offset: int) -> bool:
+        """Return False if the worker drains, and the record is left to the next owner."""
+        return self.last_offsets is None or offset <= self.last_offsets.get(partition, -1)
+
     def start_next_call(self) -> AsyncCallRecords | None:
         """Start the next call and return its records, or None if no call may start now."""
         running = self.running
-        if running >= self._concurrency:
+        if running + self.reserved >= self._concurrency:
             return None
         left_bytes = self._budget.free_bytes - running * self._average_bytes
         for partition in self._ready_partitions:
             calls = self._partitions[partition]
             has_room = calls.size_bytes + calls.running * self._average_bytes < left_bytes
-            if has_room or calls.ready[0] == calls.urgent_offset:
+            first = calls.ready[0]
+            if (has_room or first == calls.urgent_offset) and self.may_call(partition, first):
                 break
         else:
             return None
         del self._ready_partitions[partition]
         offsets, limit = list[int](), self._batch_size if has_room else 1
-        while calls.ready:
+        while calls.ready and self.may_call(partition, calls.ready[0]):
             limit = min(limit, calls.batch_limits.get(calls.ready[0], limit))
             if len(offsets) >= limit:
                 break
@@ -162,7 +174,9 @@ class AsyncCallScheduler:
         self._partitions[partition].running -= 1
         self._average_bytes += (size_bytes - self._average_bytes) / 8
 
-    def mark_record_completed(self, partition: Partition, offset: int, size_bytes: int = 0) -> None:
+    def mark_record_completed(
+        self, partition: Partition, offset: int, size_bytes: int = 0, *, holds_key: bool = False
+    ) -> None:
         """Mark a record's async call as complete, so that the agent can receive the record.
 
         ``size_bytes`` is the size of the call's result, which counts against the memory budget.
@@ -171,9 +185,28 @@ class AsyncCallScheduler:
         calls.completed[offset] = size_bytes
         self._charge_budget(calls, size_bytes)
         calls.batch_limits.pop(offset, None)
-        key = calls.keys.pop(offset, None)
-        if key is None:
-            return
+        if offset in calls.keys:
+            waiting = calls.waiting_by_key[calls.keys[offset]]
+            # An earlier record whose call is repeated must not wait for this record's commit.
+            if holds_key and min(waiting, default=offset) >= offset:
+                calls.holding.add(offset)
+            else:
+                self._release_key(partition, offset)
+
+    def is_holding_keys(self, partition: Partition) -> bool:
+        """Return whether a finished record of the partition holds its key until a commit."""
+        return partition in self._partitions and bool(self._partitions[partition].holding)
+
+    def release_held_keys(self) -> None:
+        """Let the calls start that wait for the commit of their predecessors."""
+        for partition, calls in self._partitions.items():
+            for offset in sorted(calls.holding):
+                self._release_key(partition, offset)
+
+    def _release_key(self, partition: Partition, offset: int) -> None:
+        calls = self._partitions[partition]
+        calls.holding.discard(offset)
+        key = calls.keys.pop(offset)
         if calls.waiting_by_key[key]:
             self._mark_record_ready_for_call(partition, calls.waiting_by_key[key].popleft())
         else:
@@ -189,7 +222,11 @@ class AsyncCallScheduler:
         """Discard the result of a record's completed async call, and queue the call again."""
         calls = self._partitions[partition]
         self._charge_budget(calls, -calls.completed.pop(offset))
-        self._enqueue(partition, offset, key)
+        if offset in calls.holding or any(calls.keys[each] == key for each in calls.holding):
+            calls.holding.discard(offset)
+            self._mark_record_ready_for_call(partition, offset)
+        else:
+            self._enqueue(partition, offset, key)
 
     @property
     def blocked_partitions(self) -> list[Partition]:
@@ -247,6 +284,8 @@ class AsyncCallScheduler:
                 break
             gone.append(calls.uncommitted.popleft())
             self._charge_budget(calls, -calls.completed.pop(gone[-1]))
+            if gone[-1] in calls.holding:
+                self._release_key(partition, gone[-1])
         return gone
 
     def cancel_queued_calls(self, partitions: Iterable[Partition]) -> None:

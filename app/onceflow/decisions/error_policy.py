@@ -592,6 +592,12 @@ class FailurePolicy:
             and is_transient(failure.raised)
         )
 
+    def is_waiting_for_service(self, partition: Partition) -> bool:
+        """Return whether an uncommitted record of the partition has met a transient error."""
+        return any(each[0] == partition for each in self._transient_failures) or any(
+            each.transient_failures for each in self._suspects.get(partition, ())
+        )
+
     def plan_retry(self, failure: RecordFailure, tried: int) -> AbortAndRetry:
         """Return the decision to retry, with the delay after the failure number ``tried``."""
         backoff_s = _compute_backoff_s(self.get_options(failure.agent), tried)

@@ -52,6 +52,10 @@ class LogEvent(StrEnum):
     """info: The worker has started. The line has the brokers, the data directory, and the versions
     of onceflow and librdkafka."""
 
+    CALLS_DRAINING = "calls_draining"
+    """info: Before it stops, the worker waits up to ``drain_timeout_s`` for the ``calls`` in
+    flight, and for the agents to process their results."""
+
     WORKER_STOPPING = "worker_stopping"
     """info: The worker has begun a graceful shutdown. It finishes the records in progress and
     commits."""

@@ -83,6 +83,9 @@ class SimulatedEnvironment(Environment):
     def executor(self, threads: int, name: str) -> Executor:
         return ThreadPool(self._scheduler.current, threads, name)
 
+    def grow_default_executor(self, loop: Any, threads: int) -> None:
+        loop.default_pool.threads_max += threads
+
     def event(self) -> SimulatedEvent:
         return self._scheduler.create_event()
 

@@ -45,7 +45,7 @@ class ThreadPool(Executor):
 
     def __init__(self, process: SimulatedProcess, threads_max: int, name: str) -> None:
         self._process = process
-        self._threads_max = threads_max
+        self.threads_max = threads_max
         self._name = name
         self._threads: list[SimulatedThread] = []
         self._idle: list[SimulatedEvent] = []
@@ -59,7 +59,7 @@ class ThreadPool(Executor):
         self._calls.append((future, partial(fn, *args, **kwargs)))
         if self._idle:
             self._idle.pop().set()
-        elif len(self._threads) < self._threads_max:
+        elif len(self._threads) < self.threads_max:
             self._threads.append(self._process.spawn(self._run_worker, self._name))
         return future
 

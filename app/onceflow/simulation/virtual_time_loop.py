@@ -74,7 +74,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self.set_debug(False)
         self._process = process
         self._selector = _WakeupSelector(process)
-        self._executor = ThreadPool(process, _EXECUTOR_THREADS, "asyncio")
+        self.default_pool = ThreadPool(process, _EXECUTOR_THREADS, "asyncio")
         self._numbers = count()
         self.set_task_factory(self._make_task)
 
@@ -90,7 +90,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self, executor: Any, func: Callable[..., T], *args: object
     ) -> asyncio.Future[T]:
         """Run a function on a simulated thread, even if a real executor is passed."""
-        pool = executor if isinstance(executor, ThreadPool) else self._executor
+        pool = executor if isinstance(executor, ThreadPool) else self.default_pool
         return asyncio.wrap_future(pool.submit(func, *args), loop=self)
 
     def _make_task(

@@ -92,8 +92,8 @@ class WorkerPoolConfig:
 
     @property
     def drain_timeout_s(self) -> float:
-        """The graceful shutdown timeout, which equals Kafka's transaction timeout."""
-        return self.settings.transaction_timeout_ms / 1000
+        """The graceful shutdown timeout: the time for calls, plus the transaction timeout."""
+        return self.settings.drain_timeout_s + self.settings.transaction_timeout_ms / 1000
 
 
 def build_worker_command(config: WorkerPoolConfig, part: int, lifeline: int) -> WorkerCommand:

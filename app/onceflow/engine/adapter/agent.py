@@ -33,6 +33,7 @@ from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.api_types import Delivery
 from onceflow.engine.execution.agent_savepoint_wrapper import with_savepoints
+from onceflow.engine.execution.async_io_results import split_batch_result
 from onceflow.engine.execution.callback_requests import is_in_flight, prepare_request
 from onceflow.engine.execution.record_event import (
     DELIVERY_HEADER,
@@ -46,10 +47,12 @@ from onceflow.engine.execution.record_event import (
 from onceflow.engine.execution.task_interruption_check import reraise_interruption
 from onceflow.engine.failures.fault_watching import watch_engine_faults
 from onceflow.engine.failures.service_errors import parse_transient
-from onceflow.engine.intake.async_io import AsyncCallManager, AsyncCallSpec
+from onceflow.engine.intake.async_call_manager import AsyncCallManager
+from onceflow.engine.intake.async_io import AgentAsyncCallRunner, AsyncCallSpec
 from onceflow.engine.output.sender import OutputRecordSender, get_sender
 from onceflow.engine.runtime.background_tasks import wait_until_active
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.stores.table_lookup import LookupMixin, WindowWrapperLookupMixin
 from onceflow.engine.topology.agent_inspection import (
     ObjectsUsedByCode,
     find_deduplicate_call,
@@ -156,6 +159,13 @@ def _check_rate_limit(rate_limit: object, *, has_calls: bool) -> None:
             'positive number of calls per second, together with ahead= or in_order="key". See '
             "'onceflow docs async-io'."
         )
+
+
+def _list_partitioned_tables(used: ObjectsUsedByCode) -> set[str]:
+    """Return the names of the tables among these objects, without the global tables."""
+    kinds = LookupMixin, WindowWrapperLookupMixin
+    tables: list[Any] = [each for each in used.objects if isinstance(each, kinds)]
+    return {each.name for each in tables if not getattr(each, "is_global", False)}
 
 
 class Agent(faust.Agent):
@@ -422,7 +432,21 @@ class Agent(faust.Agent):
                 "processed. Remove ahead= and await the function inside the agent."
             )
         calls.unwrap = self._maybe_unwrap_reply_request
-        calls.register_agent(self.name, cast("AsyncCallSpec", self.ahead), self.channel)
+        ahead = cast("AsyncCallSpec", self.ahead)
+        runner = AgentAsyncCallRunner(self.name, ahead, self.channel, calls)
+        if ahead.in_order is not None:
+            # The function may look a table up for some records only, so do not wait to see it.
+            runner.agent_tables = _list_partitioned_tables(self.referenced_objects)
+            named = _list_partitioned_tables(find_objects_used_by(ahead.function))
+            runner.looked_up_tables.update(dict.fromkeys(named & runner.agent_tables, frozenset()))
+        calls.add_runner(runner, self.channel.topics)
+
+    @property
+    def concurrent_calls_max(self) -> int:
+        """How many calls the agent can make at a time outside transactions."""
+        if self.ahead is not None:
+            return self.ahead.at_once
+        return self.concurrency if self.in_order == "key" else 0
 
     async def _attach_async_result(self, value: Any) -> Any:
         """Pair a record's value with the result of the agent's ``ahead=`` (async I/O) function.
@@ -433,7 +457,7 @@ class Agent(faust.Agent):
         if record is None:  # in a unit test without a worker
             ahead = cast("AsyncCallSpec", self.ahead)
             returned = await ahead.function([plain] if ahead.batch else plain)
-            return plain, returned[0] if ahead.batch else returned
+            return plain, split_batch_result(returned, 1)[0] if ahead.batch else returned
         pair = plain, get_runtime(self.app).intake.calls.get_result(self.name, record)
         if plain is value:
             record.value = pair  # else Faust needs the request, for its reply

@@ -220,6 +220,7 @@ class App(faust.App):
         retry_backoff_ms: int = 100,
         record_timeout_s: float = 15,
         revoke_timeout_s: float = 5,
+        drain_timeout_s: float = 10,
         session_timeout_ms: int = 10_000,
         worker_id: str | None = None,
         on_stop: Literal["leave", "stay"] | None = None,
@@ -299,6 +300,11 @@ class App(faust.App):
             await get_runtime(self).lifespan.stop()
 
     # mypy infers V only from the first overload. Pyright needs the second to give the same result.
+    async def _stop_consumer(self) -> None:
+        # Agents must use the results of the last calls before Faust stops the flow of records.
+        await get_runtime(self).drain_calls()
+        await super()._stop_consumer()
+
     @overload
     def agent(
         self,
@@ -384,7 +390,7 @@ class App(faust.App):
                 may be called again for the same record.
             at_once: The concurrency limit for `ahead` in each worker.
             batch: If set, `ahead` receives a list of up to this many values of one partition and
-                returns a list with one result per value.
+                returns a list, or a NumPy or Arrow array, with one result per value.
             in_order: With `"key"`, calls of `ahead` for the same record key run one after another.
                 Without `ahead`, the agent itself processes up to `concurrency` keys at a time, and
                 each key's records in order.
@@ -417,7 +423,7 @@ class App(faust.App):
         """
         timeout_s = _resolve_call_timeout(call_timeout_s, call_bound_s)
         if ahead is not None:
-            ahead = AsyncCallSpec(ahead, at_once, batch, in_order, timeout_s)
+            ahead = AsyncCallSpec(ahead, at_once, batch, in_order, timeout_s, rate_limit)
             ahead.validate()
         retrying = {"retries_max": retries_max, "retry_backoff_ms": retry_backoff_ms}
         decorator = super().agent(

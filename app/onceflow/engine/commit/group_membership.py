@@ -339,6 +339,7 @@ class GroupMembership:
             self._get_partition_counts(assignment.subscribed)
         )
         self.assigned = assignment.partitions
+        self.intake.calls.on_assigned(self.assigned)
         self.is_member, self._has_lost_session = True, False
         self._rejections = 0
         if assignment.partitions:
@@ -402,7 +403,9 @@ class GroupMembership:
     async def on_revoked(self, partitions: frozenset[Partition]) -> None:
         """Handle a revocation: commit, release the partitions, and then notify Faust."""
         partitions = self._omit_pending_rescale_partitions(partitions)
-        left = self._remove_from_assignment(partitions)
+        # The classic protocol revokes all partitions, and then returns many of them.
+        may_return = self.context.settings.group_protocol is GroupProtocol.CLASSIC
+        left = self._remove_from_assignment(partitions, may_return=may_return)
         log.info(
             LogEvent.PARTITIONS_REVOKED,
             partitions=[f"{p.topic}-{p.number}" for p in sorted(partitions)],
@@ -491,7 +494,9 @@ class GroupMembership:
             )
         )
 
-    def _remove_from_assignment(self, partitions: frozenset[Partition]) -> frozenset[Partition]:
+    def _remove_from_assignment(
+        self, partitions: frozenset[Partition], *, may_return: bool = False
+    ) -> frozenset[Partition]:
         """Remove partitions from `assigned`, and return the partitions to stop reading.
 
         Co-partitioned partitions can only be read together. If the worker now has just a part of
@@ -511,7 +516,10 @@ class GroupMembership:
         # With KIP-848, a worker may lose just one of several co-partitioned partitions. The rest
         # are not read until the set is complete again.
         left = partitions | self.incomplete
-        self.intake.calls.cancel(left)
+        if may_return:
+            self.intake.calls.suspend(left)
+        else:
+            self.intake.calls.cancel(left)
         return left
 
 

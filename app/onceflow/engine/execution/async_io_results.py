@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import gc
 import pickle
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import date, datetime
 from decimal import Decimal
@@ -18,6 +18,7 @@ from types import NoneType
 from typing import Any, Final
 from uuid import UUID
 
+from onceflow.errors import ProcessingError
 from onceflow.kafka.records import RecordRun
 
 _IMMUTABLE_TYPES: Final = frozenset(
@@ -41,11 +42,13 @@ class AsyncCallResult:
 
     Fields:
         size_bytes: the approximate size of the result in memory.
+        log_offset: the record's offset in Kafka; None if no call has produced the result.
     """
 
-    __slots__ = ("_pickled", "_value", "size_bytes")
+    __slots__ = ("_pickled", "_value", "log_offset", "size_bytes")
 
-    def __init__(self, value: Any, size_bytes: int) -> None:
+    def __init__(self, value: Any, size_bytes: int, log_offset: int | None = None) -> None:
+        self.log_offset = log_offset
         self._value = value
         self._pickled: bytes | None = None
         """A pickled copy of the call's result, made when the agent first receives the result.
@@ -83,12 +86,22 @@ class AsyncCallResult:
 class PendingAsyncCall:
     """An input record whose async I/O call (``ahead=``) has not completed.
 
-    The field ``tried`` is the number of times that the call has failed.
+    Fields:
+        tried: the number of times that the call has failed.
+        is_called: whether the call is in flight.
+        successes_at_failure: how many calls of the agent had succeeded when this one last failed.
     """
 
     run: RecordRun
     index: int
     tried: int = 0
+    is_called: bool = False
+    successes_at_failure: int | None = None
+
+    @property
+    def log_offset(self) -> int:
+        """The record's offset in Kafka, which sorting does not change."""
+        return self.run.get_log_offset(self.index)
 
 
 @dataclass(slots=True)
@@ -105,6 +118,24 @@ class PartitionAsyncCalls:
     pending: dict[int, PendingAsyncCall] = field(default_factory=dict[int, PendingAsyncCall])
     results: dict[int, AsyncCallResult] = field(default_factory=dict[int, AsyncCallResult])
     stop: tuple[int, str] | None = None
+
+
+def split_batch_result(returned: Any, count: int) -> Sequence[Any]:
+    """Return one result per value from what a batch function has returned for ``count`` values."""
+    results = returned
+    if hasattr(returned, "to_pylist"):
+        results = returned.to_pylist()
+    elif hasattr(returned, "__array_interface__") and getattr(returned, "ndim", 0):
+        # A view of a row would keep the whole array alive, and hide it from the memory budget.
+        is_plain = returned.ndim == 1 and returned.dtype.kind not in "mMV"
+        results = returned.tolist() if is_plain else [row.copy() for row in returned]
+    if not isinstance(results, list | tuple) or len(results) != count:
+        raise ProcessingError(
+            f"The ahead= function returned {returned!r:.200} for a list of length {count}. With "
+            "batch=, it must return a list with one result per value, in the same order, or such "
+            "a NumPy or Arrow array."
+        )
+    return results
 
 
 def _try_pickle(value: Any) -> bytes:

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Set as AbstractSet
 from contextvars import ContextVar
 from typing import Any, Generic
+from urllib.parse import quote
 from weakref import ref
 
 import faust.streams
@@ -244,18 +246,22 @@ class RecordEvent(Event, Generic[V_co]):
             callback=callback,
         )
 
-    def idempotency_key(self) -> str:
+    def idempotency_key(self, *, per_agent: bool = False) -> str:
         """Return a key with which an external service can recognize a repeated call.
 
         Successive calls for a record return `<topic>-<partition>-<offset>-<n>`, with `n` counting
         from 0. The same keys are returned again when the record is reprocessed. In
         `on_window_close` and `on_due`, the key identifies the window or timer instead of a record.
+
+        Args:
+            per_agent: Appends the agent's name, so that two agents of one topic get different keys.
         """
         try:
             self.sequence += 1
         except AttributeError:
             self.sequence = 0
-        return f"{self.batch.format_record_id(self.log_offset)}-{self.sequence}"
+        suffix = _format_agent_suffix(self.channel.cursor.owner) if per_agent else ""
+        return f"{self.batch.format_record_id(self.log_offset)}-{self.sequence}{suffix}"
 
     def ack(self) -> bool:
         """Mark the record as processed, as streams with `noack` require.
@@ -270,6 +276,10 @@ class RecordEvent(Event, Generic[V_co]):
         return True
 
 
+def _format_agent_suffix(agent: str) -> str:
+    return f"-{quote(agent)}"  # An HTTP header must be ASCII.
+
+
 class AheadEvent(RecordEvent):
     """The event that `faust.current_event()` returns inside an `ahead=` function (async I/O).
 
@@ -277,9 +287,13 @@ class AheadEvent(RecordEvent):
 
     Attributes:
         offsets: The offsets of all records of the call.
+
+    Internal:
+        has_read_table: Whether the function has read this worker's copy of a table.
+        looked_up_tables: Where `lookup` notes its table, with the topics whose records write it.
     """
 
-    __slots__ = ("offsets",)
+    __slots__ = ("agent", "has_read_table", "looked_up_tables", "offsets")
 
     given_as = "ahead="
     """How error messages refer to the user's function that receives this event.
@@ -293,21 +307,32 @@ class AheadEvent(RecordEvent):
         super().__init__(channel, batch, index, None)
         self.live = False
         self.offsets = offsets
+        self.agent = ""
+        self.has_read_table = False
+        self.looked_up_tables: dict[str, AbstractSet[str]] = {}
 
-    def idempotency_key(self) -> str:
+    def idempotency_key(self, *, per_agent: bool = False) -> str:
         """Return a key with which an external service can recognize a repeated call.
 
         The key is that of `RecordEvent.idempotency_key`, with the suffix `-ahead`.
-        """
-        return f"{super().idempotency_key()}-ahead"
 
-    def idempotency_keys(self) -> list[str]:
+        Args:
+            per_agent: Appends the agent's name, so that two agents of one topic get different keys.
+        """
+        suffix = _format_agent_suffix(self.agent) if per_agent else ""
+        return f"{super().idempotency_key()}-ahead{suffix}"
+
+    def idempotency_keys(self, *, per_agent: bool = False) -> list[str]:
         """Return an idempotency key for each record that the `ahead=` function has received.
 
         With `batch=`, the function receives the values of several records in one list. The key of a
         record does not depend on which other records are in the list.
+
+        Args:
+            per_agent: Appends the agent's name, so that two agents of one topic get different keys.
         """
-        return [f"{self.batch.format_record_id(offset)}-0-ahead" for offset in self.offsets]
+        suffix = _format_agent_suffix(self.agent) if per_agent else ""
+        return [f"{self.batch.format_record_id(offset)}-0-ahead{suffix}" for offset in self.offsets]
 
 
 class TimestampExtractorEvent(AheadEvent):

@@ -5,7 +5,10 @@ for a call. `decisions.async_io_scheduling` decides which calls start and which 
 delivered. This module runs only on the event loop.
 
 Results stay in memory until their records are committed. After an abort, the agent gets the same
-results again, unmodified (see `async_io_results`). Results do not survive a crash. Storing them in
+results again, unmodified (see `async_io_results`). So it does if a rebalance returns its partition:
+the records are scheduled anew, and their calls take the kept results.
+
+Results do not survive a crash. Storing them in
 a topic would cost an extra transaction before each record, so applications that need this must
 write such a topic themselves.
 """
@@ -14,18 +17,16 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from bisect import bisect_left
 from collections.abc import Awaitable, Callable
+from collections.abc import Set as AbstractSet
 from contextlib import nullcontext
 from contextvars import Context as Variables
 from contextvars import copy_context
-from functools import cached_property
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from onceflow.decisions.async_io_scheduling import (
-    AsyncCallRecords,
     AsyncCallScheduler,
-    ResultMemoryBudget,
 )
 from onceflow.decisions.error_policy import ApplyFailureActionNow, FailureKind
 from onceflow.engine.execution.async_io_results import (
@@ -33,10 +34,13 @@ from onceflow.engine.execution.async_io_results import (
     PartitionAsyncCalls,
     PendingAsyncCall,
     estimate_memory_bytes,
+    split_batch_result,
 )
-from onceflow.engine.execution.batch_slicing import slice_record_run
-from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
-from onceflow.engine.execution.input_partition import InputPartition, InputPartitions
+from onceflow.engine.execution.commit_event_queue import EpochEnded
+from onceflow.engine.execution.input_partition import (
+    DeliveryWaitReason,
+    InputPartition,
+)
 from onceflow.engine.execution.record_event import (
     AheadEvent,
     CurrentRecordWeakRef,
@@ -49,24 +53,23 @@ from onceflow.engine.execution.stream_reader import (
     SuspectedFailureRecords,
 )
 from onceflow.engine.execution.task_interruption_check import reraise_interruption
-from onceflow.engine.failures.dead_letters import is_for_other_app, resolve_recipients
 from onceflow.engine.failures.skip_without_abort import AgentRecordFailure
+from onceflow.engine.intake.call_pacing import CallPacer
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError
 from onceflow.ids import AttemptId, Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import REFUSED_BACKOFF_S
 from onceflow.observe import metric_definitions
+from onceflow.observe.log_events import LogEvent
+from onceflow.observe.logs import EventLogger
 
 if TYPE_CHECKING:
-    from onceflow.engine.clients.worker_context import WorkerContext
     from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
     from onceflow.engine.execution.topic_subscription import SubscribedTopic
-    from onceflow.engine.execution.tracing import RecordTracerHolder
-    from onceflow.engine.failures.failure_handler import FailureHandler
+    from onceflow.engine.intake.async_call_manager import AsyncCallManager
 
-_CANCEL_S = 0.5
-"""How many seconds a stopping worker waits for cancelled async I/O calls to end."""
+log = EventLogger(__name__)
 
 
 class AsyncCallSpec(NamedTuple):
@@ -79,6 +82,7 @@ class AsyncCallSpec(NamedTuple):
         batch: the maximum list length; None for single values.
         in_order: ``"key"`` if calls for one key run sequentially, else None.
         timeout_s: the timeout of one call.
+        rate_limit: the greatest number of calls per second, or None.
     """
 
     function: Callable[[Any], Awaitable[Any]]
@@ -86,6 +90,7 @@ class AsyncCallSpec(NamedTuple):
     batch: int | None
     in_order: str | None
     timeout_s: float
+    rate_limit: float | None = None
 
     def validate(self) -> None:
         """Raise `ConfigError` if the function or an option is invalid."""
@@ -123,11 +128,29 @@ class AsyncCallSpec(NamedTuple):
             )
 
 
+@dataclass(eq=False, slots=True)
+class _Call:
+    """One call of an ``ahead=`` function.
+
+    Fields:
+        records: the records that need a result, by offset.
+        event: the function's current event; None until the function is called.
+    """
+
+    partition: Partition
+    records: dict[int, PendingAsyncCall]
+    event: AheadEvent | None = None
+    task: asyncio.Task[None] = field(init=False)
+
+
 class AgentAsyncCallRunner:
     """Runs the async I/O (``ahead=``) function of one agent, ahead of the agent itself.
 
     Fields:
         scheduler: decides which calls may start, and which records may proceed to the agent.
+        looked_up_tables: maps each table that the function is known to query to the topics whose
+            records have written it.
+        agent_tables: the tables that the agent's code names.
     """
 
     def __init__(
@@ -139,7 +162,21 @@ class AgentAsyncCallRunner:
         self._manager = manager
         self._channel = channel
         self._decode, self._values_of = channel.reading()
-        self._running: dict[asyncio.Task[None], Partition] = {}
+        self.looked_up_tables: dict[str, AbstractSet[str]] = {}
+        self.agent_tables: set[str] = set()
+        self._pacer = CallPacer(ahead.rate_limit)
+        self._running: dict[_Call, None] = {}
+        self._next_in_line: _Call | None = None
+        """The call that waits for the rate limit. There is only one, so that later lists fill."""
+        self._suspended: dict[_Call, bool] = {}
+        """The calls that outlive a revocation, and whether a new call lends each its slot."""
+        self._kept: dict[Partition, dict[int, AsyncCallResult | _Call]] = {}
+        """The results and calls from before a revocation, by the record's offset in Kafka."""
+        self._backoffs: dict[_Call, None] = {}
+        """The failed calls that keep their slots until their retries."""
+        self._successes = 0
+        self._has_committed = False
+        self._may_hold_keys = ahead.in_order is not None
         self._variables: Variables = copy_context()
         self._last_result: Any = None
         """The previous result of the agent's ``ahead=`` function.
@@ -170,31 +207,70 @@ class AgentAsyncCallRunner:
                 state.pending[offset] = PendingAsyncCall(run, index)
         self.start_ready_calls()
 
+    @property
+    def running(self) -> int:
+        return sum(each.event is not None for each in self._running) + len(self._suspended)
+
     def start_ready_calls(self) -> None:
-        while (call := self.scheduler.start_next_call()) is not None:
-            task = asyncio.create_task(self._run_call(call), context=self._variables.copy())
-            self._manager.track_task(task)
-            self._running[task] = call.partition
+        scheduler, suspended = self.scheduler, self._suspended
+        scheduler.reserved = len(self._backoffs) + len(suspended) - sum(suspended.values())
+        while self._next_in_line not in self._running and (ready := scheduler.start_next_call()):
+            pending = self.get_partition_calls(ready.partition).pending
+            call = _Call(ready.partition, {offset: pending[offset] for offset in ready.offsets})
+            call.task = asyncio.create_task(self._run_call(call), context=self._variables.copy())
+            self._manager.track_task(call.task)
+            self._running[call] = None
+            if self.ahead.rate_limit:
+                self._next_in_line = call
 
-    async def _run_call(self, call: AsyncCallRecords) -> None:
-        """Call the agent's ``ahead=`` function once, for the records that ``call`` identifies.
+    def _leave_line(self, call: _Call) -> None:
+        if self._next_in_line is call:
+            self._next_in_line = None
+            self.start_ready_calls()
 
-        Store a result for each record, or handle the failure if the function raises or times out.
-        Then start further calls, and schedule the delivery of finished records to the agent.
-        """
-        partition, begun_s = call.partition, env.monotonic()
-        records = {
-            offset: self.get_partition_calls(partition).pending[offset] for offset in call.offsets
-        }
-        task = cast("asyncio.Task[None]", asyncio.current_task())
-        timeout = asyncio.timeout(self.ahead.timeout_s)
-        results: dict[int, Any] = {}
+    async def _run_call(self, call: _Call) -> None:
+        """Get a result for each record, or handle the failure. Then start further calls."""
+        if call.partition in self._kept:
+            await self._take_kept_results(call)
+        if call.records:
+            await self._pacer.wait_for_turn()
+        self._leave_line(call)
+        if call.records and self.scheduler.may_call(call.partition, min(call.records)):
+            await self._make_call(call)
+        else:
+            self._end_call(call)
+        self.start_ready_calls()
+
+    async def _take_kept_results(self, call: _Call) -> None:
+        """Complete the records that were called for before a rebalance, and remove them."""
+        kept = self._kept[call.partition]
+        for offset, record in list(call.records.items()):
+            earlier = kept.get(record.log_offset)
+            if isinstance(earlier, _Call) and earlier in self._suspended:
+                self._suspended[earlier] = record.is_called = True
+                self._leave_line(call)
+                self.start_ready_calls()
+                await asyncio.wait([earlier.task])
+            result = kept.pop(record.log_offset, None)
+            if isinstance(result, AsyncCallResult) and not result.is_unrestorable:
+                del call.records[offset]
+                self._store_result(call.partition, offset, result)
+                self._manager.schedule_delivery(call.partition)
+
+    def _end_call(self, call: _Call, size_bytes: int = 0) -> None:
+        del self._running[call]
+        self.scheduler.on_call_returned(call.partition, size_bytes)
+        self._manager.schedule_delivery(call.partition)
+
+    async def _make_call(self, call: _Call) -> None:
+        begun_s, timeout = env.monotonic(), asyncio.timeout(self.ahead.timeout_s)
+        values: dict[int, Any] = {}
         error: BaseException | None = None
         try:
             async with timeout:
-                results = await self._invoke_function(records)
+                values = await self._invoke_function(call)
         except asyncio.CancelledError as cancelled:
-            if task.cancelling():
+            if call.task.cancelling():
                 raise
             error = ProcessingError(
                 f"the ahead= function awaited something that was cancelled ({cancelled!r})"
@@ -204,35 +280,54 @@ class AgentAsyncCallRunner:
             error = raised
             if timeout.expired():
                 error = TimeoutError(
-                    f"the call took longer than call_bound_s={self.ahead.timeout_s}"
+                    f"the call took longer than call_timeout_s={self.ahead.timeout_s}"
                 )
-        if self._running.pop(task, None) is None:
+        if call not in self._running and call not in self._suspended:
             return  # it ignored its cancellation
-        size_bytes = self._estimate_result_bytes(results)
-        self.scheduler.on_call_returned(partition, size_bytes)
         update = self._manager.context.metrics.update
         update(metric_definitions.CALL_DURATION, env.monotonic() - begun_s, self.name)
-        if error is None:
-            for offset, record in records.items():
-                result = AsyncCallResult(results.get(offset), size_bytes // len(records))
-                self._store_result(partition, offset, result)
-                if record.tried:
-                    self._manager.failures.policy.on_retry_succeeded(self.name)
-        else:
+        if error is not None:
             update(metric_definitions.CALL_FAILURES, 1, self.name)
-            kind = FailureKind.TOO_SLOW if timeout.expired() else None
-            self._on_call_failed(partition, records, error, kind)
-        self.start_ready_calls()
-        self._manager.schedule_delivery(partition)
+            self._pacer.on_failure(error)
+        if call in self._suspended:
+            self._keep_results(call, values)
+        elif error is None:
+            self._on_call_succeeded(call, values)
+        else:
+            self._end_call(call)
+            self._on_call_failed(call, error, FailureKind.TOO_SLOW if timeout.expired() else None)
 
-    async def _invoke_function(self, records: dict[int, PendingAsyncCall]) -> dict[int, Any]:
+    def _on_call_succeeded(self, call: _Call, values: dict[int, Any]) -> None:
+        size_bytes = self._estimate_result_bytes(values)
+        self._end_call(call, size_bytes)
+        self._successes += 1
+        share_bytes = size_bytes // len(call.records)
+        for offset, record in call.records.items():
+            log_offset = record.log_offset if offset in values else None
+            result = AsyncCallResult(values.get(offset), share_bytes, log_offset)
+            self._store_result(call.partition, offset, result)
+            if record.tried:
+                self._manager.failures.policy.on_retry_succeeded(self.name)
+
+    def _keep_results(self, call: _Call, values: dict[int, Any]) -> None:
+        del self._suspended[call]
+        if cast("AheadEvent", call.event).has_read_table:
+            return  # The table's partitions may have been closed at that moment.
+        share_bytes = self._estimate_result_bytes(values) // len(call.records)
+        kept = self._kept.setdefault(call.partition, {})
+        for offset, value in values.items():
+            log_offset = call.records[offset].log_offset
+            kept[log_offset] = AsyncCallResult(value, share_bytes, log_offset)
+
+    async def _invoke_function(self, call: _Call) -> dict[int, Any]:
         """Call the agent's ``ahead=`` function, and return a dict of the results by offset.
 
         Records that the agent will not receive, or that cannot be decoded, are left out of the
         call.
         """
         values: dict[int, Any] = {}
-        for offset, each in records.items():
+        for offset, each in call.records.items():
+            each.is_called = True
             if offset in each.run.untimed:
                 continue  # its agent does not get it
             if self._manager.is_record_for_other_agents(self.name, each.run, each.index):
@@ -244,13 +339,14 @@ class AgentAsyncCallRunner:
             values[offset] = self._manager.unwrap(value)
         if not values:
             return {}
-        called = [records[offset] for offset in values]
+        called = [call.records[offset] for offset in values]
         first = called[0]
         argument = [*values.values()] if self.ahead.batch else next(iter(values.values()))
         batch = InFlightBatch(first.run, AttemptId(0, 0), readers=0)
-        offsets = [each.run.get_log_offset(each.index) for each in called]
-        event = AheadEvent(self._channel, batch, first.index, offsets)
-        event.value = argument
+        offsets = [each.log_offset for each in called]
+        event = call.event = AheadEvent(self._channel, batch, first.index, offsets)
+        event.value, event.agent = argument, self.name
+        event.looked_up_tables = self.looked_up_tables
         current_event_ref.set(CurrentRecordWeakRef(event))
         traces = self._manager.tracing.traces
         with (
@@ -266,17 +362,12 @@ class AgentAsyncCallRunner:
                 )
                 suspected = SuspectedFailureRecords(self.name, batch.attempt_id, span)
                 fault = AgentRecordFailure(suspected, event, error)
-                self._manager.failures.await_missed_entries(fault)
+                if call in self._running:
+                    self._manager.failures.await_missed_entries(fault)
                 raise
         if not self.ahead.batch:
             return dict.fromkeys(values, returned)
-        if not isinstance(returned, list | tuple) or len(returned) != len(values):
-            raise ProcessingError(
-                f"The ahead= function returned {returned!r:.200} for a list of length "
-                f"{len(values)}. With batch=, it must return a list with one result per value, in "
-                "the same order."
-            )
-        return dict(zip(values, returned, strict=True))
+        return dict(zip(values, split_batch_result(returned, len(values)), strict=True))
 
     def _build_events(self, called: list[PendingAsyncCall]) -> list[RecordEvent]:
         return [
@@ -302,21 +393,29 @@ class AgentAsyncCallRunner:
         state = self.get_partition_calls(partition)
         state.results[offset] = result
         del state.pending[offset]
-        self.scheduler.mark_record_completed(partition, offset, result.size_bytes)
+        self.scheduler.mark_record_completed(
+            partition, offset, result.size_bytes, holds_key=self._should_hold_keys(partition)
+        )
 
-    def _on_call_failed(
-        self,
-        partition: Partition,
-        records: dict[int, PendingAsyncCall],
-        error: BaseException,
-        kind: FailureKind | None,
-    ) -> None:
+    def _should_hold_keys(self, partition: Partition) -> bool:
+        """Return whether a key's next call may look up what its previous record writes."""
+        if not (self._may_hold_keys and self.looked_up_tables):
+            return False
+        if not self._has_committed:
+            return True  # The agent may yet use a table that its code does not name.
+        return any(
+            table in self.agent_tables or partition.topic in writers
+            for table, writers in self.looked_up_tables.items()
+        )
+
+    def _on_call_failed(self, call: _Call, error: BaseException, kind: FailureKind | None) -> None:
         """Handle a failed call of the agent's async I/O (``ahead=``) function.
 
         If the call covered several records, it is unknown which record caused the failure. The
         records are then retried in batches of half the size. If the call covered one record,
         the agent's error policy decides what happens.
         """
+        partition, records = call.partition, call.records
         failures, after_s = (
             self._manager.failures,
             self._manager.context.settings.retry_backoff_ms / 1000,
@@ -345,12 +444,26 @@ class AgentAsyncCallRunner:
                 self._stop_if_failed_record_is_next(partition, state.stop)
                 return
             after_s = verdict.after_s
-        state = self.get_partition_calls(partition)
-        asyncio.get_running_loop().call_later(after_s, self._retry_calls, partition, state, records)
+        self._back_off(call, error, after_s)
 
-    def _retry_calls(
-        self, partition: Partition, state: PartitionAsyncCalls, records: dict[int, PendingAsyncCall]
-    ) -> None:
+    def _back_off(self, call: _Call, error: BaseException, after_s: float) -> None:
+        """Schedule a retry. The call keeps its slot, or an outage would run through the backlog.
+
+        If a record fails again while other calls succeed, the service is up. Such records must not
+        occupy the slots, because they may be retried forever.
+        """
+        before = call.records[min(call.records)].successes_at_failure
+        is_transient = self._manager.failures.policy.get_options(self.name).is_transient
+        if before in {None, self._successes} or (is_transient and is_transient(error)):
+            self._backoffs[call] = None
+        for record in call.records.values():
+            record.is_called, record.successes_at_failure = False, self._successes
+        state = self.get_partition_calls(call.partition)
+        asyncio.get_running_loop().call_later(after_s, self._retry_call, call, state)
+
+    def _retry_call(self, call: _Call, state: PartitionAsyncCalls) -> None:
+        partition, records = call.partition, call.records
+        self._backoffs.pop(call, None)
         for offset, record in records.items():
             if state.pending.get(offset) is record:  # it may have been cancelled meanwhile
                 self.scheduler.schedule_retry(partition, offset, max(1, len(records) // 2))
@@ -381,281 +494,123 @@ class AgentAsyncCallRunner:
                 offset = ended.offsets.get(at.partition, 0)
                 for each in self.scheduler.pop_committed_offsets(at.partition, offset):
                     state.results.pop(each, None)
+                    self._has_committed = True
                 if state.stop is not None:
                     self._stop_if_failed_record_is_next(at.partition, state.stop)
+        for partition, kept in list(self._kept.items()):
+            for each in [each for each in kept if each < ended.offsets.get(partition, 0)]:
+                del kept[each]
+            if not kept:
+                del self._kept[partition]
         self.start_ready_calls()
 
-    @property
-    def is_busy(self) -> bool:
-        """Whether any record of this agent has an async I/O call that has not completed."""
-        busy = self._manager.inputs.busy
-        return any(at.calls[self.name].pending for at in busy if self.name in at.calls)
-
-    def cancel(self, partitions: frozenset[Partition]) -> None:
-        """Cancel the queued and running calls for these partitions. Completed results are kept."""
-        self.scheduler.cancel_queued_calls(partitions)
-        for task in [task for task, each in self._running.items() if each in partitions]:
-            del self._running[task]
-            task.cancel()
-        for partition in partitions & self._manager.inputs.keys():
-            state = self.get_partition_calls(partition)
-            state.pending, state.stop = {}, None
-
-    def drop_partitions(self, partitions: frozenset[Partition]) -> None:
-        """Cancel the async calls for partitions that this worker has lost.
-
-        The results of completed calls no longer count against the `ResultMemoryBudget`.
-        """
-        self.cancel(partitions)
-        self.scheduler.drop_partitions(partitions)
-
-
-class AsyncCallManager(EpochListener):
-    """Manages the async I/O calls (``ahead=``) of all agents of one worker.
-
-    Fields:
-        inputs: the input partitions of this worker.
-        on_progress: is called with a partition whose calls have completed, to deliver its records.
-        unwrap: a function that extracts the value from the envelope of an ``agent.ask`` request.
-        agents: maps each agent's name to its call runner.
-        by_topic: maps each topic to the call runners of the agents that read it.
-        delivered_bytes: the total size of the results that agents received in the current
-            transaction.
-    """
-
-    def __init__(
-        self,
-        context: WorkerContext,
-        tracing: RecordTracerHolder,
-        failures: FailureHandler,
-        inputs: InputPartitions,
-        cursors: Callable[[Partition], list[SubscriptionCursor]],
-        on_progress: Callable[[InputPartition], None],
-    ) -> None:
-        self.context = context
-        self.tracing = tracing
-        self.inputs = inputs
-        self.failures = failures
-        self.on_progress = on_progress
-        self.unwrap: Callable[[Any], Any]
-        self.agents: dict[str, AgentAsyncCallRunner] = {}
-        self.by_topic: dict[str, list[AgentAsyncCallRunner]] = {}
-        self.delivered_bytes = 0
-        failures.gate.on_reader_idle = self._on_reader_idle
-        self._cursors = cursors
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._moved: dict[InputPartition, None] = {}
-        self._deferred: dict[Partition, int] = {}
-        """Maps each partition to the offset from which async I/O calls are postponed.
-
-        During a blue/green upgrade, it may not be known yet which application version will
-        process a record. The calls for that record and all later records then wait.
-        """
-
-    @cached_property
-    def budget(self) -> ResultMemoryBudget:
-        """The memory budget for the results of async calls, which is twice ``in_flight_bytes``.
-
-        A single partition may use half of the budget.
-        """
-        return ResultMemoryBudget(2 * int(self.context.settings.in_flight_bytes))
-
-    def register_agent(self, name: str, ahead: AsyncCallSpec, channel: SubscribedTopic) -> None:
-        """Register an agent's ``ahead=`` function for all records of its topics."""
-        self.agents[name] = made = AgentAsyncCallRunner(name, ahead, channel, self)
-        for topic in channel.topics:
-            self.by_topic.setdefault(topic, []).append(made)
-
-    def add_run(self, run: RecordRun) -> None:
-        """Schedule the async calls for polled records. Pass records in their order of arrival."""
-        if run.topic not in self.by_topic:
-            return
-        if (deferred := self._deferred.get(run.partition)) is None:
-            self._start_calls_for_own_records(run)
-        else:
-            self._deferred[run.partition] = min(deferred, run.offsets[0])
-
-    def _start_calls_for_own_records(self, run: RecordRun) -> bool:
-        """Start async I/O calls for the records of ``run`` that this version may process now.
-
-        During a blue/green upgrade, it may not be known yet which application version will
-        process a record. The calls for that record and the rest of ``run`` are then postponed.
-
-        Return True if no call was postponed.
-        """
-        count = self.context.upgrade.count_processable_records(run)
-        if count < len(run):
-            self._deferred[run.partition] = run.offsets[count]
-        if count and not self.context.is_stopping:
-            for each in self._get_receiving_agents(run.topic):
-                each.add_run(run if count == len(run) else slice_record_run(run, 0, count))
-        return count == len(run)
-
-    def _start_deferred_calls(self, partition: Partition) -> None:
-        offset = self._deferred.pop(partition)
-        for queued in self.inputs[partition].queue:
-            run, first = queued.run, bisect_left(queued.run.offsets, offset)
-            if queued.lacking:  # It and later runs are added once their dependencies are ready.
-                return
-            rest = slice_record_run(run, first, len(run)) if 0 < first < len(run) else run
-            if first < len(run) and not self._start_calls_for_own_records(rest):
-                return
-
-    def _get_receiving_agents(self, topic: str) -> list[AgentAsyncCallRunner]:
-        """Return the async I/O call runners of the agents that read ``topic``.
-
-        In a blue/green upgrade, some agents get no records while their version runs in shadow mode.
-        These agents are left out.
-        """
-        idle, calls = self.context.upgrade_policy.idle_agents, self.by_topic.get(topic, [])
-        if not idle:
-            return calls
-        return [each for each in calls if each.name not in idle]
-
-    def apply_role(self) -> None:
-        """Drop all async I/O calls if a blue/green upgrade has made this app version inactive.
-
-        The active version makes those calls instead.
-        """
-        if self.context.upgrade_policy.is_inactive:
-            partitions = frozenset([each for each in self.inputs if each.topic in self.by_topic])
-            self.drop_partitions(partitions)
-            for partition in partitions:
-                self.inputs[partition].calls.clear()
-                self._deferred[partition] = 0
-
-    def is_record_for_other_agents(self, agent: str, run: RecordRun, index: int) -> bool:
-        """Return whether ``agent`` must skip the record at ``index``.
-
-        There are two possible reasons:
-
-        - The record's `READERS` header addresses it to other agents or another application.
-        - The same agent has already dead-lettered the record: in the other version of a
-          blue/green upgrade, or in the original run of a point-in-time replay.
-        """
-        left_out = self.context.upgrade.left_out.get(run.partition)
-        if left_out and agent in left_out.get(run.offsets[index], ()):
-            return True
-        if run.headers is None:
-            return False
-        if is_for_other_app(self.context.accepted_app_ids, run, index):
-            return True
-        owners = [each.owner for each in self._cursors(run.partition)]
-        named = resolve_recipients(run, index, owners, self.context.upgrade.lineage)
-        return bool(named) and agent not in named
-
     def count_deliverable(self, run: RecordRun) -> int:
-        """Return how many records at the start of ``run`` are not waiting for an async I/O call.
+        """Count the finished records. An idle agent's next call may exceed the memory budget."""
+        scheduler, partition = self.scheduler, run.partition
+        completed = scheduler.count_deliverable(partition, run.offsets)
+        if not completed and scheduler.blocked_partitions and not self._has_unread(partition):
+            scheduler.exempt_record_from_memory_budget(partition, run.offsets[0])
+            self.start_ready_calls()
+        return completed
 
-        This method may also start calls that were postponed, either because the memory budget was
-        used up or because a blue/green upgrade held back their records.
-        """
-        count = len(run)
-        if run.partition in self._deferred:
-            if not self.context.upgrade.count_processable_records(run):
-                return count  # It waits for the other version, not for a call.
-            self._start_deferred_calls(run.partition)
-        for each in self._get_receiving_agents(run.topic):
-            completed = each.scheduler.count_deliverable(run.partition, run.offsets)
-            if (
-                not completed
-                and each.scheduler.blocked_partitions
-                and not self._has_unread_batches(each.name, run.partition)
-            ):
-                each.scheduler.exempt_record_from_memory_budget(run.partition, run.offsets[0])
-                each.start_ready_calls()
-            count = min(count, completed)
-        return count
-
-    def _has_unread_batches(self, agent: str, partition: Partition) -> bool:
-        """Return whether an agent has unread batches of a partition."""
-        cursors = [each for each in self._cursors(partition) if each.owner == agent]
+    def _has_unread(self, partition: Partition) -> bool:
+        """Return whether the agent has unread batches of a partition."""
         return any(
             left.partition == partition
-            for each in cursors
+            for each in self._manager.get_cursors(partition)
+            if each.owner == self.name
             for left in each.list_unfinished_batches()
         )
 
-    def _on_reader_idle(self, cursor: SubscriptionCursor) -> None:
-        """Start the async calls that an idle agent is waiting for.
-
-        These calls start even if the memory budget is used up.
-        """
-        if cursor.owner in self.agents:
-            for partition in self.agents[cursor.owner].scheduler.blocked_partitions:
-                self.schedule_delivery(partition)
-
-    def get_result(self, agent: str, record: RecordEvent) -> Any:
-        """Return the result of an agent's ``ahead=`` call for the record that it is processing."""
-        result = (
-            self.agents[agent].get_partition_calls(record.batch.partition).results[record.offset]
-        )
-        self.delivered_bytes += result.size_bytes
-        return result.get_unmodified_value()
-
-    def on_commit(self, ended: EpochEnded) -> None:
-        """Forget the results of committed records."""
-        self.delivered_bytes = 0
-        for each in self.agents.values():
-            each.on_commit(ended)
-
-    def on_abort(self, ended: EpochEnded) -> None:
-        """Reset the count of result bytes that agents received in the aborted transaction.
-
-        The results of the async calls are kept, and are reused when the records are reprocessed.
-        """
-        del ended
-        self.delivered_bytes = 0
-
-    def update_metrics(self) -> None:
-        for name, each in self.agents.items():
-            self.context.metrics.update(
-                metric_definitions.CALLS_RUNNING, each.scheduler.running, name
+    def on_reader_idle(self, cursor: SubscriptionCursor) -> None:
+        """Start the calls that an idle agent waits for, and without which nothing may commit."""
+        if cursor.owner == self.name:
+            for partition in self.scheduler.blocked_partitions:
+                self._manager.schedule_delivery(partition)
+        if self._may_hold_keys and any(
+            self.scheduler.is_holding_keys(each.partition) for each in cursor.collected
+        ):
+            self._may_hold_keys = False
+            log.warning(
+                LogEvent.TABLE_READ_AHEAD,
+                table=", ".join(sorted(self.looked_up_tables)),
+                topic=", ".join(self._channel.topics),
+                meaning=f"{cursor.owner} collects records with take(), so lookup() in the ahead= "
+                "function may miss the updates of a key's earlier records",
+                action="if it needs them, see 'onceflow docs key-order'",
             )
+            self.scheduler.release_held_keys()
+            self.start_ready_calls()
+
+    def _list_inputs(self) -> list[InputPartition]:
+        return [at for at in self._manager.inputs.busy if self.name in at.calls]
 
     @property
     def is_busy(self) -> bool:
-        """Whether any record has an async I/O call that has not completed."""
-        return any(each.is_busy for each in self.agents.values())
+        return bool(self._running) or any(
+            at.calls[self.name].pending and not self.scheduler.is_holding_keys(at.partition)
+            for at in self._list_inputs()
+        )
 
-    def schedule_delivery(self, partition: Partition) -> None:
-        """Schedule the delivery of a partition's records whose async I/O calls have completed."""
-        # Records whose calls complete in one iteration of the event loop are delivered together.
-        if not self._moved:
-            asyncio.get_running_loop().call_soon(self._deliver_completed_records)
-        self._moved[self.inputs[partition]] = None
+    def begin_drain(self) -> None:
+        """Start only the calls without which those already made cannot be committed."""
+        self.scheduler.last_offsets = {
+            at.partition: _find_last_called_offset(at) for at in self._list_inputs()
+        }
 
-    def _deliver_completed_records(self) -> None:
-        moved, self._moved = self._moved, {}
-        for at in moved:
-            self.on_progress(at)
+    @property
+    def is_drained(self) -> bool:
+        for at in self._list_inputs():
+            last, cursors = _find_last_called_offset(at), self._manager.get_cursors(at.partition)
+            is_stuck = at.is_held_by_sink or at.held_by is DeliveryWaitReason.PAUSED
+            if not is_stuck and any((c.get_position(at.partition) or 0) <= last for c in cursors):
+                return False
+        return not any(self._kept.values())
 
-    def track_task(self, task: asyncio.Task[None]) -> None:
-        """Keep a reference to the asyncio task of an async I/O call until the task ends.
-
-        If the task raises, the worker stops.
-        """
-        self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled():
-            self.context.fail(task.exception())
+    def suspend(self, partitions: frozenset[Partition]) -> None:
+        for call in [each for each in self._running if each.partition in partitions]:
+            if call.event is not None:
+                del self._running[call]
+                self._suspended[call] = False
+                kept = self._kept.setdefault(call.partition, {})
+                kept.update(dict.fromkeys(call.event.offsets, call))
+        for partition in partitions & self._manager.inputs.keys():
+            for result in self.get_partition_calls(partition).results.values():
+                if result.log_offset is not None:
+                    self._kept.setdefault(partition, {})[result.log_offset] = result
+        self._cancel_scheduled_calls(partitions)
 
     def cancel(self, partitions: frozenset[Partition]) -> None:
-        """Cancel the async I/O calls for partitions that this worker is about to release."""
-        for each in self.agents.values():
-            each.cancel(partitions)
+        """Cancel all calls for these partitions. Completed records can still be delivered."""
+        for call in [each for each in self._suspended if each.partition in partitions]:
+            del self._suspended[call]
+            call.task.cancel()
+        for partition in partitions:
+            self._kept.pop(partition, None)
+        self._cancel_scheduled_calls(partitions)
 
-    async def stop(self) -> None:
-        """Wait briefly for cancelled calls to end, and abandon those that continue."""
-        if self._tasks:
-            await asyncio.wait(self._tasks, timeout=_CANCEL_S)
+    def _cancel_scheduled_calls(self, partitions: frozenset[Partition]) -> None:
+        self.scheduler.cancel_queued_calls(partitions)
+        for calls in self._running, self._backoffs:
+            for call in [each for each in calls if each.partition in partitions]:
+                del calls[call]
+                call.task.cancel()
+        self._suspended.update({c: False for c in self._suspended if c.partition in partitions})
+        for partition in partitions & self._manager.inputs.keys():
+            state = self.get_partition_calls(partition)
+            state.pending, state.stop = {}, None
+        self.start_ready_calls()
 
     def drop_partitions(self, partitions: frozenset[Partition]) -> None:
-        """Cancel the calls of partitions that this worker lost."""
-        for each in self.agents.values():
-            each.drop_partitions(partitions)
-        for partition in partitions:
-            self._deferred.pop(partition, None)
+        """Forget partitions, whose results then no longer count against the memory budget."""
+        self.scheduler.drop_partitions(partitions)
+        self._cancel_scheduled_calls(partitions)
+
+
+def _find_last_called_offset(at: InputPartition) -> int:
+    """Return the last uncommitted offset with any agent's result or call in flight, or -1."""
+    offsets = [-1]
+    for state in at.calls.values():
+        offsets += state.results
+        offsets += [offset for offset, record in state.pending.items() if record.is_called]
+    return max(offsets)

@@ -52,7 +52,7 @@ from onceflow.engine.failures.failure_options import resolve_failure_options
 from onceflow.engine.failures.rejected_sends import RejectedSendTracker
 from onceflow.engine.failures.store_failures import StoreFailureHandler
 from onceflow.engine.failures.txn_error_attribution import TransactionErrorHandler
-from onceflow.engine.intake.async_io import AsyncCallManager
+from onceflow.engine.intake.async_call_manager import AsyncCallManager
 from onceflow.engine.intake.entry_waits import EntryWaitPlanner
 from onceflow.engine.intake.global_table_wait import GlobalTableProgress
 from onceflow.engine.intake.initial_loads import InitialLoads

@@ -54,7 +54,13 @@ from onceflow.http.server import HttpDataSources, HttpServer, ListenAddress, Lis
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.admin import MetadataCache
 from onceflow.kafka.configuration import librdkafka_version
-from onceflow.limits import ADMIN_S_MAX, COORDINATOR_STOP_S, TRIM_INTERVAL_S, YOUNG_OBJECTS_MAX
+from onceflow.limits import (
+    ADMIN_S_MAX,
+    COORDINATOR_STOP_S,
+    OUTAGE_AT_STOP_S,
+    TRIM_INTERVAL_S,
+    YOUNG_OBJECTS_MAX,
+)
 from onceflow.observe import metric_definitions
 from onceflow.observe.health import HeartbeatSource, TaskState, WorkerState
 from onceflow.observe.log_events import LogEvent
@@ -297,6 +303,8 @@ class EngineRuntime(EngineComponents):
                 )
             if agent.ahead is not None:
                 agent.register_async_calls(self.intake.calls)
+        if threads := sum(each.concurrent_calls_max for each in self.app.agents.values()):
+            env.grow_default_executor(asyncio.get_running_loop(), threads)
 
     def _subscribe_to_role_changes(self) -> None:
         """Notify the components of this version's blue/green upgrade role.
@@ -359,6 +367,17 @@ class EngineRuntime(EngineComponents):
             worker_id=self.context.settings.worker_id or "-",
             incarnation=self.context.incarnation,
         )
+
+    async def drain_calls(self) -> None:
+        """Let the calls in flight finish before a graceful stop, so that they are not repeated."""
+
+        def can_commit() -> bool:
+            has_failed = self.inbox.stopped.is_set() or self.context.health.is_fatal
+            return not has_failed and self.clients.admin.unresponsive_s <= OUTAGE_AT_STOP_S
+
+        if self.inbox.is_running and not (self.context.is_stopping or self.app.crashed):
+            self.bind_log_context()
+            await self.intake.calls.drain(can_commit)
 
     def mark_stopping(self) -> None:
         """Mark the worker as stopping; further calls do nothing."""

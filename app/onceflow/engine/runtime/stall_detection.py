@@ -202,6 +202,7 @@ class WorkerStallMonitor:
         is_tried_often = self.context.settings.retries_max > TRIES_MAX or any(
             policy.get_options(agent).retries_max >= UNLIMITED_RETRIES for _, agent in known.failed
         )
+        is_tried_often = is_tried_often or policy.is_waiting_for_service(known.partition)
         if known.is_held_by_sink or (is_tried_often and known.retry is not None):
             return WaitCause.EXTERNAL
         if known.held_by is DeliveryWaitReason.CALLS:

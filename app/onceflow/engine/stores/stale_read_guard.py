@@ -30,7 +30,7 @@ class AsyncCallTableReadGuard:
     def __init__(self, table: str) -> None:
         self._table = table
         self._reading: set[str] = set()
-        self._writing: set[str] = set()
+        self.writing_topics: set[str] = set()
 
     def check_read(self, event: AheadEvent) -> None:
         """Check a read of the table by an ``ahead=`` or ``time=`` function.
@@ -50,8 +50,9 @@ class AsyncCallTableReadGuard:
                 "Compute the time from the record alone, or have an agent read the table and send "
                 "the record on with timestamp=."
             )
+        event.has_read_table = True
         topic = event.batch.partition.topic
-        if topic in self._writing:
+        if topic in self.writing_topics:
             raise self._build_stale_read_error(topic)
         if topic not in self._reading:
             self._reading.add(topic)
@@ -71,7 +72,7 @@ class AsyncCallTableReadGuard:
         function sees only committed state, so it would miss the writes of preceding records.
         Raise `ConfigError` if such a function has read the table.
         """
-        self._writing.add(topic)
+        self.writing_topics.add(topic)
         if topic in self._reading:
             raise self._build_stale_read_error(topic)
 
@@ -80,7 +81,7 @@ class AsyncCallTableReadGuard:
             f"The ahead= function reads table {self._table} for records of {topic}, and these "
             "records also write that table. The function runs before the preceding records are "
             "processed, so it would see stale state. The current transaction was not committed. "
-            "Read the table in the agent. If the function needs the value, have one agent send it "
-            "with the record to another topic, and use the function on that topic. If a stale "
-            f"value is acceptable, as for a cache, use: await {self._table}.lookup(key)."
+            "Make the call in the agent; see 'onceflow docs key-order'. Or read committed state "
+            f'with: await {self._table}.lookup(key). With in_order="key", that includes the '
+            "earlier records of the key."
         )

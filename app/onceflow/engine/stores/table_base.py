@@ -512,6 +512,11 @@ class StoredTable(TableMapping[K, V]):
             self._async_read_guard.check_read(record)
         return self.test_partition
 
+    @property
+    def writing_topics(self) -> set[str]:
+        """The topics whose records have written this table. The set is updated in place."""
+        return self._async_read_guard.writing_topics
+
     def on_first_read(self, record: RecordEvent) -> None:
         """Note that the agent or callback of ``record`` reads this table."""
         self.gate.on_first_access(record, Access.USES, self.name)

@@ -9,12 +9,13 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, Protocol, cast
 
+import faust
 from faust.types import AppT
 
 from onceflow.engine.api_types import ConsistencyLevel, Instant, K, MaybeNone, V, V_co
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.execution.cross_thread_calls import WorkerEventLoop
-from onceflow.engine.execution.record_event import current_record
+from onceflow.engine.execution.record_event import AheadEvent, current_record
 from onceflow.errors import OutsideRecord
 
 
@@ -166,5 +167,7 @@ class LookupMixin(Generic[K, V]):
                 f"result. The current transaction was not committed. Use {source.name}[key], or a "
                 "GlobalTable."
             )
+        if isinstance(event := faust.current_event(), AheadEvent):
+            event.looked_up_tables[source.name] = getattr(self, "writing_topics", frozenset[str]())
         client = get_component_registry(source.app)[LookupClient]
         return await client.fetch(self, LookupRequest(key, read, window, at, after, wait))

@@ -25,7 +25,7 @@ def test_a_worker_is_passed_its_number_lifeline_and_drain_timeout():
         "shop:app",
         "--part=2",
         "--lifeline=7",
-        "--drain-bound-s=30.0",
+        "--drain-bound-s=40.0",
         "--log-level=info",
     )
 

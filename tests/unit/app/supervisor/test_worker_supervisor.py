@@ -25,7 +25,8 @@ import os, sys
 from onceflow.settings import Settings
 from onceflow.supervisor.worker_supervisor import WorkerPoolConfig
 from onceflow.supervisor.worker_supervisor import supervise
-settings = Settings.load({"record_bound_s": float(sys.argv[2]), "processes": 2}, {})
+timeouts = {"record_bound_s": float(sys.argv[2]), "drain_timeout_s": 0}
+settings = Settings.load({**timeouts, "processes": 2}, {})
 program = (sys.executable, sys.argv[1])
 sys.exit(supervise(WorkerPoolConfig("shop:app", "info", settings, os.environ, program)))
 """

@@ -174,7 +174,7 @@ async def test_a_call_that_exceeds_its_timeout_fails(tmp_path):
         await driver.settle()
         assert values(driver) == [[0, None]]
         [letter] = driver.outputs("rated-dead-letter")
-        assert b"longer than call_bound_s=0.01" in dict(letter.headers)["onceflow-error"]
+        assert b"longer than call_timeout_s=0.01" in dict(letter.headers)["onceflow-error"]
 
 
 async def test_on_error_stop_stops_the_worker_once_earlier_records_are_committed(tmp_path):

@@ -1,0 +1,98 @@
+"""Transient errors of external services, and their ``Retry-After``."""
+
+from types import SimpleNamespace
+
+import aiohttp
+import pytest
+
+import onceflow
+from onceflow.engine.failures.service_errors import parse_transient, read_retry_after_s
+from onceflow.errors import ConfigError
+from onceflow.limits import RETRY_AFTER_S_MAX
+from onceflow.testing import TopologyDriver
+
+
+def an_error(name="StatusError", **fields):
+    error = type(name, (Exception,), {})()
+    for field, value in fields.items():
+        setattr(error, field, value)
+    return error
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [
+        (ConnectionResetError(), True),
+        (aiohttp.ServerDisconnectedError(), True),
+        (aiohttp.ClientResponseError(None, (), status=429), True),
+        (aiohttp.ClientResponseError(None, (), status=500), False),
+        (aiohttp.SocketTimeoutError(), False),
+        (aiohttp.ConnectionTimeoutError(), True),
+        (an_error(response=SimpleNamespace(status_code=503)), True),
+        (an_error(status_code=400), False),
+        (an_error("APIConnectionError"), True),
+        (an_error(__cause__=ConnectionError()), True),
+        (ValueError(), False),
+    ],
+)
+def test_outages_are_told_from_bad_requests(error, expected):
+    assert onceflow.is_transient_error(error) is expected
+
+
+@pytest.mark.parametrize(
+    ("header", "expected_s"),
+    [
+        ("7", 7),
+        ("86400", RETRY_AFTER_S_MAX),
+        ("Fri, 31 Dec 2999 23:59:59 GMT", RETRY_AFTER_S_MAX),
+        ("Fri, 31 Dec 1999 23:59:59 GMT", 0),
+        *[(each, 0) for each in ("-1", "nan", "soon", " ", None)],
+    ],
+)
+def test_retry_after_is_read_and_capped(header, expected_s):
+    error = an_error(response=SimpleNamespace(headers={"retry-after": header}))
+    assert read_retry_after_s(error) == expected_s
+
+
+def test_transient_combines_classes_and_predicates_that_may_raise():
+    is_transient = parse_transient((lambda error: error.code == 1, OSError))
+    assert is_transient(ExceptionGroup("", [an_error(code=1), OSError()]))
+    assert not is_transient(ExceptionGroup("", [error := ValueError(), OSError()]))
+    assert "transient= raised AttributeError" in error.__notes__[0]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"transient": 429},
+        {"transient": int},
+        {"rate_limit": 5},
+        {"rate_limit": 0, "in_order": "key"},
+    ],
+)
+async def test_invalid_options_are_rejected(options):
+    with pytest.raises(ConfigError, match=f"Invalid {next(iter(options))}="):
+        onceflow.App("shop").agent("in", **options)(lambda stream: stream)
+
+
+@pytest.mark.parametrize("style", ["plain", "sending", "ahead"])
+async def test_transient_errors_use_up_no_retries(tmp_path, style):
+    app = onceflow.App("shop", topic_partitions=1, retry_backoff_ms=1, retries_max=1)
+    source, out = app.topic("in", value_type=int), app.topic("out", value_type=int)
+    errors = [ConnectionError] * 3 + [OSError, ConnectionError, OSError, AssertionError]
+
+    async def call(_):
+        raise errors.pop(0)
+
+    @app.agent(source, transient=ConnectionError, ahead=call if style == "ahead" else None)
+    async def ask(stream):
+        async for value in stream:
+            if style == "sending":
+                await out.send(value=value)
+            await call(value)
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed(source, 1)
+        await driver.settle()
+        assert len(driver.outputs("shop-dead-letter")) == 1
+    assert errors == [AssertionError]
