@@ -20,17 +20,17 @@ def schedule(
 ) -> list[Expected]:
     """Postpone the results that downtime interrupts, and those that wait for calls.
 
-    An agent awaits one call at a time, and at worst one worker gets all the records.
+    Only the calls for one key wait for each other.
     """
-    scheduled, free_s = [], 0.0
+    scheduled, free_s = [], {}
     for each in expected:
-        due_s = max(each.due_s, free_s) if each.needs_call else each.due_s
+        due_s = max(each.due_s, free_s.get(each.key, 0)) if each.needs_call else each.due_s
         is_dependent = each.needs_call or each.output == DATABASE
         for start_s, end_s, is_partial in sorted(downtimes):
             if start_s - SLACK_S < due_s < end_s and (is_dependent or not is_partial):
                 due_s = end_s
         if each.needs_call:
-            due_s = free_s = due_s + call_s
+            due_s = free_s[each.key] = due_s + call_s
         scheduled.append(each._replace(due_s=due_s))
     return scheduled
 

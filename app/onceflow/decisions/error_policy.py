@@ -653,6 +653,10 @@ class FailurePolicy:
         """
         self._causes.count_exhausted_record(failure.agent, failure.cause)
 
+    def forget_exhausted_record(self, partition: Partition, offset: Offset) -> None:
+        """Leave it to the caller to dead-letter or skip a record."""
+        self._exhausted.get(partition, {}).pop(offset, None)
+
     def get_exhausted_records(self, partition: Partition) -> Mapping[Offset, set[str]]:
         """Return the partition's uncommitted records that have used up their retries.
 

@@ -37,6 +37,8 @@ NEVER_ERRORS: Final = frozenset(
         LogEvent.FIELD_REMOVED,
         LogEvent.GRACE_SHORTENED,
         LogEvent.ORDER_NOT_GUARANTEED,
+        LogEvent.CONCURRENCY_IGNORED,
+        LogEvent.CALLS_CONFLICT,
     }
 )
 """The diagnostics that remain warnings in strict mode, as a correct program can cause them."""

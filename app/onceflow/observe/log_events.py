@@ -838,6 +838,18 @@ class LogEvent(StrEnum):
     Action: For the cause ``unsorted``, give the agent ``order="time"``. For the others, the
     message names the remedy."""
 
+    CONCURRENCY_IGNORED = "concurrency_ignored"
+    """warning: An agent with ``in_order="key"`` uses a feature that cannot run concurrently, so it
+    processes one record at a time.
+
+    Action: Move that feature to another agent, or remove ``concurrency=``."""
+
+    CALLS_CONFLICT = "calls_conflict"
+    """warning: An entry of ``table`` keeps changing while a record of an agent with
+    ``in_order="key"`` is running. Its calls are repeated, and other users of the table wait.
+
+    Action: Read shared entries after the call, or update them in a later agent."""
+
     TABLE_KEY_SPLIT = "table_key_split"
     """warning: Records from several partitions write the same table key. State is per partition, so
     each partition has its own value and none has the total.

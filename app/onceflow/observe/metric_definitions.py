@@ -285,6 +285,10 @@ CALL_FAILURES = define_metric(
     "onceflow_call_failures_total{agent}",
     "Async I/O calls (ahead=) that raised or exceeded the timeout call_timeout_s=.",
 )
+CALL_CONFLICTS = define_metric(
+    "onceflow_call_conflicts_total{agent}",
+    "Records of agents in key order that ran again, because an entry that they had read changed.",
+)
 RECORDS_AHEAD = define_metric(
     "onceflow_records_ahead_total{topic}",
     "Records that did not advance the watermark because their event time is more than "

@@ -1,6 +1,6 @@
 """Tickets are classified by a slow service, beside a fast counter on the same topic.
 
-The call needs the customer's previous label, which an ``ahead=`` function may not read.
+The call needs the customer's previous label, so the agent runs concurrently in key order.
 """
 
 from collections import Counter
@@ -23,7 +23,7 @@ def declare(app, service):
     last_label = app.Table("last-label", default=str)
     opened = app.Table("opened", default=int)
 
-    @app.agent(tickets, on_error="wait")
+    @app.agent(tickets, concurrency=20, in_order="key", on_error="wait")
     async def classify(stream):
         async for customer, ticket in stream.items():
             label = await service.classify(ticket, last_label[customer])

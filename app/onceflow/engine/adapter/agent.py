@@ -12,13 +12,14 @@ import inspect
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextvars import ContextVar
+from copy import deepcopy
 from functools import cached_property
-from types import CoroutineType
+from types import CoroutineType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 import faust
 from faust.agents import agent as faust_agent
-from faust.agents.actor import AsyncIterableActor
+from faust.agents.actor import AsyncIterableActor, AwaitableActor
 from faust.agents.replies import ReplyPromise
 from faust.types import TP, AppT, ChannelT, StreamT
 from mode.utils.futures import maybe_async
@@ -28,6 +29,7 @@ from mode.utils.types.trees import NodeT
 
 from onceflow.decisions.order.order_plan import RecordOrder
 from onceflow.engine.adapter.deduplication import declare_state
+from onceflow.engine.adapter.key_order import KeyOrder, declare_key_order
 from onceflow.engine.adapter.opened_subscriptions import OpenedSubscriptions, opened_subscriptions
 from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.adapter.topic import Topic
@@ -35,6 +37,7 @@ from onceflow.engine.api_types import Delivery
 from onceflow.engine.execution.agent_savepoint_wrapper import with_savepoints
 from onceflow.engine.execution.async_io_results import split_batch_result
 from onceflow.engine.execution.callback_requests import is_in_flight, prepare_request
+from onceflow.engine.execution.detached_event import current_detached_record
 from onceflow.engine.execution.record_event import (
     DELIVERY_HEADER,
     AgentContextMarker,
@@ -189,10 +192,12 @@ class Agent(faust.Agent):
         ahead: The async function to call for each record before the agent receives it, or None.
         in_order, call_timeout_s, rate_limit: The options of the agent's calls; see `App.agent`.
         is_transient: The predicate that ``transient=`` describes, or None.
+        key_order: The pending topic of an agent that runs concurrently in key order, or None.
         deduplication: The state table of the agent's ``deduplicate`` call, or None.
     """
 
     deduplication: Any = None
+    key_order: KeyOrder | None = None
     _cancelled: frozenset[ActorRef] = frozenset()
 
     def __init__(  # noqa: PLR0913 - the arguments of `App.agent`
@@ -283,8 +288,15 @@ class Agent(faust.Agent):
 
         The table is normally declared together with the agent, by searching the agent's code
         for a ``deduplicate`` call. That early search can miss the call. This method is the
-        second attempt, made after the whole app has been imported.
+        second attempt, made after the whole app has been imported. It also declares the pending
+        topic of an agent with ``in_order="key"``.
         """
+        is_keyed = self.in_order == "key" and self.ahead is None and self.key_order is None
+        if is_keyed and (self.concurrency > 1 or self.rate_limit):
+            self.key_order = declare_key_order(self)
+            if self.key_order is not None:
+                self.channel, self.after, self.order = self.key_order.topic, (), RecordOrder.ARRIVAL
+                self.referenced_objects.objects.append(self.key_order.finished)
         if self.deduplication is None:
             declare_state(self, self.referenced_objects.deduplication)
             if self.deduplication is not None:
@@ -319,11 +331,14 @@ class Agent(faust.Agent):
 
     @property
     def hidden_tables(self) -> list[Any]:
-        """The internal tables that this agent writes to for a join or for ``deduplicate``.
+        """The internal tables that this agent writes to for a join, ``deduplicate`` or key order.
 
         The agent's code does not mention these tables.
         """
-        return [each for each in (*self.join_tables, self.deduplication) if each is not None]
+        finished = None if self.key_order is None else self.key_order.finished
+        return [
+            each for each in (*self.join_tables, self.deduplication, finished) if each is not None
+        ]
 
     @property
     def join_tables(self) -> tuple[Any, ...]:
@@ -333,6 +348,42 @@ class Agent(faust.Agent):
         the tuple is empty.
         """
         return self.channel.join_tables if isinstance(self.channel, Topic) else ()
+
+    @property
+    def input(self) -> ChannelT:
+        """Where records for this agent are sent. In key order, ``channel`` is a copy of it."""
+        return self.channel if self.key_order is None else self.key_order.source
+
+    async def send(self, **record: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride] - all are passed on
+        target: Any = SimpleNamespace(channel=self.input, _create_req=self._create_req)
+        return await faust.Agent.send(target, **record)
+
+    async def _on_start_supervisor(self) -> None:
+        if self.key_order is None:
+            await super()._on_start_supervisor()
+        else:
+            self.supervisor.add(await self._start_one(index=0))
+            await self.supervisor.start()
+
+    def actor_from_stream(self, stream: StreamT | None, **options: Any) -> ActorRef:  # pyright: ignore[reportIncompatibleMethodOverride]
+        if self.key_order is None or stream is not None:
+            return super().actor_from_stream(stream, **options)
+        stream = self.stream(options.get("channel"), concurrency_index=0)
+        work = self.key_order.read_finished_records(stream)
+        return AwaitableActor(self, stream, work, index=0, loop=self.loop, beacon=self.beacon)
+
+    def call_detached(self, actor: Any) -> Awaitable[Any]:
+        """Call the agent's function for a `DetachedActor`, in the task of that actor."""
+        runtime = get_runtime(self.app)
+        _current_agent.set(self)
+        _current_actor.set(actor)
+        mark_agent_task()
+        watch_engine_faults(runtime.context, runtime.gate)
+        if isinstance(work := self.fun(actor.stream), Awaitable):
+            self._check_no_sinks(self._sinks)
+            return work
+        actor.stream.add_processor(self._maybe_unwrap_reply_request)
+        return self._slurp(actor, aiter(work))
 
     async def _delegate_to_sinks(self, value: Any) -> None:
         record = current_record()
@@ -356,7 +407,7 @@ class Agent(faust.Agent):
 
     async def send_to_faust_sinks(self, value: Any, reader: StreamReader | None = None) -> None:
         """Pass a value to the sinks that are topics, agents or functions."""
-        record = current_record()
+        record = current_record() or current_detached_record()
         if record is None or not self._sinks or not should_inherit_metadata(record):
             await super()._delegate_to_sinks(value)
             return
@@ -377,6 +428,9 @@ class Agent(faust.Agent):
         Return False if a sink rejected the value. The input record is then skipped or
         dead-lettered.
         """
+        if self.key_order is not None and (detached := current_detached_record()) is not None:
+            detached.get_effects("A yield").rows.append(deepcopy(value))
+            return True
         reader = cast("Stream", _current_actor.get().stream.get_active_stream()).reader
         runtime = get_runtime(self.app)
         rows = runtime.sink_rows
@@ -389,12 +443,20 @@ class Agent(faust.Agent):
             return False
         return True
 
-    async def _prepare_actor(self, aref: ActorRef, beacon: NodeT) -> ActorRef:
-        if (self.participants or self.outbox_sinks) and isinstance(aref, Awaitable):
+    def _check_no_sinks(self, others: object = ()) -> None:
+        if self.participants or self.outbox_sinks or others:
             raise ConfigError(
                 f"Agent {self.name} has sinks but does not yield any values. No records were "
                 "processed. Yield the rows from the agent, or remove sink=."
             )
+
+    async def _prepare_actor(self, aref: ActorRef, beacon: NodeT) -> ActorRef:
+        if self.key_order is not None:  # This actor does not run the function that yields.
+            aref.actor_task = asyncio.create_task(self._execute_actor(aref, aref))
+            self._actors.add(aref)
+            return aref
+        if isinstance(aref, Awaitable):
+            self._check_no_sinks()
         return await super()._prepare_actor(aref, beacon)
 
     def stream(
@@ -809,7 +871,7 @@ class Agent(faust.Agent):
         value, headers = self._create_req(
             key, value, promise.reply_to, promise.correlation_id, headers
         )
-        sent = await self.channel.send(
+        sent = await self.input.send(
             key=key, value=value, partition=partition, timestamp=timestamp, headers=headers
         )
         replies = get_reply_reader(self.app).consumer
@@ -824,7 +886,7 @@ class Agent(faust.Agent):
 
     async def _reply(self, key: Any, value: Any, reply_to: str, correlation_id: str) -> None:
         response = self._response_class(value)(key=key, value=value, correlation_id=correlation_id)
-        event = current_record()
+        event = current_record() or current_detached_record()
         is_at_least_once = event is not None and DELIVERY_HEADER in event.headers
         reply_topic = get_reply_reader(self.app).consumer.get_reply_topic(reply_to)
         try:
@@ -918,7 +980,12 @@ class Agent(faust.Agent):
         )
 
     def _check_may_await_reply(self, operation: str, delivery: str) -> None:
-        if delivery == "exactly_once" and current_record() is not None:
+        if self.key_order is not None and current_record() is not None:
+            raise OutsideRecord(
+                f"{operation}() inside an agent would never get a reply: {self.name} runs in key "
+                "order, so it gets the request only after a commit. Nothing was sent. Use send()."
+            )
+        if delivery == "exactly_once" and (current_record() or current_detached_record()):
             raise OutsideRecord(
                 f"{operation}() inside an agent would wait for its own transaction: the request "
                 "becomes visible only after the record that is waiting for the reply has been "

@@ -28,7 +28,11 @@ from faust.exceptions import Skip
 
 from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.decisions.error_policy import UNLIMITED_RETRIES
-from onceflow.engine.adapter.repartition import build_key_function
+from onceflow.engine.adapter.repartition import (
+    build_key_function,
+    forward_unchanged,
+    readdress_key_header,
+)
 from onceflow.engine.adapter.topic import Topic
 from onceflow.engine.clients.topic_creation import (
     DEDUPLICATED_SUFFIX,
@@ -37,10 +41,8 @@ from onceflow.engine.clients.topic_creation import (
     clear_declared_partition_counts,
 )
 from onceflow.engine.clients.worker_context import get_compatibility
-from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
 from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.serde.key_codecs import KEY_HEADER
 from onceflow.engine.stores.table_base import parse_duration_ms, resolve_late_topic
 from onceflow.engine.tables.deduplication_table import (
     DeduplicationInterval,
@@ -52,7 +54,6 @@ from onceflow.engine.topology.agent_inspection import DeduplicateCall
 from onceflow.engine.topology.dataflow_graph import get_dataflow_graph
 from onceflow.errors import ConfigError, SerializationError
 from onceflow.ids import OnRetriesExhausted
-from onceflow.kafka.errors import ProducerFull
 from onceflow.serialization.tables.ambiguous_keys import (
     AmbiguousKeyWarnings,
     should_store_private_fields,
@@ -383,7 +384,7 @@ class _DeduplicationSteps:
         verdict = self.table.check_record(event, id_json, self.interval)
         if verdict is Verdict.LATE and self.table.late is not None:
             headers = self.table.build_late_headers(_get_headers(event))
-            await self._send(event, self.table.late, key, None, headers)
+            await forward_unchanged(event, self.table.late, key, None, headers)
             raise Skip
         if verdict is Verdict.DUPLICATE:
             raise Skip
@@ -392,8 +393,8 @@ class _DeduplicationSteps:
     async def send_to_same_partition(self, topic: str, value: Any) -> Any:
         """Forward the current record to the partition of ``topic`` that has its number."""
         event = _get_current_record()
-        key, headers = event.batch.run.keys[event.index], _readdress_key_header(event, topic)
-        await self._send(event, topic, key, event.batch.number, headers or None)
+        key, headers = event.batch.run.keys[event.index], readdress_key_header(event, topic)
+        await forward_unchanged(event, topic, key, event.batch.number, headers or None)
         return value
 
     async def send_to_id(self, value: Any) -> Any:
@@ -410,8 +411,8 @@ class _DeduplicationSteps:
             id_json = await self._encode_id(self.get_id, value)
         key, number = event.batch.run.keys[event.index], event.batch.number
         origin = b"%d" % number if key is None else b"%d %b" % (number, key)
-        headers = _readdress_key_header(event, str(topics.unique))
-        await self._send(
+        headers = readdress_key_header(event, str(topics.unique))
+        await forward_unchanged(
             event, str(topics.by_id), id_json, None, [*headers, (ORIGIN_HEADER, origin)]
         )
         return value
@@ -434,30 +435,14 @@ class _DeduplicationSteps:
         headers = [each for each in headers if each[0] != ORIGIN_HEADER]
         if verdict is Verdict.LATE and self.table.late is not None:
             headers = self.table.build_late_headers(headers)
-            await self._send(event, self.table.late, key, None, headers)
+            await forward_unchanged(event, self.table.late, key, None, headers)
         else:
             unique = str(self._get_topics().unique)
-            await self._send(event, unique, key, int(number), headers or None)
+            await forward_unchanged(event, unique, key, int(number), headers or None)
         return value
 
     def _get_topics(self) -> DeduplicationTopics:
         return cast("DeduplicationTopics", self.table.topics)
-
-    async def _send(
-        self, event: RecordEvent, topic: str, key: bytes | None, partition: int | None, headers: Any
-    ) -> None:
-        """Forward a record's original value bytes and event time to ``topic``."""
-        sender, at_s = self.table.sender, event.known_timestamp
-        if topic not in sender.existing:
-            await sender.topic_creator.ensure_topic(topic)
-        value = event.batch.run.values[event.index]
-        timestamp = None if at_s is None else InheritedEventTime(at_s)
-        try:
-            sender.send(topic, key, value, partition, timestamp, headers)
-        except ProducerFull:
-            await sender.pace.retry_while_full(
-                partial(sender.send, topic, key, value, partition, timestamp, headers)
-            )
 
 
 def check_value_unchanged(value: Any) -> Any:
@@ -488,23 +473,6 @@ def _is_tombstone(event: RecordEvent) -> bool:
 def _get_headers(event: RecordEvent) -> list[Any]:
     headers = event.batch.run.headers
     return [] if headers is None else [*(headers[event.index] or ())]
-
-
-def _readdress_key_header(event: RecordEvent, target: str) -> list[Any]:
-    """Return a record's headers, adjusted for forwarding the record to the topic ``target``.
-
-    A repartitioned record may have a `KEY_HEADER`, from which its exact key is restored. The
-    header's value starts with a topic name, and is valid only in that topic. If the header
-    names the record's current topic, the name is replaced with ``target``.
-    """
-    # The header that gives the key's type starts with the name of the topic in which it is valid.
-    own = f"{event.batch.run.topic} ".encode()
-    return [
-        (name, f"{target} ".encode() + value.removeprefix(own))
-        if name == KEY_HEADER and value and value.startswith(own)
-        else (name, value)
-        for name, value in _get_headers(event)
-    ]
 
 
 def _build_record_error(problem: str, remedy: str) -> SerializationError:

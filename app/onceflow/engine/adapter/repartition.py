@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from copy import copy
 from decimal import Decimal
-from functools import cached_property, reduce
+from functools import cached_property, partial, reduce
 from inspect import isawaitable, iscoroutine
 from itertools import compress
 from operator import attrgetter
@@ -30,6 +30,7 @@ from onceflow.engine.clients.topic_creation import (
     clear_declared_partition_counts,
     format_source_name,
 )
+from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
 from onceflow.engine.execution.record_event import (
     CurrentRecordWeakRef,
     RecordEvent,
@@ -37,12 +38,14 @@ from onceflow.engine.execution.record_event import (
     get_inherited_time,
 )
 from onceflow.engine.execution.stream_reader import InFlightBatch
+from onceflow.engine.output.sender import get_sender
 from onceflow.engine.output.unsendable_record_errors import wrap_encoding_error
 from onceflow.engine.runtime.repartition_topic_names import get_group_by_topic_prefixes
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.serde.key_codecs import RAW, build_key_header
+from onceflow.engine.serde.key_codecs import KEY_HEADER, RAW, build_key_header
 from onceflow.engine.serde.schema_codec import check_forwarding_serializers, get_schema_aware_codec
 from onceflow.errors import ConfigError
+from onceflow.kafka.errors import ProducerFull
 from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import WATCHED_KEYS_MAX
 from onceflow.serialization.tables.ambiguous_keys import AmbiguousKeyWarnings
@@ -454,3 +457,37 @@ def declare_group_by(app: Any, source: Any, key: Any, name: str, partitions: int
 
     app.agent(topic, name=agent)(repartition)
     return target
+
+
+async def forward_unchanged(
+    event: RecordEvent, topic: str, key: bytes | None, partition: int | None, headers: Any
+) -> None:
+    """Forward a record's original value bytes and event time to ``topic``."""
+    sender, at_s = get_sender(event.app), event.known_timestamp
+    if topic not in sender.existing:
+        await sender.topic_creator.ensure_topic(topic)
+    value = event.batch.run.values[event.index]
+    timestamp = None if at_s is None else InheritedEventTime(at_s)
+    try:
+        sender.send(topic, key, value, partition, timestamp, headers)
+    except ProducerFull:
+        await sender.pace.retry_while_full(
+            partial(sender.send, topic, key, value, partition, timestamp, headers)
+        )
+
+
+def readdress_key_header(event: RecordEvent, target: str) -> list[Any]:
+    """Return a record's headers, adjusted for forwarding the record to the topic ``target``.
+
+    A repartitioned record may have a `KEY_HEADER`, from which its exact key is restored. The
+    header's value starts with a topic name, and is valid only in that topic. If the header
+    names the record's current topic, the name is replaced with ``target``.
+    """
+    # The header that gives the key's type starts with the name of the topic in which it is valid.
+    own = f"{event.batch.run.topic} ".encode()
+    return [
+        (name, f"{target} ".encode() + value.removeprefix(own))
+        if name == KEY_HEADER and value and value.startswith(own)
+        else (name, value)
+        for name, value in (event.batch.run.headers and event.batch.run.headers[event.index]) or ()
+    ]

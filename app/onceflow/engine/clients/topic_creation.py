@@ -53,6 +53,11 @@ It is set explicitly, because the broker's defaults may delete records that are 
 """
 
 _ANY_MS = str(2**63 - 1)
+PENDING_AGENT_SUFFIX = "-pending"
+"""Ends the name of the agent that fills the pending topic of an agent with ``in_order="key"``."""
+
+PENDING_SUFFIX = f"{PENDING_AGENT_SUFFIX}-repartition"
+
 REPARTITION_CONFIG = {
     **_RETAIN_FOREVER,
     "message.timestamp.type": "CreateTime",

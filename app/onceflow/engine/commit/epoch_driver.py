@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from onceflow.engine.commit.sends_without_assignment import UnassignedSendCommitter
     from onceflow.engine.delivery.two_phase_commit import TwoPhaseCommitter
     from onceflow.engine.failures.failure_handler import FailureHandler
+    from onceflow.engine.pending.effect_applier import EffectApplier
     from onceflow.engine.tables.state_registry import StatefulOperatorRegistry
     from onceflow.engine.upgrade.epoch_listener import StandbyEpochListener
 
@@ -102,6 +103,7 @@ class EpochDriver:
     two_phase: TwoPhaseCommitter
     unassigned: UnassignedSendCommitter
     failures: FailureHandler
+    pending_effects: EffectApplier
     take_over: Callable[[fx.BeginPartitionTakeover], PartitionTakeoverDriver]
     replace_incarnation: Callable[[], Awaitable[None]]
 
@@ -640,7 +642,9 @@ class EpochDriver:
             self.machine.committed_offsets
         ):
             self.intake.start_fetching(self.work.rewind_cursors(resumed, self.paused.partitions))
+        self.pending_effects.apply_early()  # before an agent can change what they have read
         self.intake.deliver_waiting_records(
+            DeliveryWaitReason.CALLS,
             DeliveryWaitReason.ORDER,
             DeliveryWaitReason.SUSPECTS,
             DeliveryWaitReason.READERS,

@@ -7,6 +7,7 @@ from typing import Any
 from faust import Event
 from faust.types import AppT, Message
 
+from onceflow.engine.execution.detached_event import DetachedEvent
 from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
 from onceflow.engine.execution.record_delivery_pausing import EpochAbortFlag, get_delivery_gate
 from onceflow.engine.execution.record_event import RecordEvent, current_event_ref
@@ -34,6 +35,8 @@ class ChannelEvent(Event):
             if event.live and event.batch.attempt_id is gate.attempt_id:
                 admit_send_or_write(gate, event, CHANNEL_PUT, app.conf.id)
             self.abort_flag = gate.abort_flag
+        elif type(event) is DetachedEvent:
+            event.reject("sends to an in-memory channel")
         elif type(event) is ChannelEvent:
             self.abort_flag = event.abort_flag
 

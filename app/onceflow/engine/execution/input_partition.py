@@ -36,7 +36,7 @@ class DeliveryWaitReason(Enum):
     TABLES = "the tables of after=, or global tables, are not as far as the records"
     PAUSED = "somebody has paused an agent that reads them"
     SCHEMAS = "the registry has not sent a schema yet"
-    CALLS = "a function that is called ahead of an agent has not returned"
+    CALLS = "a call, ahead of an agent or in key order, has not returned"
     AHEAD = "the records would only wait in a sorted topic for those of other sources"
     ORDER = "another input of the task may have older records"
     OTHER_VERSION = "another version of the application is not as far, or takes over"

@@ -27,6 +27,7 @@ import orjson
 
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.engine.clients.cross_version_dead_letters import DeadLetterLocation, VersionLineage
+from onceflow.engine.clients.topic_creation import PENDING_AGENT_SUFFIX
 from onceflow.engine.clients.worker_context import WorkerContext, wall_ms
 from onceflow.engine.execution.commit_event_queue import CommitEventInbox, EpochEnded, EpochListener
 from onceflow.engine.execution.stream_reader import FailureOffsetRange, SuspectedFailureRecords
@@ -222,7 +223,12 @@ def resolve_recipients(
         _parse_last_readers_header(run.topic, run.headers[index])
     )
     # The header may use the agent names of an earlier application version.
-    found = lineage.find_successor_agents(fields.get("of"), agents).intersection(subscribers)
+    named = lineage.find_successor_agents(fields.get("of"), agents)
+    # An agent may have gained or lost in_order="key", and with it the agent that reads for it.
+    bases = {each.removesuffix(PENDING_AGENT_SUFFIX) for each in named}
+    found = named.intersection(subscribers) or frozenset(
+        each for each in subscribers if each.removesuffix(PENDING_AGENT_SUFFIX) in bases
+    )
     # Within one version, an agent that no longer exists may have become any other one.
     return found or (NOBODY if agents and fields.get("of") in lineage.former else found)
 

@@ -125,6 +125,8 @@ class AsyncCallManager(EpochListener):
         self.delivered_bytes = 0
         failures.gate.on_reader_idle = self._on_reader_idle
         self.get_cursors = cursors
+        self.is_held_back: Callable[[Partition], bool]
+        """Whether a partition waits for a record in key order that has reserved its tables."""
         self._suspended: frozenset[Partition] = frozenset()
         """The partitions for which runners may have kept work during a rebalance."""
         self._tasks: set[asyncio.Task[None]] = set()
@@ -235,6 +237,8 @@ class AsyncCallManager(EpochListener):
         This method may also start calls that were postponed, either because the memory budget was
         used up or because a blue/green upgrade held back their records.
         """
+        if self.agents and self.is_held_back(run.partition):
+            return 0
         count = len(run)
         if run.partition in self._deferred:
             if not self.context.upgrade.count_processable_records(run):

@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Container, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from copy import copy
 from functools import partial
 from itertools import repeat
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -30,6 +31,7 @@ from onceflow.decisions.dataflow import Access
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.execution.channel_event import ChannelEvent
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
+from onceflow.engine.execution.detached_event import DetachedEvent
 from onceflow.engine.execution.engine_faults import report_engine_fault
 from onceflow.engine.execution.output_timestamp_policy import (
     EventTimeHeader,
@@ -179,7 +181,7 @@ class OutputRecordSender(EpochListener):
         self.sort_keys.set_plan(plan)
         self.timestamps.inheriting_topics = inheriting_topics
 
-    def send(
+    def send(  # noqa: C901 - the hot path
         self,
         topic: str,
         key: bytes | None,
@@ -201,19 +203,20 @@ class OutputRecordSender(EpochListener):
             self._create_topic_in_background(topic)
         if key is None and topic in self.compacted:
             raise self._missing_key_error(topic)
+        reference, delivery = get_current_ref(None), self._delivery.get(delivery)
+        event: Any = reference() if reference is not None else None
+        if event.__class__ is DetachedEvent and delivery == "exactly_once":
+            return self._buffer_send(event, topic, key, value, partition, timestamp, headers)
         timestamp_ms = None
         if timestamp is not None or (topic in self.timestamps.read and self._inherits_time(topic)):
             timestamp_ms, headers = self._resolve_timestamp(topic, timestamp, headers)
         if headers is not None or self.announce is not None:
             timestamp = None if timestamp_ms is None else timestamp_ms / 1000
             headers = self._build_headers(topic, key, value, partition, timestamp, headers)
-        delivery = self._delivery.get(delivery)
         if delivery != "exactly_once":
             return self._send_without_transaction(
                 topic, key, value, partition, timestamp_ms, headers, delivery
             )
-        reference = get_current_ref(None)
-        event: Any = reference() if reference is not None else None
         if event.__class__ is not RecordEvent:
             self._check_pending_send_allowed(reference, event, topic)
             abort_flag = event.abort_flag if isinstance(event, ChannelEvent) else None
@@ -241,6 +244,26 @@ class OutputRecordSender(EpochListener):
         self.sent_bytes += size_bytes
         self.produced[topic] = self.produced.get(topic, 0) + 1
         return self._accepted[topic] if partition is None else AcceptedSendResult(topic, partition)
+
+    def _buffer_send(
+        self,
+        event: DetachedEvent,
+        topic: str,
+        key: bytes | None,
+        value: bytes | None,
+        partition: int | None,
+        timestamp: float | None,
+        headers: Any,
+    ) -> Awaitable[RecordMetadata]:
+        if get_sender(event.app) is not self:
+            event.reject(f"sends to {topic}, which another application has declared")
+        headers = normalize_headers(topic, headers or ())
+        self._check_size(topic, key, value, headers)
+        send = partial(
+            self.send, topic, copy(key), copy(value), partition, timestamp, copy(headers)
+        )
+        event.get_effects(f"{SEND} {topic}").sends.append(send)
+        return AcceptedSendResult(topic, partition)
 
     def _inherits_time(self, topic: str) -> bool:
         """Return whether a send to ``topic`` gets the event time of the current record."""

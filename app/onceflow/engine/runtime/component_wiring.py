@@ -61,6 +61,8 @@ from onceflow.engine.intake.record_intake import RecordIntake
 from onceflow.engine.intake.sorted_inputs import SortedInputs
 from onceflow.engine.intake.topic_registry import TopicRegistry
 from onceflow.engine.output.sender import OutputRecordSender
+from onceflow.engine.pending.effect_applier import EffectApplier
+from onceflow.engine.pending.table_contention import TableContention
 from onceflow.engine.runtime.agent_set_up import AgentSetUpWaiter
 from onceflow.engine.runtime.app_id_conflict import AppIdConflictDetector
 from onceflow.engine.runtime.fatal_error_handler import exit_on_fatal_error
@@ -384,6 +386,9 @@ class EngineComponents:
             offset_backup=self.offset_backup,
         )
         self.sink_rows = RowDispatcher(self.participants, self.outbox_sinks)
+        contention = TableContention(self.intake, self.graph)
+        self.intake.calls.is_held_back = contention.is_held_back
+        self.pending_effects = EffectApplier(self.failures, self.sink_rows, contention)
         baselines = SinkBaselines(
             context, self.inbox, self.participants, self.outbox_sinks, self.offset_backup
         )
@@ -558,6 +563,7 @@ class EngineComponents:
             two_phase=two_phase,
             unassigned=unassigned,
             failures=self.failures,
+            pending_effects=self.pending_effects,
             take_over=self._create_takeover,
             replace_incarnation=self._replace_incarnation,
         )
@@ -594,6 +600,7 @@ class EngineComponents:
             self.intake,
             self.failures.dead_letters,
             self.failures,
+            self.pending_effects,
             self.intake.calls,
             self.txn_errors,
             self.coordinator_reports,

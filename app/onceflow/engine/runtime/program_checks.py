@@ -10,7 +10,9 @@ from msgspec.structs import replace
 
 from onceflow.decisions.upgrade.table_manifest import TableDefinition
 from onceflow.engine.clients.offset_backup import find_known_topics
+from onceflow.engine.clients.topic_creation import PENDING_SUFFIX
 from onceflow.engine.clients.upgrade_metadata import find_manifest, infer_manifest
+from onceflow.engine.runtime.repartition_name_conflict import has_unprocessed_records
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.engine.upgrade.manifest import build_table_definitions, map_value_fields
 from onceflow.errors import ConfigError
@@ -50,6 +52,7 @@ async def check_stored_state(components: EngineComponents) -> None:
     The offset backup must have been read. Tables are matched by their changelog topics.
     """
     context, state = components.context, components.state_registry
+    await _check_pending_records(components)
     if not (stored := _find_stored_tables(components)):
         return
     current = build_table_definitions(context, state)
@@ -68,6 +71,22 @@ async def check_stored_state(components: EngineComponents) -> None:
         if isinstance(source, StoredTable):
             source.unknown_fields.detects_renames = not before.fields
             _compare_fields(context.diagnostics, source, before.fields)
+
+
+async def _check_pending_records(components: EngineComponents) -> None:
+    """Refuse to leave records behind in the pending topic of a former key-ordered agent."""
+    context, metadata = components.context, components.offset_backup.cached_records
+    known, own = find_known_topics(metadata), context.topology.repartition_topics
+    for topic in sorted(each for each in known if each.endswith(PENDING_SUFFIX)):
+        has_marks = f"{topic.removesuffix(PENDING_SUFFIX)}-finished-changelog" in known
+        is_left = has_marks and topic not in own
+        if is_left and await has_unprocessed_records(components.clients, [topic]):
+            raise ConfigError(
+                f"{topic} has unfinished records, but their agent was renamed or no longer runs "
+                'with concurrency= and in_order="key". No records were processed. Run the previous '
+                "code with --until-end first. To discard the records, delete the topic. See "
+                "'onceflow docs key-order'."
+            )
 
 
 def _find_stored_tables(components: EngineComponents) -> dict[str, TableDefinition]:

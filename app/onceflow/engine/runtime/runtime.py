@@ -301,6 +301,8 @@ class EngineRuntime(EngineComponents):
                 make_agent_wait_for_tables(
                     agent, self.state_registry.list_state_sources(), self.intake.waits
                 )
+            if agent.key_order is not None:
+                self.intake.calls.add_runner(agent.key_order.create_runner(), agent.channel.topics)
             if agent.ahead is not None:
                 agent.register_async_calls(self.intake.calls)
         if threads := sum(each.concurrent_calls_max for each in self.app.agents.values()):

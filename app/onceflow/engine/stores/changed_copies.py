@@ -15,6 +15,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, Final, NamedTuple, TypeVar
 
+from onceflow.engine.execution.detached_event import DetachedEvent
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
 from onceflow.observe.diagnostics import DiagnosticReporter
 from onceflow.observe.log_events import LogEvent
@@ -35,6 +36,11 @@ class _Copy(NamedTuple):
     snapshot: object
     line: SourceLine | None
     failed_records: int
+
+
+def _is_detached(reference: Callable[[], Any]) -> bool:
+    """Return whether a record is in progress, and may stay so across a commit."""
+    return reference().__class__ is DetachedEvent and _is_in_progress(reference)
 
 
 class ChangedCopyWatcher:
@@ -88,7 +94,7 @@ class ChangedCopyWatcher:
         if any(each.value is value for each in copies):  # as in table[key] = table[key]
             self._report_changed([each for each in copies if each.value is not value])
 
-    def check(self, keep: Callable[[Any], bool] = lambda _: False) -> None:
+    def check(self, keep: Callable[[Any], bool] = _is_detached) -> None:
         """Report changed copies, and stop watching, except for the records to ``keep``."""
         for reference in [*self.watched]:
             if not keep(reference):
@@ -116,7 +122,7 @@ class ChangedCopyWatcher:
 
 def _is_in_progress(reference: Callable[[], Any]) -> bool:
     record = reference()
-    return record.__class__ is RecordEvent and bool(record.live)
+    return isinstance(record, RecordEvent) and bool(record.live)
 
 
 def _try_snapshot(value: object) -> object:

@@ -30,6 +30,7 @@ from onceflow.decisions.dataflow import Access
 from onceflow.engine.api_types import K, V
 from onceflow.engine.clients.worker_context import WorkerContext, get_context
 from onceflow.engine.execution.cross_thread_calls import WrongThreadError
+from onceflow.engine.execution.detached_event import DetachedEvent
 from onceflow.engine.execution.record_delivery_pausing import get_delivery_gate
 from onceflow.engine.execution.record_event import (
     AheadEvent,
@@ -45,6 +46,7 @@ from onceflow.engine.serde.topic_codecs import TopicCodecs
 from onceflow.engine.stores.cache_entry import ABSENT
 from onceflow.engine.stores.changed_copies import ChangedCopyWatcher
 from onceflow.engine.stores.changelog_flush import PartitionRowChanges
+from onceflow.engine.stores.detached_partition import get_detached_part
 from onceflow.engine.stores.key_mismatch_warnings import (
     MisroutedReadDetector,
     MultiPartitionKeyDetector,
@@ -426,6 +428,8 @@ class StoredTable(TableMapping[K, V]):
         reference = get_current_ref(None)
         record: Any = reference() if reference is not None else None
         if record.__class__ is not RecordEvent:
+            if record.__class__ is DetachedEvent:
+                return get_detached_part(self, record, is_write=True)
             check_send_or_write_allowed(record, f"writes table {self.name}")
             if record is not None and self.test_partition is not None:
                 return self.test_partition
@@ -453,14 +457,9 @@ class StoredTable(TableMapping[K, V]):
         admit_send_or_write(gate, record, TABLE_WRITE, self.name, part, create_savepoint)
         return part
 
-    def _check_topic_may_write(self, record: RecordEvent) -> None:
-        """Check that a record's topic may write this table.
-
-        The topic must be co-partitioned with the table. A materialized table accepts writes only
-        from its own agent.
-        """
-        context, topic = self.context, record.batch.partition.topic
-        source_count = context.topology.partition_counts[topic]
+    def check_copartitioned(self, topic: str) -> int:
+        """Return the partition count of ``topic``, which must be that of the table."""
+        source_count = self.context.topology.partition_counts[topic]
         if source_count != self.partition_count:
             raise TopologyError(
                 f"The source topic {topic!r} for table {self.name!r} has {source_count} "
@@ -471,6 +470,16 @@ class StoredTable(TableMapping[K, V]):
                 f"by giving it a new name and partitions={source_count}. See "
                 "'onceflow docs repartitioning'."
             )
+        return source_count
+
+    def _check_topic_may_write(self, record: RecordEvent) -> None:
+        """Check that a record's topic may write this table.
+
+        The topic must be co-partitioned with the table. A materialized table accepts writes only
+        from its own agent.
+        """
+        context, topic = self.context, record.batch.partition.topic
+        source_count = self.check_copartitioned(topic)
         self._async_read_guard.check_write(topic)
         if topic not in context.placement_checked and record.channel.is_read:
             context.placement_checked.add(topic)
@@ -508,6 +517,8 @@ class StoredTable(TableMapping[K, V]):
             if self.name not in record.channel.used_tables:
                 self.on_first_read(record)
             return self.parts.get(record.batch.number)
+        if record.__class__ is DetachedEvent:
+            return get_detached_part(self, record, is_write=False)
         if isinstance(record, AheadEvent):
             self._async_read_guard.check_read(record)
         return self.test_partition

@@ -592,6 +592,18 @@ class TablePartition(ExpiringPartition):
                 report_engine_fault(error)
                 raise
 
+    def read_row(self, key: Any) -> bytes | None:
+        """Return the current encoded value of ``key``, without the hint of the key's type."""
+        row = self._encode_cache_entry(cell := self.cell_to_read(key))
+        return row and row.removeprefix(cell.mark)
+
+    def write_row(self, key: Any, row: bytes | None) -> None:
+        """Set ``key`` to an encoded value, or delete it."""
+        self.delete(cell := self.cell_to_write(key))
+        if row is not None:
+            cell.row, cell.value, cell.fresh = cell.mark + row, None, False
+            self.changed_bytes += len(row)
+
     def check_entry_size(self, store_key: bytes, row: bytes | None) -> None:
         """Raise `RecordTooLarge` if Kafka would reject the changelog record of an entry.
 

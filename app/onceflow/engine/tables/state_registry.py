@@ -37,7 +37,7 @@ class StatefulOperatorRegistry:
         These tables are found by inspecting the agents' code, so the whole app must be imported
         first.
         """
-        for agent in self._app.agents.values():
+        for agent in [*self._app.agents.values()]:
             cast("Any", agent).declare_hidden_state()
 
     def list_tables(self) -> list[StoredTable]:

@@ -16,7 +16,11 @@ from onceflow.decisions.dataflow import (
     EdgeOrigin,
     describe_processor,
 )
-from onceflow.engine.topology.agent_inspection import get_topic_names, unwrap_table
+from onceflow.engine.topology.agent_inspection import (
+    get_destinations,
+    get_topic_names,
+    unwrap_table,
+)
 from onceflow.engine.topology.code_hints import find_reachable_objects
 from onceflow.engine.topology.possible_uses import find_possible_uses
 from onceflow.environment import env
@@ -128,5 +132,5 @@ class ExpectedEdges:
     def _iter_edges(self, processor: str, target: Any) -> Iterator[Edge]:
         if (table := self._names.get(id(unwrap_table(target)))) is not None:
             yield Edge(processor, Access.USES, table)
-        for topic in get_topic_names(target.channel if isinstance(target, AgentT) else target):
+        for topic in get_destinations(target):
             yield Edge(processor, Access.SENDS, topic)

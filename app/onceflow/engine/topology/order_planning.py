@@ -79,7 +79,8 @@ class OrderPlanner:
                 for each in local
                 for topic in each.pairs_topics
                 if f"{each.name}-join" not in self._agents
-            },
+            }
+            | {str(each.channel) for each in agents.values() if each.key_order is not None},
             waits=self._map_awaited_topics(local),
             versioned_waits=self._map_awaited_topics(
                 [each for each in local if not each.is_merged_if_shared]

@@ -70,6 +70,7 @@ MISTAKES = {
         (ACCOUNTS, "t[k] = Account()\nt[k].cents += x  #!"),
         (ACCOUNTS, "a = t.get(k)  #!\na.cents += x"),
         (ACCOUNTS, "t[k].cents -= x  #!\nt[k + 'x'] = Account(x)"),
+        (LISTS, "t[k].append(x)  #!", "k, x in stream.items()", ", concurrency=2, in_order='key'"),
         (LISTS, "t.setdefault(k, []).append(x)  #!"),
         (LISTS, "t[k].append(x)  #!\nt[k] = t[k]"),
         (LISTS, "t[k, x] = {'a': ([],)}\nt[k, x]['a'][0].append(x)  #!"),

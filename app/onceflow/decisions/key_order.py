@@ -1,0 +1,94 @@
+"""Decides which records of a partition may run, so that each key's records run in order."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from dataclasses import dataclass
+from enum import IntEnum, auto
+from heapq import heappop, heappush
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
+
+
+class RecordStage(IntEnum):
+    """An abort leads back from `APPLIED` to `BUFFERED`, and a conflict from there to `WAITING`."""
+
+    WAITING = auto()
+    RUNNING = auto()
+    BUFFERED = auto()
+    """Its effects wait for a transaction."""
+    APPLIED = auto()
+    """Its effects are in the open transaction."""
+    DONE = auto()
+
+
+@dataclass(slots=True, eq=False)
+class KeyedRecord(Generic[T]):
+    """A record, linked to its neighbours with the same key."""
+
+    offset: int
+    key: bytes | None
+    work: T
+    predecessor: KeyedRecord[T] | None = None
+    successor: KeyedRecord[T] | None = None
+    stage: RecordStage = RecordStage.WAITING
+
+    @property
+    def is_next_of_key(self) -> bool:
+        return self.predecessor is None or self.predecessor.stage >= RecordStage.APPLIED
+
+
+class KeyOrderQueue(Generic[T]):
+    """The records of one partition from its committed offset on."""
+
+    def __init__(self) -> None:
+        self.records = OrderedDict[int, KeyedRecord[T]]()
+        self._last: dict[bytes | None, KeyedRecord[T]] = {}
+        self._ready: list[int] = []
+        """A heap with the offsets of all records that may start, and of some that no longer may."""
+
+    def add(self, offset: int, key: bytes | None, work: T) -> None:
+        """Append a record, unless it is known already."""
+        if offset in self.records:
+            return
+        record = self.records[offset] = KeyedRecord(offset, key, work, self._last.get(key))
+        if record.predecessor is not None:
+            record.predecessor.successor = record
+        if key is not None:
+            self._last[key] = record
+        self._offer(record)
+
+    def set_stage(self, record: KeyedRecord[T], stage: RecordStage) -> None:
+        record.stage = stage
+        self._offer(record)
+        self._offer(record.successor)
+
+    def _offer(self, record: KeyedRecord[T] | None) -> None:
+        if record is not None and _can_start(record):
+            heappush(self._ready, record.offset)
+
+    def find_ready(self) -> KeyedRecord[T] | None:
+        """Return the oldest record that may start."""
+        while self._ready:
+            if (record := self.records.get(self._ready[0])) is not None and _can_start(record):
+                return record
+            heappop(self._ready)
+        return None
+
+    def pop_before(self, offset: float) -> list[KeyedRecord[T]]:
+        """Remove the records before ``offset``, whatever their stage, and free their keys."""
+        removed: list[KeyedRecord[T]] = []
+        while self.records and next(iter(self.records)) < offset:
+            _, record = self.records.popitem(last=False)
+            if record.successor is None:
+                self._last.pop(record.key, None)
+            else:
+                record.successor.predecessor = None
+            self.set_stage(record, RecordStage.DONE)
+            removed.append(record)
+        return removed
+
+
+def _can_start(record: KeyedRecord[T]) -> bool:
+    return record.stage is RecordStage.WAITING and record.is_next_of_key

@@ -1,0 +1,127 @@
+"""One instance of the function of a key-ordered agent, and the stream that it reads.
+
+Unlike Faust's actors, an instance has no subscription, so commits and aborts do not concern it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Generator
+from functools import partial
+from types import coroutine
+from typing import Any, NoReturn, Self
+
+from onceflow.engine.adapter.stream import Stream
+from onceflow.engine.execution.detached_event import DetachedEvent, build_unsupported_error
+from onceflow.engine.execution.record_event import (
+    FILTERED,
+    AgentContextMarker,
+    CurrentRecordWeakRef,
+    current_event_ref,
+)
+from onceflow.engine.execution.task_interruption_check import reraise_interruption
+from onceflow.errors import ProcessingError
+
+
+class DetachedStream(Stream[Any]):
+    """A stream that gets its records, one at a time, from a `DetachedActor`."""
+
+    actor: DetachedActor
+    _reading_task: object = None
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Any:
+        task = asyncio.current_task()
+        if self._reading_task not in (None, task):
+            self._reject("reads its stream in several tasks")
+        self._reading_task = task
+        if type(marker := current_event_ref.get(None)) is AgentContextMarker:
+            marker.reader = task
+        while True:
+            event = self.current_event = await self.actor.take_next_record()
+            current_event_ref.set(CurrentRecordWeakRef(event))
+            if (value := await self.processed(event.value)) is not FILTERED:
+                self.events_total += 1
+                return value
+
+    def clone(self, **_: Any) -> NoReturn:
+        self._reject("derives another stream from its own")
+
+    async def _start_reading(self, *, is_ordered: bool) -> NoReturn:
+        del is_ordered
+        self._reject("reads several records at a time")
+
+    def _reject(self, operation: str) -> NoReturn:
+        raise build_unsupported_error(self.reader.agent, operation)
+
+
+class DetachedActor:
+    """Implements `pending.key_order_runner.AgentInstance`."""
+
+    def __init__(self, agent: Any, index: int) -> None:
+        self.stream = DetachedStream(agent.channel, app=agent.app, concurrency_index=index)
+        self.stream.actor, self.stream.reader.agent = self, agent.name
+        self.index = index
+        self._agent = agent
+        self._records = asyncio.Queue[DetachedEvent]()
+        self._outcome: asyncio.Future[BaseException | None] = asyncio.Future()
+        self._on_finished: Callable[[], None] | None = None
+        self._may_run: asyncio.Event | None = None
+        self.task = asyncio.create_task(self._run())
+
+    async def wait_until_reading(self) -> None:
+        if (error := await self._outcome) is not None:
+            raise error
+        if self.task.done():
+            message = f"Agent {self._agent.name} has returned without reading its stream."
+            raise ProcessingError(message)
+
+    async def process(
+        self, event: DetachedEvent, may_run: asyncio.Event, on_finished: Callable[[], None]
+    ) -> BaseException | None:
+        self._outcome, self._may_run, self._on_finished = asyncio.Future(), may_run, on_finished
+        self._records.put_nowait(event)
+        return await self._outcome
+
+    async def take_next_record(self) -> DetachedEvent:
+        if self.task.cancelling():  # The agent has swallowed its cancellation.
+            raise asyncio.CancelledError
+        self._report(None)
+        return await self._records.get()
+
+    def _report(self, error: BaseException | None) -> None:
+        on_finished, self._on_finished, self._may_run = self._on_finished, None, None
+        if not self._outcome.done():
+            if error is None and on_finished is not None:
+                on_finished()
+            self._outcome.set_result(error)
+
+    async def _run(self) -> None:
+        try:
+            await self._pause_during_rebalances(self._agent.call_detached(self))
+            self._report(None)
+        except asyncio.CancelledError as error:
+            self._report(ProcessingError(f"the agent awaited something cancelled ({error!r})"))
+        except BaseException as error:  # noqa: BLE001 - loop root: on_error decides
+            reraise_interruption(error)
+            self._report(error)
+
+    @coroutine
+    def _pause_during_rebalances(self, work: Awaitable[Any]) -> Generator[Any, Any, None]:
+        """Await ``work``, but resume it only while it has its tables, so that no call is lost."""
+        steps: Any = work.__await__()
+        resume: Callable[[], Any] = partial(next, steps)
+        while True:
+            try:
+                awaited = resume()
+            except StopIteration:
+                return
+            try:
+                yield awaited
+                while self._may_run is not None and not self._may_run.is_set():
+                    yield from self._may_run.wait().__await__()
+                resume = partial(next, steps)
+            except BaseException as error:  # noqa: BLE001 - the agent gets it
+                resume = partial(steps.throw, error)

@@ -1,0 +1,175 @@
+"""Declares the pending topic of an agent with ``concurrency=`` and ``in_order="key"``.
+
+An internal agent copies the input to that topic, and the agent itself subscribes to it. Its one
+Faust actor only lets the offset pass finished records; `engine.pending` runs the user's function.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, Final
+
+from onceflow.decisions.order.order_plan import RecordOrder
+from onceflow.engine.adapter.detached_actor import DetachedActor
+from onceflow.engine.adapter.repartition import forward_unchanged, readdress_key_header
+from onceflow.engine.adapter.topic import Topic
+from onceflow.engine.clients.topic_creation import (
+    PENDING_AGENT_SUFFIX,
+    PENDING_SUFFIX,
+    REPARTITION_CONFIG,
+    clear_declared_partition_counts,
+)
+from onceflow.engine.execution.detached_event import build_unsupported_error
+from onceflow.engine.intake.call_pacing import CallPacer
+from onceflow.engine.pending.key_order_runner import KeyOrderRunner
+from onceflow.engine.pending.pending_record import KeyOrderedAgent
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.stores.detached_partition import is_plain_table
+from onceflow.engine.tables.table import Table
+from onceflow.engine.topology.agent_inspection import find_agent_connections, unwrap_table
+from onceflow.engine.topology.code_hints import find_reachable_objects
+from onceflow.errors import ConfigError
+from onceflow.observe.log_events import LogEvent
+
+_UNSUPPORTED_METHODS: Final = frozenset(
+    {"take", "take_events", "take_with_timestamp", "noack", "noack_take", "batches"}
+    | {"group_by", "through", "deduplicate"}
+)
+
+
+class KeyOrder:
+    """The pending topic of an agent, and the table that marks its finished records."""
+
+    def __init__(self, agent: Any) -> None:
+        app, self._agent, self.source = agent.app, agent, agent.channel
+        # Workers may import the agent's module under different names.
+        name = re.sub(r"[^\w-]", "_", agent.name.rpartition(".")[2], flags=re.ASCII)
+        if f"{name}-finished" in app.tables:
+            raise ConfigError(
+                f"Agent {agent.name} needs the table {name}-finished, which already exists. No "
+                "records were processed. Give the agent another name=."
+            )
+        self.finished = Table[str, int](
+            app,
+            name=f"{name}-finished",
+            key_type=str,
+            beacon=app.tables.beacon,
+            help="The pending records that have taken effect.",
+        )
+        app.tables.add(self.finished)
+        names, runtime = [f"{app.conf.id}-{name}{PENDING_SUFFIX}"], get_runtime(app)
+        self.topic = self.source.derive(topics=names, internal=True, config=REPARTITION_CONFIG)
+        self.finished.fed_by, self.finished.split_keys = frozenset(names), None
+        clear_declared_partition_counts(app, names, like=self.source.topics)
+        runtime.context.topology.repartition_topics.update(names)
+        runtime.graph.add_forwarding_edges(names, self.source.topics)
+        self._declare_forwarder(names[0])
+
+    def _declare_forwarder(self, target: str) -> None:
+        agent = self._agent
+
+        async def forward(stream: Any) -> None:
+            async for event in stream.events():
+                key, headers = (
+                    event.batch.run.keys[event.index],
+                    readdress_key_header(event, target),
+                )
+                await forward_unchanged(event, target, key, event.batch.number, headers or None)
+
+        own = find_agent_connections(agent, ())
+        followed = [
+            each
+            for each in _list_tables(agent)
+            if each.materialized_topics
+            and not each.is_global
+            and each.materialized_topics.isdisjoint([*own.reads, *own.sends])
+        ]
+        agent.app.agent(
+            self.source,
+            name=agent.name + PENDING_AGENT_SUFFIX,
+            on_error=agent.policy,
+            after=[*agent.after, *followed],
+            wait=agent.wait_s,
+        )(forward)
+
+    def create_runner(self) -> KeyOrderRunner:
+        agent, runtime = self._agent, get_runtime(self._agent.app)
+        sinks = [*agent.participants, *agent.outbox_sinks]
+        runtime.pending_effects.contention.key_ordered_agents.add(agent.name)
+        self._runner = KeyOrderRunner(
+            KeyOrderedAgent(agent.name, self.topic, self.finished, sinks),
+            agent.concurrency,
+            agent.call_timeout_s,
+            CallPacer(agent.rate_limit),
+            partial(DetachedActor, agent),
+            runtime.intake,
+            runtime.pending_effects,
+        )
+        return self._runner
+
+    def read_finished_records(self, stream: Any) -> Any:
+        """Return the coroutine of the agent's Faust actor."""
+
+        async def read() -> None:
+            async for event in stream.events():
+                await self._runner.finish(event, stream.reader)
+
+        self._runner.agent.channel = stream.channel
+        stream.channel.reading = lambda: (id, lambda run: run.values)  # The runner has decoded it.
+        return read()
+
+
+def declare_key_order(agent: Any) -> KeyOrder | None:
+    """Set an agent up to run concurrently in key order, or else to run one record at a time."""
+    if (obstacle := next(_iter_obstacles(agent), None)) is None:
+        return KeyOrder(agent)
+    if agent.rate_limit is not None:
+        raise build_unsupported_error(agent.name, f"has rate_limit= and {obstacle}")
+    agent.concurrency, context = 1, get_runtime(agent.app).context
+    report = partial(
+        context.diagnostics.report,
+        LogEvent.CONCURRENCY_IGNORED,
+        agent=agent.name,
+        meaning=f"the agent {obstacle}, so it keeps key order by processing one record at a time",
+        action="move that to another agent; see 'onceflow docs key-order#limits'",
+    )
+    context.declaration_checks.append(report)
+    return None
+
+
+def _list_tables(agent: Any) -> list[Any]:
+    sources = get_runtime(agent.app).state_registry.list_state_sources()
+    named = find_reachable_objects(agent.fun, sources) if agent.uses is None else agent.uses
+    found = {each if isinstance(each, str) else id(unwrap_table(each)) for each in named}
+    return [each for each in sources if id(each) in found or each.name in found]
+
+
+def _iter_obstacles(agent: Any) -> Iterator[str]:
+    source = agent.channel
+    if not isinstance(source, Topic) or len(source.topics) != 1 or source.join_tables:
+        yield "does not read exactly one topic"
+    if agent.order is RecordOrder.TIME:
+        yield 'has order="time"'
+    if agent.isolated_partitions:
+        yield "has isolated_partitions"
+    for table in _list_tables(agent):
+        if not is_plain_table(table):
+            yield f"uses {table.name}, which is not a plain table"
+    for method in sorted(_UNSUPPORTED_METHODS.intersection(_iter_stream_methods(agent.fun))):
+        yield f"calls {method}()"
+
+
+def _iter_stream_methods(function: Any) -> Iterator[str]:
+    """Yield the methods that a function calls on its stream; ``array.take()`` is none of them."""
+    try:
+        source, stream = inspect.getsource(function), [*inspect.signature(function).parameters][:1]
+        tree = ast.parse(f"if True:\n{source}" if source[0].isspace() else source)
+    except (OSError, SyntaxError, TypeError):
+        return
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute) and ast.unparse(node).partition(".")[0] in stream:
+            yield node.attr

@@ -1,0 +1,97 @@
+"""The event of a record that runs outside any transaction, and the buffer for its effects.
+
+Tables, topics and sinks recognize this class, and leave the transaction alone. `engine.pending`
+applies the buffer later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, NoReturn, TypeAlias
+
+from onceflow.engine.clients.worker_context import get_context
+from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
+from onceflow.errors import ConfigError, OutsideRecord
+
+EntryId: TypeAlias = tuple[str, bytes]
+"""The name of a table, and a store key."""
+
+
+class TableEntry(NamedTuple):
+    """An entry with its encoded value, which is None if the entry is absent."""
+
+    table: Any
+    key: Any
+    row: bytes | None
+
+
+@dataclass(slots=True, eq=False)
+class BufferedEffects:
+    """What one run of a record has read, and what it wants to happen.
+
+    Fields:
+        sends: Functions that produce into the open transaction.
+        rows: The values for the agent's two-phase-commit and outbox sinks.
+        is_void: Whether the run could not read its tables, and has to be repeated.
+    """
+
+    reads: dict[EntryId, TableEntry] = field(default_factory=dict[EntryId, TableEntry])
+    writes: dict[EntryId, TableEntry] = field(default_factory=dict[EntryId, TableEntry])
+    sends: list[Callable[[], object]] = field(default_factory=list[Any])
+    rows: list[Any] = field(default_factory=list[Any])
+    is_void: bool = False
+
+    @property
+    def tables(self) -> set[str]:
+        return {name for name, _ in (*self.reads, *self.writes)}
+
+
+class DetachedEvent(RecordEvent[Any]):
+    """The event that `faust.current_event()` returns in an agent with ``in_order="key"``.
+
+    Attributes:
+        find_buffered: Returns an entry that a finished record is about to write, if any.
+        is_owned: Returns whether this worker has the record's partition at the moment.
+        unknown_fields: The undeclared fields of the objects read, which a table forgets at commits.
+    """
+
+    agent: str
+    effects: BufferedEffects
+    find_buffered: Callable[[EntryId], TableEntry | None]
+    is_owned: Callable[[], bool]
+    unknown_fields: dict[int, Any]
+
+    def ack(self) -> bool:
+        """Do nothing: the record is finished when the agent asks for the next one."""
+        return False
+
+    def get_effects(self, effect: str) -> BufferedEffects:
+        """Return the buffer for ``effect``, unless the record has finished."""
+        if not self.live:
+            raise OutsideRecord(
+                f"{effect} happened after its input record had finished or timed out, and was "
+                "rejected. Await the work before the agent takes the next record."
+            )
+        return self.effects
+
+    def reject(self, operation: str) -> NoReturn:
+        """Stop the worker, even if the agent catches the error."""
+        error = build_unsupported_error(self.agent, operation)
+        self.effects.is_void = True
+        get_context(self.app).fail(error)
+        raise error
+
+
+def build_unsupported_error(agent: str, operation: str) -> ConfigError:
+    return ConfigError(
+        f'Agent {agent} {operation}, which is not possible with in_order="key" and concurrency=. '
+        "The record had no effect. Move that work to another agent, or set concurrency=1. See "
+        "'onceflow docs key-order#limits'."
+    )
+
+
+def current_detached_record() -> DetachedEvent | None:
+    reference = get_current_ref(None)
+    event = None if reference is None else reference()
+    return event if type(event) is DetachedEvent else None

@@ -1,0 +1,1 @@
+"""Agents that run concurrently in key order, outside the transactions."""

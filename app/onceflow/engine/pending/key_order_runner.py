@@ -1,0 +1,346 @@
+"""Runs the records of an agent's pending topic concurrently, and each key's records in order.
+
+As with ``ahead=``, the records wait in the queues of `RecordIntake` meanwhile. So the committed
+offset stays before every unfinished record, and lag, watermarks, bounded runs and upgrades need no
+other account of them. `effect_applier` lets a finished record take effect before the offset can
+pass it. No other agent reads the topic, so none has to wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Iterable
+from contextvars import copy_context
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Final, Protocol
+
+from onceflow.decisions.error_policy import AbortAndRetry, FailureKind
+from onceflow.decisions.key_order import RecordStage
+from onceflow.engine.execution.commit_event_queue import EpochEnded
+from onceflow.engine.execution.detached_event import BufferedEffects, DetachedEvent
+from onceflow.engine.execution.record_event import RecordEvent, identify_failure_suspects
+from onceflow.engine.execution.stream_reader import InFlightBatch, StreamReader
+from onceflow.engine.pending.pending_record import (
+    KeyOrderedAgent,
+    PendingPartition,
+    PendingRecord,
+    RecordWork,
+)
+from onceflow.environment import env
+from onceflow.errors import ProcessingError
+from onceflow.ids import AttemptId, Offset, OnRetriesExhausted, Partition
+from onceflow.kafka.records import RecordRun
+from onceflow.limits import REFUSED_BACKOFF_S
+from onceflow.observe import metric_definitions
+
+if TYPE_CHECKING:
+    from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
+    from onceflow.engine.intake.call_pacing import CallPacer
+    from onceflow.engine.intake.record_intake import RecordIntake
+    from onceflow.engine.pending.effect_applier import EffectApplier
+
+_BUFFERED_RECORDS_MAX: Final = 100
+"""While so many finished records wait for a transaction, only a partition's first record starts."""
+
+
+class AgentInstance(Protocol):
+    """A running call of the agent's function."""
+
+    index: int
+    task: asyncio.Task[None]
+
+    async def wait_until_reading(self) -> None:
+        """Wait for the code before the agent's loop."""
+
+    async def process(
+        self, event: DetachedEvent, may_run: asyncio.Event, on_finished: Callable[[], None]
+    ) -> BaseException | None:
+        """Run the loop's body, and return its error. ``on_finished`` is called as it succeeds."""
+
+
+@dataclass(eq=False)
+class KeyOrderRunner:
+    """Starts, retries and times out the records of one agent."""
+
+    agent: KeyOrderedAgent
+    concurrency: int
+    timeout_s: float
+    pacer: CallPacer
+    create_instance: Callable[[int], AgentInstance]
+    intake: RecordIntake
+    applier: EffectApplier
+
+    def __post_init__(self) -> None:
+        self.name, self.agent.on_change = self.agent.name, self._on_change
+        self._context, self._calls = self.intake.context, self.intake.calls
+        self._decode, self._values_of = self.agent.channel.reading()
+        self._partitions: dict[Partition, PendingPartition] = {}
+        self._tasks: dict[PendingRecord, asyncio.Task[None]] = {}
+        self._idle: list[AgentInstance] = []
+        self._free_indexes = [*reversed(range(self.concurrency))]
+        self._variables = copy_context()
+        self._suspended: set[Partition] = set()
+        self._is_start_scheduled = self._is_draining = False
+        self.running = 0
+        """The number of records whose loop body is running."""
+
+    # -- the queues --
+
+    def add_run(self, run: RecordRun) -> None:
+        if (at := self._partitions.get(run.partition)) is None:
+            at = self._partitions[run.partition] = PendingPartition(self.agent, run.partition)
+        for index, offset in enumerate(run.offsets):
+            at.queue.add(offset, run.keys[index], RecordWork(at, run, index))
+        self._schedule_starts()
+
+    def count_deliverable(self, run: RecordRun) -> int:
+        """Return how many records at the head of a partition's queue the offset can pass."""
+        if (at := self._partitions.get(run.partition)) is None:
+            return 0
+        if (
+            not at.owned.is_set()
+        ):  # Its tables are restored, and those that it waits for are loaded.
+            self._forget(at, self.intake.inbox.machine.committed_offsets.get(run.partition, 0))
+            self._suspended.discard(run.partition)
+            at.owned.set()
+        self._schedule_starts()
+        for count, offset in enumerate(run.offsets):
+            record = at.queue.records.get(offset)
+            if record is None or record.stage < RecordStage.APPLIED:
+                at.head = offset
+                return count or int(record is not None and self._has_turn(record))
+        return len(run)
+
+    def _has_turn(self, record: PendingRecord) -> bool:
+        unread = self.agent.channel.cursor.list_unfinished_batches()
+        return (
+            record.stage is RecordStage.BUFFERED
+            and record.is_next_of_key
+            and self.applier.must_wait_for_turn(record)
+            and all(each.partition != record.work.at.partition for each in unread)
+            and self.applier.check_reads(record)
+        )
+
+    async def finish(self, event: RecordEvent, reader: StreamReader) -> None:
+        """Process a record for the agent's subscription."""
+        record = self._partitions[event.batch.partition].queue.records[event.offset]
+        await self.applier.finish(record, reader)
+
+    def on_reader_idle(self, cursor: SubscriptionCursor) -> None:
+        if self.applier.buffered:
+            self._schedule_starts()
+            for at in self._partitions.values() if cursor.owner == self.name else ():
+                self._on_change(at)
+
+    def _on_change(self, at: PendingPartition) -> None:
+        if at.owned.is_set():
+            self._calls.schedule_delivery(at.partition)
+        self._schedule_starts()
+
+    # -- starts --
+
+    def _schedule_starts(self) -> None:
+        if not self._is_start_scheduled:
+            self._is_start_scheduled = True
+            self._calls.track_task(self._variables.run(asyncio.create_task, self._start_records()))
+
+    async def _start_records(self) -> None:
+        """Fill the free slots. The partitions take turns."""
+        self._is_start_scheduled = False
+        self.applier.apply_early()
+        buffered = sum(each.work.at.agent is self.agent for each in self.applier.buffered)
+        is_full = buffered >= max(self.concurrency, _BUFFERED_RECORDS_MAX)
+        turns = [*filter(self._may_start, self._partitions.values())]
+        for at in turns:
+            if len(self._tasks) >= self.concurrency:
+                return
+            record = at.queue.find_ready()
+            if record and record not in self._tasks and (not is_full or record.offset <= at.head):
+                at.queue.set_stage(record, RecordStage.RUNNING)
+                task = self._tasks[record] = asyncio.create_task(self._run(record))
+                task.add_done_callback(partial(self._free_slot, record))
+                self._calls.track_task(task)
+                self._partitions[at.partition] = self._partitions.pop(at.partition)
+                turns.append(at)
+
+    def _may_start(self, at: PendingPartition) -> bool:
+        return at.owned.is_set() and not (
+            self._context.is_stopping
+            or self._is_draining
+            or self.name in self.intake.paused
+            or self.intake.inputs[at.partition].is_held_by_sink
+        )
+
+    def _free_slot(self, record: PendingRecord, _: object) -> None:
+        del self._tasks[record]
+        if record.stage is RecordStage.RUNNING:
+            self.applier.set_stage(record, RecordStage.WAITING)
+        self._schedule_starts()
+
+    # -- runs --
+
+    async def _run(self, record: PendingRecord) -> None:
+        """Try a record once. It keeps its slot during a backoff, which limits the retries."""
+        work, backoff_s = record.work, 0.0
+        with self.applier.failures.stores.abandon_if_damaged():
+            if not self._may_start(work.at):
+                return
+            if (event := self._build_event(work)) is None:
+                self.applier.set_stage(record, RecordStage.DONE)
+                return
+            instance = await self._take_instance()
+            try:
+                async with self.applier.contention.take_turn(work):
+                    await self.pacer.wait_for_turn()
+                    if self._may_start(work.at):
+                        backoff_s = await self._call(instance, record, event)
+            finally:
+                self._return_instance(instance)
+        if backoff_s:
+            await asyncio.sleep(backoff_s)
+
+    def _build_event(self, work: RecordWork) -> DetachedEvent | None:
+        """Return None if the record has taken effect already, or the subscription will skip it."""
+        run, index = work.run, work.index
+        is_skipped = self._calls.is_record_for_other_agents(self.name, run, index)
+        if is_skipped or run.offsets[index] in run.untimed or work.is_marked:
+            return None
+        batch = InFlightBatch(run, AttemptId(0, 0), readers=0)
+        event = DetachedEvent(self.agent.channel, batch, index, None)
+        event.agent, event.effects, event.unknown_fields = self.name, BufferedEffects(), {}
+        event.find_buffered = partial(self.applier.find_buffered, run.number)
+        event.is_owned = work.at.owned.is_set
+        return event
+
+    async def _take_instance(self) -> AgentInstance:
+        if self._idle:
+            return self._idle.pop()
+        instance = self.create_instance(self._free_indexes.pop())
+        self._calls.track_task(instance.task)
+        try:
+            await instance.wait_until_reading()
+        except asyncio.CancelledError:
+            instance.task.cancel()
+            self._return_instance(instance)
+            raise
+        return instance
+
+    def _return_instance(self, instance: AgentInstance) -> None:
+        if instance.task.done() or instance.task.cancelling():
+            self._free_indexes.append(instance.index)
+        else:
+            self._idle.append(instance)
+
+    async def _call(
+        self, instance: AgentInstance, record: PendingRecord, event: DetachedEvent
+    ) -> float:
+        """Run the loop's body, and return the backoff that has to follow."""
+        work, begun_s, kind = record.work, env.monotonic(), None
+        try:
+            event.value = self._decode(self._values_of(work.run)[work.index])
+        except Exception as undecodable:  # noqa: BLE001 - loop root: on_error decides
+            return self._on_failure(record, event, undecodable, FailureKind.REFUSED)
+        self.running += 1
+        try:
+            async with asyncio.timeout(self.timeout_s):
+                on_finished = partial(self._on_finished, record, event)
+                error = await instance.process(event, work.at.owned, on_finished)
+        except TimeoutError:
+            kind = FailureKind.TOO_SLOW
+            error = TimeoutError(f"the record took longer than call_timeout_s={self.timeout_s}")
+        finally:
+            self.running -= 1
+            has_finished, event.live = not event.live, False
+            if not has_finished:
+                instance.task.cancel()
+        took_s = env.monotonic() - begun_s
+        self._context.metrics.update(metric_definitions.CALL_DURATION, took_s, self.name)
+        return 0 if has_finished or error is None else self._on_failure(record, event, error, kind)
+
+    def _on_finished(self, record: PendingRecord, event: DetachedEvent) -> None:
+        event.live, failures = False, self.applier.failures
+        if not (event.effects.is_void or failures.stores.has_damaged_store):
+            if record.work.failures:
+                failures.policy.on_retry_succeeded(self.name)
+            self.applier.add(record, event.effects)
+
+    def _on_failure(
+        self,
+        record: PendingRecord,
+        event: DetachedEvent,
+        error: BaseException,
+        kind: FailureKind | None,
+    ) -> float:
+        work, failures = record.work, self.applier.failures
+        if event.effects.is_void or not event.is_owned():
+            return 0
+        self._context.metrics.update(metric_definitions.CALL_FAILURES, 1, self.name)
+        self.pacer.on_failure(error)
+        if failures.try_excuse_failed_call(error):
+            return REFUSED_BACKOFF_S
+        work.failures += 1
+        suspected = identify_failure_suspects(event)
+        verdict = failures.on_failure_before_writes(suspected, error, kind, work.failures)
+        if isinstance(verdict, AbortAndRetry):
+            if verdict.stop_message is not None:
+                self._context.fail(ProcessingError(verdict.stop_message))
+            work.conflicts = 0
+            return verdict.after_s
+        if verdict is not None:  # It is given up only if it has not failed on outdated entries.
+            failures.policy.forget_exhausted_record(work.at.partition, Offset(record.offset))
+            give_up = partial(self._give_up, work, verdict.action, error)
+            self.applier.add(record, BufferedEffects(event.effects.reads, sends=[give_up]))
+        return 0
+
+    def _give_up(self, work: RecordWork, action: OnRetriesExhausted, error: BaseException) -> None:
+        run, dead_letters = work.run, self.applier.failures.dead_letters
+        dead_letters.store_error(run.partition, run.offsets[work.index], self.name, error)
+        dead_letters.apply_failure_action(action, run, work.index, self.name)
+
+    # -- commits and rebalances --
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._tasks)
+
+    def on_commit(self, ended: EpochEnded) -> None:
+        for at in self._select(each.partition for each in ended.inputs):
+            self._forget(at, ended.offsets.get(at.partition, 0))
+            self._on_change(at)
+
+    def _select(self, partitions: Iterable[Partition]) -> list[PendingPartition]:
+        return [self._partitions[each] for each in sorted(self._partitions.keys() & {*partitions})]
+
+    def _forget(self, at: PendingPartition, end: float) -> None:
+        for record in at.queue.pop_before(end):
+            self.applier.buffered.pop(record, None)
+            if record in self._tasks:
+                self._tasks[record].cancel()
+
+    def suspend(self, partitions: frozenset[Partition]) -> None:
+        """Keep the work of revoked partitions. If they return, all of it is checked again."""
+        self._suspended |= partitions
+
+    def drop_partitions(self, partitions: frozenset[Partition]) -> None:
+        self.applier.take_back(selected := self._select(partitions))
+        for at in selected:
+            at.owned.clear()
+        self.cancel(partitions - self._suspended)
+
+    def cancel(self, partitions: frozenset[Partition]) -> None:
+        self._suspended -= partitions
+        for at in self._select(partitions):
+            if not at.owned.is_set():
+                self._forget(self._partitions.pop(at.partition), math.inf)
+        if self._context.is_stopping:
+            for task in (*self._tasks.values(), *[each.task for each in self._idle]):
+                task.cancel()
+
+    def begin_drain(self) -> None:
+        self._is_draining = True
+
+    @property
+    def is_drained(self) -> bool:
+        return not (self.running or self.applier.has_early_records)

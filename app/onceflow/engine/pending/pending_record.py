@@ -1,0 +1,90 @@
+"""What a worker knows about the records of a pending topic."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, TypeAlias
+from zlib import crc32
+
+from onceflow.decisions.key_order import KeyedRecord, KeyOrderQueue
+from onceflow.engine.execution.detached_event import BufferedEffects
+from onceflow.engine.stores.table_base import StoredTable
+from onceflow.ids import Partition
+from onceflow.kafka.records import RecordRun
+
+if TYPE_CHECKING:
+    from onceflow.engine.execution.topic_subscription import SubscribedTopic
+
+
+@dataclass(eq=False)
+class KeyOrderedAgent:
+    """An agent with ``in_order="key"``.
+
+    Fields:
+        channel: Its subscription to its pending topic.
+        finished: Marks the records that have taken effect, until the offset passes them.
+        sinks: Its two-phase-commit and outbox sinks.
+        on_change: Called when one of its partitions may have records to start or to deliver.
+    """
+
+    name: str
+    channel: SubscribedTopic
+    finished: StoredTable
+    sinks: Sequence[Any]
+    on_change: Callable[[PendingPartition], None] = field(init=False)
+
+
+@dataclass(eq=False)
+class PendingPartition:
+    """A partition of a pending topic. It outlives a rebalance that returns the partition.
+
+    Fields:
+        owned: Is set while this worker has the partition and its tables.
+        head: The offset of the record that the committed offset last waited for.
+    """
+
+    agent: KeyOrderedAgent
+    partition: Partition
+    queue: KeyOrderQueue[RecordWork] = field(default_factory=KeyOrderQueue[Any])
+    owned: asyncio.Event = field(default_factory=asyncio.Event)
+    head: int = -1
+
+
+@dataclass(slots=True, eq=False)
+class RecordWork:
+    """The content of a pending record, and the outcome of its attempts.
+
+    Fields:
+        effects: Those of its last finished run. They are kept until they are committed.
+        in_turn_until_s: Until this monotonic time, it takes effect only in offset order.
+    """
+
+    at: PendingPartition
+    run: RecordRun
+    index: int
+    effects: BufferedEffects = field(init=False)
+    failures: int = 0
+    conflicts: int = 0
+    aborts: int = 0
+    in_turn_until_s: float = 0
+
+    @property
+    def mark(self) -> tuple[str, int]:
+        """The record's entry in the table of finished records.
+
+        The checksum tells it from a record at the same offset of a recreated topic.
+        """
+        run, index = self.run, self.index
+        checksum = crc32(run.values[index] or b"", crc32(run.keys[index] or b""))
+        key = f"{run.topic}-{run.number}-{run.offsets[index]}"
+        return key, crc32(b"%d" % run.kafka_timestamps[index], checksum)
+
+    @property
+    def is_marked(self) -> bool:
+        key, checksum = self.mark
+        return self.at.agent.finished.parts[self.run.number].get_value(key) == checksum
+
+
+PendingRecord: TypeAlias = KeyedRecord[RecordWork]

@@ -1,0 +1,95 @@
+"""Keeps key-ordered agents and the other users of their tables out of each other's way.
+
+Without it, a slow record would never get past an entry that changes often. So a record that keeps
+conflicting *reserves* its tables for one run: nothing else that uses them starts in its partition.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Collection
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from onceflow.decisions.dataflow import AGENT, Access
+from onceflow.engine.execution.input_partition import DeliveryWaitReason
+from onceflow.engine.pending.pending_record import RecordWork
+from onceflow.ids import Partition
+from onceflow.observe import metric_definitions
+from onceflow.observe.log_events import LogEvent
+
+if TYPE_CHECKING:
+    from onceflow.engine.intake.record_intake import RecordIntake
+    from onceflow.engine.topology.dataflow_graph import DataflowGraph
+
+_CONFLICTS_MAX: Final = 2
+"""The number of conflicts after which a record reserves its tables."""
+
+
+@dataclass(eq=False)
+class TableContention:
+    """The conflicts and reservations of one worker."""
+
+    intake: RecordIntake
+    graph: DataflowGraph
+
+    def __post_init__(self) -> None:
+        self.key_ordered_agents: set[str] = set()
+        self._reserved: dict[int, set[str]] = {}
+        self._turns = defaultdict[int, asyncio.Lock](asyncio.Lock)
+
+    def _uses(self, agent: str, tables: Collection[str]) -> bool:
+        used = self.graph.flow.get_targets(AGENT + agent, Access.USES)
+        return bool(tables) and not (agent and used.isdisjoint(tables))
+
+    def is_in_use(self, tables: Collection[str]) -> bool:
+        """Return whether an agent or callback may be between its read and write of ``tables``."""
+        gate = self.intake.gate
+        return gate.is_punctuating or any(
+            each.in_progress
+            and each.owner not in self.key_ordered_agents
+            and self._uses(each.owner, tables)
+            for each in gate.cursors
+        )
+
+    def is_held_back(self, partition: Partition) -> bool:
+        """Return whether an ordinary agent of ``partition`` has to wait for a reservation."""
+        tables = self._reserved.get(partition.number)
+        return tables is not None and any(
+            each.owner not in self.key_ordered_agents and self._uses(each.owner, tables)
+            for each in self.intake.get_cursors(partition)
+        )
+
+    def count_conflict(self, work: RecordWork, table: str) -> None:
+        context, agent = self.intake.context, work.at.agent.name
+        work.conflicts += 1
+        context.metrics.update(metric_definitions.CALL_CONFLICTS, 1, agent)
+        if work.conflicts == _CONFLICTS_MAX:
+            context.diagnostics.report(
+                LogEvent.CALLS_CONFLICT,
+                table=table,
+                agent=agent,
+                meaning="an entry keeps changing while a record that has read it is running. The "
+                "record's calls are repeated, and other users of the table wait for it",
+                action="read shared entries after the call, or update them in a later agent",
+            )
+
+    @asynccontextmanager
+    async def take_turn(self, work: RecordWork) -> AsyncGenerator[None]:
+        """Wait for earlier reservations, and make one if the record needs it."""
+        number = work.run.number
+        if work.conflicts < _CONFLICTS_MAX:
+            if self._uses(work.at.agent.name, self._reserved.get(number, ())):
+                async with self._turns[number]:
+                    pass
+            yield
+            return
+        async with self._turns[number]:
+            self._reserved[number] = work.effects.tables
+            try:
+                yield
+            finally:
+                del self._reserved[number]
+                self.intake.deliver_waiting_records(DeliveryWaitReason.CALLS)

@@ -1,0 +1,86 @@
+"""A table partition as a detached record sees it: reads are noted, and writes are buffered."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from dataclasses import dataclass
+from typing import Any, NamedTuple, NoReturn
+
+from onceflow.engine.execution.cross_thread_calls import WrongThreadError
+from onceflow.engine.execution.detached_event import DetachedEvent, TableEntry
+from onceflow.engine.execution.side_effect_guard import TABLE_WRITE
+from onceflow.engine.stores.cache_entry import ABSENT
+from onceflow.engine.stores.table_partition import TablePartition
+from onceflow.errors import StaleAttempt
+
+
+def is_plain_table(table: Any) -> bool:
+    """Return whether a table or aggregate has nothing but one value per key."""
+    kind = getattr(table, "kind", None)
+    return getattr(kind, "part", None) is TablePartition and table.kind.codec is None
+
+
+def get_detached_part(table: Any, event: DetachedEvent, *, is_write: bool) -> Any:
+    """Return what stands in for the `TablePartition` of ``event``."""
+    if (loop := table.gate.loop).is_other_thread:
+        raise WrongThreadError(f"An access to table {table.name}", loop)
+    if not is_plain_table(table) or table.app is not event.app:
+        event.reject(f"uses the table {table.name}, which is not a plain table of its application")
+    if not event.is_owned():
+        event.effects.is_void = True
+        raise StaleAttempt(
+            f"Table {table.name} is unavailable during a rebalance. The record will be reprocessed."
+        )
+    if table.is_global or table.materialized_topics:
+        if is_write:
+            event.reject(f"writes the global or followed table {table.name}")
+        return table.parts.get(event.batch.number)
+    table.check_copartitioned(event.batch.partition.topic)
+    return _DetachedPartition(table, table.parts[event.batch.number], event)
+
+
+class _Cell(NamedTuple):
+    key: Any
+    store_key: bytes
+    fresh: bool = False
+
+
+@dataclass(slots=True)
+class _DetachedPartition:
+    """Has the methods of `TablePartition` that access by key needs."""
+
+    table: Any
+    part: TablePartition
+    event: DetachedEvent
+
+    def __getattr__(self, name: str) -> NoReturn:
+        self.event.reject(f"scans the table {self.table.name}")
+
+    def cell_to_write(self, key: Any) -> _Cell:
+        return _Cell(deepcopy(key), self.part.cell_to_read(key).store_key)
+
+    def get_value(self, key: Any) -> Any:
+        return self.decode_cell(self.cell_to_write(key))
+
+    def decode_cell(self, cell: _Cell) -> Any:
+        table, event, entry_id = self.table, self.event, (self.table.name, cell.store_key)
+        entry = event.effects.writes.get(entry_id) or event.effects.reads.get(entry_id)
+        if entry is None:
+            stored = TableEntry(table, cell.key, self.part.read_row(cell.key))
+            entry = event.effects.reads[entry_id] = event.find_buffered(entry_id) or stored
+        value = ABSENT if entry.row is None else self.part.codec.decode_value(entry.row)
+        event.unknown_fields |= table.unknown_fields.by_id
+        return value
+
+    def write(self, cell: _Cell, value: Any) -> None:
+        self.table.unknown_fields.by_id |= self.event.unknown_fields
+        self._buffer(cell, self.part.codec.encode_with_copy(value)[0])
+
+    def delete(self, cell: _Cell) -> None:
+        self._buffer(cell, None)
+
+    def _buffer(self, cell: _Cell, row: bytes | None) -> None:
+        table = self.table
+        self.part.check_entry_size(cell.store_key, row)
+        writes = self.event.get_effects(f"{TABLE_WRITE} {table.name}").writes
+        writes[table.name, cell.store_key] = TableEntry(table, cell.key, row)

@@ -1,0 +1,222 @@
+"""Agents with ``concurrency=`` and ``in_order="key"``, on the engine over a log in memory."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import defaultdict
+
+import faust
+import pytest
+
+import onceflow
+from harness.awaiting import until
+from harness.sinks.sqlite_participant import SqliteParticipant, committed_rows
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.testing import TopologyDriver, WorkerFailed
+
+PENDING = "desk-answer-pending-repartition"
+
+
+class Desk:
+    """A call for a value in ``held`` waits for that event."""
+
+    def __init__(self, **options):
+        app = self.app = onceflow.App("desk", topic_partitions=1, retry_backoff_ms=1)
+        self.tickets = app.topic("tickets", key_type=str, value_type=int)
+        self.out = app.topic("out", key_type=str, value_serializer="json")
+        self.history = app.Table("history", default=list)
+        self.calls, self.held = [], defaultdict(asyncio.Event)
+        self.agent = app.agent(
+            self.tickets, name="answer", concurrency=4, in_order="key", **options
+        )
+
+    async def call(self, number):
+        self.calls.append(number)
+        await (self.held[number].wait() if number in self.held else asyncio.sleep(0))
+
+    async def answer(self, stream):
+        async for key, number in stream.items():
+            earlier = self.history[key]
+            await self.out.send(key=key, value=[*earlier, number])
+            self.history[key] = [*earlier, number]
+            await self.call(number)
+            if number < 0:
+                raise OSError(number)
+
+
+def outputs(driver):
+    return [json.loads(each.value) for each in driver.outputs("out")]
+
+
+async def commit_until(driver, condition):
+    while not condition():
+        await driver._commit_current_epoch()
+        await asyncio.sleep(0.002)
+        driver._raise_if_failed()
+
+
+async def test_a_slow_call_delays_only_its_key(tmp_path):
+    desk = Desk()
+    desk.agent(desk.answer)
+    slow = desk.held[1]
+    async with TopologyDriver(desk.app, tmp_path) as driver:
+        await driver.feed_many("tickets", [("a", 1), ("a", 2), ("b", 3), ("b", 4)])
+        await commit_until(driver, lambda: len(outputs(driver)) == 2)
+        assert outputs(driver) == [[3], [3, 4]]
+        assert len(driver.table("answer-finished")) == 2
+        slow.set()
+        await driver.settle()
+        assert outputs(driver)[2:] == [[1], [1, 2]]
+        assert driver.table("answer-finished") == {}
+    assert sorted(desk.calls) == [1, 2, 3, 4]
+
+
+async def test_a_failed_record_leaves_only_a_dead_letter(tmp_path):
+    desk = Desk()
+    desk.agent(desk.answer)
+    async with TopologyDriver(desk.app, tmp_path) as driver:
+        await driver.feed_many("tickets", [("a", 1), ("a", -1), ("a", 2)])
+        await driver.settle()
+        assert outputs(driver) == [[1], [1, 2]]
+        [letter] = driver.outputs("desk-dead-letter")
+        assert dict(letter.headers)["onceflow-topic"] == PENDING.encode()
+        assert b"OSError" in dict(letter.headers)["onceflow-error"]
+        assert get_runtime(desk.app).failures.aborts == 0
+    assert desk.calls == [1, -1, -1, -1, -1, 2]
+
+
+async def test_a_hanging_call_times_out(tmp_path):
+    desk = Desk(call_timeout_s=0.01, on_error="dead_letter")
+    desk.agent(desk.answer)
+    desk.held[1].clear()
+    async with TopologyDriver(desk.app, tmp_path) as driver:
+        await driver.feed("tickets", 1, key="a")
+        await driver.settle()
+        [letter] = driver.outputs("desk-dead-letter")
+        assert b"call_timeout_s" in dict(letter.headers)["onceflow-error"]
+        assert outputs(driver) == []
+
+
+async def test_an_abort_repeats_no_call(tmp_path):
+    desk = Desk()
+    desk.agent(desk.answer)
+    slow = desk.held[1]
+    async with TopologyDriver(desk.app, tmp_path) as driver:
+        await driver.feed_many("tickets", [("a", 1), ("b", 2), ("b", 3)])
+        await commit_until(driver, lambda: desk.calls)
+        await until(lambda: 3 in desk.calls)
+        await get_runtime(desk.app).epochs.abort_and_reprocess()
+        slow.set()
+        await driver.settle()
+        assert sorted(outputs(driver)) == [[1], [2], [2, 3]]
+    assert desk.calls == [1, 2, 3]
+
+
+async def test_a_record_runs_again_if_its_entry_has_changed(tmp_path):
+    desk = Desk()
+    desk.agent(desk.answer)
+    slow = desk.held[1]
+
+    @desk.app.agent(desk.app.topic("notes", key_type=str, value_type=int))
+    async def note(stream):
+        async for key, number in stream.items():
+            desk.history[key] = [*desk.history[key], number]
+            slow.set()
+
+    async with TopologyDriver(desk.app, tmp_path) as driver:
+        await driver.feed("tickets", 1, key="a")
+        await commit_until(driver, lambda: desk.calls)
+        await driver.feed("notes", 9, key="a")
+        await driver.settle()
+        assert outputs(driver) == [[9, 1]]
+    assert desk.calls == [1, 1]
+
+
+@pytest.mark.parametrize("is_read_first", [False, True])
+async def test_all_keys_can_update_one_total(tmp_path, caplog, is_read_first):
+    desk = Desk()
+    totals = desk.app.Table("totals", default=int)
+
+    @desk.agent
+    async def add(stream):
+        async for number in stream.filter(bool):
+            before = totals[1] if is_read_first else None
+            await desk.call(number)
+            totals[1] = (totals[1] if before is None else before) + number
+
+    async with TopologyDriver(desk.app, tmp_path) as driver:
+        await driver.feed_many("tickets", [(str(n), n) for n in range(21)])
+        await driver.settle()
+        assert driver.table("totals") == {1: 210}
+    assert ("calls_conflict" in caplog.text) == is_read_first == (len(desk.calls) > 20)
+
+
+@pytest.mark.parametrize(
+    ("bad", "options"),
+    [(b"not JSON", {}), ("x", {"refuse": "x", "lasting": True}), ("x", {"refuse_silently": "x"})],
+)
+async def test_a_rejected_row_dead_letters_its_record_alone(tmp_path, bad, options):
+    path = tmp_path / "sink.db"
+    desk = Desk(sink=[SqliteParticipant(path, **options)], retries_max=1)
+
+    @desk.agent
+    async def store(stream):
+        async for key, number in stream.items():
+            desk.history[key] = [*desk.history[key], number]
+            await desk.call(number)
+            yield {"word": bad if number == 2 else str(desk.history[key])}
+
+    async with TopologyDriver(desk.app, tmp_path, sinks="real") as driver:
+        await driver.feed_many("tickets", [("a", 1), ("a", 2), ("a", 3), ("b", 4)])
+        await driver.settle()
+        assert [each.value for each in driver.outputs("desk-dead-letter")] == [b"2"]
+    assert sorted(each["word"] for each in committed_rows(path)) == ["[1, 3]", "[1]", "[4]"]
+
+
+async def test_requests_lookups_and_threads_work(tmp_path):
+    desk = Desk()
+    plans = desk.app.Table("plans").follow(desk.app.topic("plans", key_type=str))
+
+    @desk.app.agent(desk.app.topic("asks", key_type=str), concurrency=2, in_order="key")
+    async def reply(stream):
+        async for number in stream:
+            key = faust.current_event().key
+            await asyncio.to_thread(desk.history.__setitem__, key, [number])
+            yield [plans[key], await asyncio.to_thread(desk.history.get, key)]
+
+    async with TopologyDriver(desk.app, tmp_path) as driver:
+        await driver.feed("plans", "gold", key="a")
+        assert await driver.until(reply.ask(7, key="a")) == ["gold", [7]]
+
+
+async def test_an_agent_with_windows_runs_one_record_at_a_time(tmp_path, caplog):
+    desk = Desk()
+    counts = desk.app.Table("counts", default=int).tumbling(60, grace=1)
+
+    @desk.agent
+    async def count(stream):
+        async for key, number in stream.items():
+            await asyncio.sleep(number / 100)
+            counts[key] += 1
+            await desk.out.send(value=number)
+
+    async with TopologyDriver(desk.app, tmp_path) as driver:
+        await driver.feed_many("tickets", [("a", 2), ("a", 0)])
+        await driver.settle()
+        assert outputs(driver) == [2, 0]
+    assert "concurrency_ignored" in caplog.text
+
+
+async def test_a_scan_stops_the_worker(tmp_path):
+    desk = Desk()
+
+    @desk.agent
+    async def scan(stream):
+        async for _ in stream:
+            await desk.out.send(value=len(desk.history))
+
+    async with TopologyDriver(desk.app, tmp_path) as driver:
+        await driver.feed("tickets", 1, key="a")
+        with pytest.raises(WorkerFailed, match="scans the table history"):
+            await driver.settle()
