@@ -19,6 +19,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
 DEVELOPING := $(VENV)/.developing
+MODEL_RUNTIME := $(VENV)/model-runtime/.installed
 CHECK := import sys; sys.exit(sys.version_info < (3, 11))
 # Recursive on purpose: looked up only where an environment has to be made.
 FIND_PYTHON = for candidate in $${PYTHON:-python3 python3.11 python3.12 python3.13 python3.14 python}; do \
@@ -50,7 +51,7 @@ develop: $(DEVELOPING) ## like setup, plus the dependencies of checks, tests and
 programs: $(BIN)/python ## download the non-Python programs that tests need, without a system-wide install
 	@$(PREREQUISITES)
 
-long-programs: programs ## like programs, plus PgBouncer, MySQL, pgvector and SeaweedFS, which only the long tests need
+long-programs: programs $(MODEL_RUNTIME) ## like programs, plus PgBouncer, MySQL, pgvector, SeaweedFS and ONNX Runtime, for the long tests
 	@$(PREREQUISITES) pgbouncer mysql pgvector seaweedfs
 
 maven: $(BIN)/python
@@ -67,6 +68,13 @@ $(INSTALLED): pyproject.toml docker/demo.lock docker/build.lock | $(BIN)/python
 $(DEVELOPING): pyproject.toml requirements.lock | $(BIN)/python
 	@$(call INSTALL,requirements.lock)
 	@touch $(INSTALLED) $@
+
+# The packages that the tutorial on models installs. Only its long test has them on its path.
+$(MODEL_RUNTIME): | $(BIN)/python
+	@if command -v uv >/dev/null 2>&1; then install="uv pip install --python $(BIN)/python"; \
+	else install="$(BIN)/python -m pip install --disable-pip-version-check"; fi; \
+	$$install --quiet --upgrade --target $(@D) onnxruntime huggingface_hub 'tokenizers<0.23' 'click<8.4'
+	@touch $@
 
 define MAKE_ENVIRONMENT
 if test -z "$${PYTHON:-}" && command -v uv >/dev/null 2>&1; then \

@@ -59,6 +59,7 @@ nav:
       - Comparison with other systems: comparison.md
   - Tutorials:
       - tutorial.md
+      - tutorial-models.md
       - shop.md
       - examples.md
   - How-to guides:
@@ -76,6 +77,7 @@ nav:
           - deduplication.md
           - batches.md
           - async-io.md
+          - key-order.md
           - error-handling.md
           - size-limits.md
           - queries.md

@@ -29,6 +29,8 @@ BLOCK = re.compile(r"```python\n(.*?)```", re.DOTALL)
 FILE_BLOCK = re.compile(r"```\w+\n# (\S+\.(?:py|ini))\n(.*?)```", re.DOTALL)
 LAYOUT_GUIDE = GUIDES / "project-layout.md"
 """Its blocks are the files of one project."""
+MODELS_TUTORIAL = GUIDES / "tutorial-models.md"
+"""It needs a model, and `test_tutorial_models` runs it."""
 REGISTRY = re.compile(r'schema_registry="http[^"]*"')
 UPGRADE = re.compile(r'(onceflow\.App\([^)]*?)(?:after|upgrade_from)="[^"]*"')
 """The new version of a blue/green upgrade, which runs here without its old version."""
@@ -48,7 +50,7 @@ def programs(document: Path) -> list[str]:
 PROGRAMS = {
     f"{name}-{number}": program
     for name, document in DOCUMENTS.items()
-    if document != LAYOUT_GUIDE
+    if document not in {LAYOUT_GUIDE, MODELS_TUTORIAL}
     for number, program in enumerate(programs(document))
 }
 
