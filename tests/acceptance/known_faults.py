@@ -16,30 +16,7 @@ class Fault(NamedTuple):
     """The symptoms in each cell."""
 
 
-NO_TICKETS = ("missing labels", "missing counts", "late labels", "late counts")
-LIVELOCK = (
-    "repeated call",
-    "warning epoch_aborted",
-    "warning stands_still",
-    "warning partition_waiting",
-    *NO_TICKETS,
-)
-
-KNOWN_FAULTS = (
-    Fault(
-        "A slow agent must catch up with a fast one within one timeout, so commits abort",
-        {
-            "tickets-week_of_history": LIVELOCK,
-            "tickets-two_hour_outage": LIVELOCK,
-            "tickets-slow_dependency": LIVELOCK,
-            "tickets-dependency_down": ("repeated call", "warning epoch_aborted", "late labels"),
-        },
-    ),
-    Fault(
-        "An agent that waits for its service holds back the other agents of its topic",
-        {"tickets-dependency_down": ("late counts",)},
-    ),
-)
+KNOWN_FAULTS: tuple[Fault, ...] = ()
 
 
 def list_reasons(cell: str) -> list[str]:

@@ -119,7 +119,8 @@ class KeyOrder:
                 await self._runner.finish(event, stream.reader)
 
         self._runner.agent.channel = stream.channel
-        stream.channel.reading = lambda: (id, lambda run: run.values)  # The runner has decoded it.
+        # The runner decodes the values, and has dead-lettered those that it could not.
+        stream.channel.reading = lambda: (lambda value: value, lambda run: run.values)
         return read()
 
 

@@ -211,7 +211,8 @@ class GroupMembership:
                 run_records_max=settings.run_records,
                 flight_records_max=settings.in_flight_records,
                 flight_bytes_max=int(settings.in_flight_bytes),
-                revoke_s=settings.revoke_bound_s * 2,
+                # Calls may take as long to finish as the records in flight, and as the release.
+                revoke_s=settings.revoke_bound_s * (3 if intake.calls.agents else 2),
             ),
         )
         poll.on_overdue = self.on_revoke_overdue
@@ -403,6 +404,7 @@ class GroupMembership:
     async def on_revoked(self, partitions: frozenset[Partition]) -> None:
         """Handle a revocation: commit, release the partitions, and then notify Faust."""
         partitions = self._omit_pending_rescale_partitions(partitions)
+        await self.intake.calls.hand_over(partitions)
         # The classic protocol revokes all partitions, and then returns many of them.
         may_return = self.context.settings.group_protocol is GroupProtocol.CLASSIC
         left = self._remove_from_assignment(partitions, may_return=may_return)

@@ -79,6 +79,10 @@ class CallRunner(Protocol):
     def begin_drain(self) -> None:
         """Take on no further records, because the worker is about to stop."""
 
+    def prepare_handover(self, partitions: frozenset[Partition]) -> bool:
+        """Return whether the revocation of partitions can go on. It is asked until then."""
+        ...
+
     def suspend(self, partitions: frozenset[Partition]) -> None:
         """Start no calls for revoked partitions, but keep their work, as they may come back.
 
@@ -317,6 +321,15 @@ class AsyncCallManager(EpochListener):
         self._suspended |= partitions
         for each in self.agents.values():
             each.suspend(partitions)
+
+    async def hand_over(self, partitions: frozenset[Partition]) -> None:
+        """Wait briefly for the calls that the next owner of partitions would repeat."""
+        settings, runners = self.context.settings, self.agents.values()
+        deadline_s = env.monotonic() + min(settings.drain_timeout_s, settings.revoke_bound_s)
+        while [each for each in runners if not each.prepare_handover(partitions)]:
+            if self.context.is_stopping or env.monotonic() >= deadline_s:
+                return
+            await asyncio.sleep(_DRAIN_CHECK_S)
 
     def on_assigned(self, assigned: frozenset[Partition]) -> None:
         """Cancel the calls of the revoked partitions that have not come back."""

@@ -567,6 +567,11 @@ class AgentAsyncCallRunner:
                 return False
         return not any(self._kept.values())
 
+    def prepare_handover(self, partitions: frozenset[Partition]) -> bool:
+        """Return True: programs with ``ahead=`` rely on their calls not delaying a rebalance."""
+        del partitions
+        return True
+
     def suspend(self, partitions: frozenset[Partition]) -> None:
         for call in [each for each in self._running if each.partition in partitions]:
             if call.event is not None:

@@ -83,8 +83,6 @@ class KeyOrderRunner:
         self._variables = copy_context()
         self._suspended: set[Partition] = set()
         self._is_start_scheduled = self._is_draining = False
-        self.running = 0
-        """The number of records whose loop body is running."""
 
     # -- the queues --
 
@@ -169,6 +167,7 @@ class KeyOrderRunner:
         return at.owned.is_set() and not (
             self._context.is_stopping
             or self._is_draining
+            or at.is_leaving
             or self.name in self.intake.paused
             or self.intake.inputs[at.partition].is_held_by_sink
         )
@@ -242,7 +241,7 @@ class KeyOrderRunner:
             event.value = self._decode(self._values_of(work.run)[work.index])
         except Exception as undecodable:  # noqa: BLE001 - loop root: on_error decides
             return self._on_failure(record, event, undecodable, FailureKind.REFUSED)
-        self.running += 1
+        work.at.running += 1
         try:
             async with asyncio.timeout(self.timeout_s):
                 on_finished = partial(self._on_finished, record, event)
@@ -251,7 +250,7 @@ class KeyOrderRunner:
             kind = FailureKind.TOO_SLOW
             error = TimeoutError(f"the record took longer than call_timeout_s={self.timeout_s}")
         finally:
-            self.running -= 1
+            work.at.running -= 1
             has_finished, event.live = not event.live, False
             if not has_finished:
                 instance.task.cancel()
@@ -302,6 +301,10 @@ class KeyOrderRunner:
     # -- commits and rebalances --
 
     @property
+    def running(self) -> int:
+        return sum(at.running for at in self._partitions.values())
+
+    @property
     def is_busy(self) -> bool:
         return bool(self._tasks)
 
@@ -319,6 +322,12 @@ class KeyOrderRunner:
             if record in self._tasks:
                 self._tasks[record].cancel()
 
+    def prepare_handover(self, partitions: frozenset[Partition]) -> bool:
+        leaving = [at for at in self._select(partitions) if at.owned.is_set()]
+        for at in leaving:
+            at.is_leaving = True
+        return not (any(at.running for at in leaving) or self.applier.has_early_records)
+
     def suspend(self, partitions: frozenset[Partition]) -> None:
         """Keep the work of revoked partitions. If they return, all of it is checked again."""
         self._suspended |= partitions
@@ -327,6 +336,7 @@ class KeyOrderRunner:
         self.applier.take_back(selected := self._select(partitions))
         for at in selected:
             at.owned.clear()
+            at.is_leaving = False
         self.cancel(partitions - self._suspended)
 
     def cancel(self, partitions: frozenset[Partition]) -> None:

@@ -43,6 +43,8 @@ class PendingPartition:
     Fields:
         owned: Is set while this worker has the partition and its tables.
         head: The offset of the record that the committed offset last waited for.
+        running: The number of records whose loop body is running.
+        is_leaving: Whether the partition is being revoked.
     """
 
     agent: KeyOrderedAgent
@@ -50,6 +52,8 @@ class PendingPartition:
     queue: KeyOrderQueue[RecordWork] = field(default_factory=KeyOrderQueue[Any])
     owned: asyncio.Event = field(default_factory=asyncio.Event)
     head: int = -1
+    running: int = 0
+    is_leaving: bool = False
 
 
 @dataclass(slots=True, eq=False)
