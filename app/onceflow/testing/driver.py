@@ -197,6 +197,7 @@ class TopologyDriver:
         runtime.context.exit_with_error = self._on_worker_exit
         poll = MemoryConsumer(self._log, runtime.intake, runtime.membership)
         runtime.intake.poll = poll
+        runtime.gate.pacer.probes_topics = False  # or the order would depend on the machine's load
         runtime.intake.waits.process_ms = lambda: self._log.ahead_ms
         self._order_records_by_test_time()
         # The test's broker uses the test's time for its timestamps and limits.

@@ -234,7 +234,7 @@ class Stream(faust.Stream[V_co]):
         )
         return DeliveredRecords(event.batch, culprits, event.acked, event)
 
-    async def _start_reading(self, *, is_ordered: bool) -> bool:
+    async def _start_reading(self, *, is_ordered: bool, is_single: bool = False) -> bool:
         self._finalized = True
         reference = current_event_ref.get(None)
         if type(reference) is AgentContextMarker:
@@ -247,6 +247,8 @@ class Stream(faust.Stream[V_co]):
             get_runtime(self.app).context.topology.on_agent_started(self.reader.agent)
             self.channel.cursor.readers.append(self.reader)
             self.channel.cursor.is_ordered = is_ordered and self.concurrency_index is None
+            self.channel.cursor.is_sequential = is_single and self.channel.cursor.is_ordered
+            self.channel.cursor.is_starting = False
             if get_runtime(self.app).inbox.is_running:
                 get_runtime(self.app).intake.merged.reset()
             if not self.reader.is_restarted:
@@ -286,7 +288,7 @@ class Stream(faust.Stream[V_co]):
         event: RecordEvent | None = None
         hooks = SensorHooks.for_stream(app, self)
         punctuator, task = get_punctuator(app), asyncio.current_task()
-        started_here = await self._start_reading(is_ordered=self.enable_acks)
+        started_here = await self._start_reading(is_ordered=self.enable_acks, is_single=True)
         try:
             while not self.should_stop:
                 batch = await cursor.next_batch()

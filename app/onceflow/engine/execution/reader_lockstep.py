@@ -4,7 +4,8 @@ A commit needs all readers of a partition to be at the same offset. If a fast ag
 thousands of records ahead, the commit would wait for the slow agent to catch up. Polled
 records are therefore cut into slices (``InputPartition.piece``). A slice is at most about one
 second of work for the slowest reader. The next slice is delivered when every reader has
-finished the previous slice. `RecordIntake` queues the records in the meantime.
+finished the previous slice. `RecordIntake` queues the records in the meantime. For slow agents,
+`reader_pacing` also bounds the lead across partitions.
 
 A reader that has recently failed on a record gets each slice before the other readers. If it
 fails again, the others have not yet sent or written anything for the failing record. The
@@ -146,18 +147,6 @@ def _adapt_slice_size_to_duration(at: InputPartition, records: int, seconds: flo
             at.piece_records = max(1, min(at.piece_records, records) // 4)
     elif seconds < PIECE_S_SHORT and records == at.piece_records:
         at.piece_records = min(PIECE_RECORDS_MAX, records * 2)
-
-
-def shrink_lockstep_slices(inputs: Iterable[InputPartition]) -> None:
-    """Divide by four the number of records that these partitions deliver at a time.
-
-    Agents that share a partition receive its records in slices, and a commit waits for the
-    slowest agent to catch up. This function is called when that wait has timed out. Smaller
-    slices keep the agents closer together.
-    """
-    for at in inputs:
-        if at.piece is not None:
-            at.piece_records = max(1, at.piece_records // 4)
 
 
 def _estimate_time_exponent(before: tuple[int, float], now: tuple[int, float]) -> float:

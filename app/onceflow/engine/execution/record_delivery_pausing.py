@@ -43,6 +43,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.execution.cross_thread_calls import WorkerEventLoop
 from onceflow.engine.execution.oversized_entries import OversizedEntries
+from onceflow.engine.execution.reader_pacing import ReaderPacer
 from onceflow.engine.execution.stream_reader import (
     FailureOffsetRange,
     InFlightBatch,
@@ -169,6 +170,9 @@ class SubscriptionCursor:
         is_awaited: whether another reader is waiting for the records that ``take()`` has
             buffered.
         is_ordered: whether the reader finishes each record before the next, as a merge needs.
+        is_sequential: whether the reader is ordered, and gets single records.
+        is_starting: whether records may have to wait for the agent's set-up; see `set_up_hold`.
+        has_delayed_commit: whether a commit has just timed out waiting for that set-up.
         merge: the merge in which the current or last batch takes part, if any.
         unfinished_merges: the merges that were left while another task of the agent still had a
             record in progress. Their readers are woken again when no record is in progress.
@@ -195,6 +199,9 @@ class SubscriptionCursor:
     followers: dict[Partition, list[SubscriptionCursor]] = field(default_factory=dict[Any, Any])
     is_awaited: bool = False
     is_ordered: bool = True
+    is_sequential: bool = False
+    is_starting: bool = True
+    has_delayed_commit: bool = False
     merge: MergeParticipant | None = None
     unfinished_merges: dict[MergeParticipant, None] = field(default_factory=dict[Any, None])
     decode_key: Callable[[RecordRun, int], Any] = lambda run, index: run.keys[index]
@@ -242,12 +249,14 @@ class SubscriptionCursor:
             self._resume_waiting_readers()
         if self.batch is None:
             self._leave_merge()
+            self.gate.pacer.end_rounds()
         if self.batch is None and self.batches:
             self.batch = self._pop_readable_batch()
             while self.batch is not None and self._skip_if_excluded(self.batch):
                 self.begun.pop(self.batch, None)
                 self.finish_batch(self.batch)
                 self._leave_merge()
+                self.gate.pacer.end_rounds()
                 self.batch = self._pop_readable_batch() if self.batches else None
             if self.batch is not None:
                 self.index = self.begun.pop(self.batch, 0)
@@ -302,10 +311,11 @@ class SubscriptionCursor:
         - Processing is paused for a commit (``gate.closed``).
 
         But if a commit is waiting for records in the batch, the batch can always be read. A batch
-        of a merged input also waits for its turn.
+        of a merged or paced input also waits for its turn.
         """
         only, closed = self.gate.only, self.gate.closed
-        if only is None and not closed and not self.paused and self.gate.find_merge_reader is None:
+        takes_turns = self.gate.find_merge_reader or self.gate.pacer.paces
+        if only is None and not closed and not self.paused and not takes_turns:
             return self.batches.popleft()
         waiting: set[Partition] = set()
         for batch in self.batches:
@@ -330,12 +340,18 @@ class SubscriptionCursor:
         return find and find(self, partition)
 
     def _try_turn(self, batch: InFlightBatch) -> bool:
-        start = self.begun.get(batch, 0)
+        start, pacer = self.begun.get(batch, 0), self.gate.pacer
+        if pacer.paces and not (
+            self.gate.closed or self._is_reply_awaited(batch) or pacer.try_admit(batch)
+        ):
+            return False
         if (merge := self.find_merge(batch.partition)) is not None:
             if merge.find_stop(batch, start, start + 1) == start:
                 return False
             merge.free_until = 0
         self.merge = merge
+        if pacer.paces:
+            pacer.on_begun(batch)
         return True
 
     def find_turn_end(self, batch: InFlightBatch, stop: int) -> int:
@@ -597,6 +613,7 @@ class RecordDeliveryGate:
         self.rejected: BaseException | None = None
         self.on_reader_idle: Callable[[SubscriptionCursor], None] = _noop_cursor_callback
         self.on_misrouted: Callable[[InFlightBatch], None] = _noop_batch_callback
+        self.pacer = ReaderPacer(self.cursors)
         self.oversized = OversizedEntries()
         self.check_oversized: Callable[[], None] = lambda: None
         self.on_first_access: Callable[[Any, Access, str], None] = lambda *_: None
@@ -650,7 +667,7 @@ class RecordDeliveryGate:
             if partition in partitions:
                 set_drain_limit(self, partition)
         for cursor in self.cursors:
-            if cursor.collected or cursor.paused or self.find_merge_reader:
+            if cursor.collected or cursor.paused or self.find_merge_reader or self.pacer.paces:
                 # A `take()` that holds records must notice that the gate closes, and so must a
                 # reader that waits for another one.
                 cursor.waiters.wake_all()
@@ -683,7 +700,8 @@ class RecordDeliveryGate:
             self.opened.set()
             self.opened.clear()
             self.signal_progress()
-        for cursor in self.cursors if self.closed or self.find_merge_reader else ():
+        may_wait = self.closed or self.find_merge_reader or self.pacer.paces
+        for cursor in self.cursors if may_wait else ():
             cursor.waiters.wake_all()
 
     def restrict_reading(self, only: frozenset[Partition] | None) -> None:
@@ -702,6 +720,7 @@ class RecordDeliveryGate:
         self.is_committing = False
         self.limits = {}
         self.closed_cursor_offsets = {}
+        self.pacer.end_rounds()
         self.closed = False
         self.opened.set()
         for cursor in self.cursors:
@@ -712,7 +731,7 @@ class RecordDeliveryGate:
 
     def mark_reader_idle(self, cursor: SubscriptionCursor) -> None:
         """Record that a reader has nothing left to read."""
-        cursor.was_idle |= not (cursor.batches and self.find_merge_reader)
+        cursor.was_idle |= not (cursor.batches and (self.find_merge_reader or self.pacer.paces))
         self.progress.set()
         self.on_reader_idle(cursor)
 

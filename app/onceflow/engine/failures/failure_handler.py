@@ -35,7 +35,6 @@ from onceflow.engine.execution.commit_event_queue import CommitEventInbox, Epoch
 from onceflow.engine.execution.reader_lockstep import (
     make_readers_wait_for_priority,
     prioritize_reader,
-    shrink_lockstep_slices,
 )
 from onceflow.engine.execution.record_delivery_pausing import (
     RecordDeliveryGate,
@@ -730,7 +729,10 @@ class FailureHandler(EpochListener):
             return
         self._log_commit_wait_timeout()
         # One agent was too far behind the other agents, so reprocess in smaller batches.
-        shrink_lockstep_slices(self.isolation.inputs.busy)
+        self.gate.pacer.slow_down(self.isolation.inputs.busy)
+        blockers = {each.owner for each in self.gate.list_commit_blockers()}
+        for each in self.gate.cursors:
+            each.has_delayed_commit = each.owner in blockers and not each.readers
         self.isolation.shrink_epochs()
         self.inbox.post(ev.DrainTimedOut(commit_epoch))
 

@@ -46,6 +46,7 @@ from onceflow.engine.intake.epoch_size_limit import EpochSizeLimiter
 from onceflow.engine.intake.misrouted_records import MisroutedRecordHandler
 from onceflow.engine.intake.progress_poller import ProgressPoller
 from onceflow.engine.intake.schema_prefetch import SchemaPrefetcher
+from onceflow.engine.intake.set_up_hold import SetUpHold
 from onceflow.engine.intake.table_catch_up_wait import TableWaitTracker
 from onceflow.environment import env
 from onceflow.errors import Unreachable, invariant
@@ -172,11 +173,14 @@ class RecordIntake(EpochListener):
         gate.on_misrouted = self.misrouted.forward_record
         self.size_limiter = EpochSizeLimiter(context, gate, inbox, self.get_cursors)
         gate.on_batch_finished = self._on_batch_finished
+        gate.pacer.get_cursors = self.get_cursors
+        gate.pacer.timeout_s = context.settings.record_bound_s
+        self.set_up_hold = SetUpHold(
+            context, lambda: self.deliver_waiting_records(DeliveryWaitReason.PAUSED)
+        )
         self._reasons: dict[DeliveryWaitReason, Callable[[InputPartition], int]] = {
             DeliveryWaitReason.TABLES: self._count_ready_for_tables,
-            DeliveryWaitReason.PAUSED: lambda at: (
-                0 if self._find_paused_agents(at) else len(at.queue[0].run)
-            ),
+            DeliveryWaitReason.PAUSED: self._count_ready_for_agents,
             DeliveryWaitReason.SCHEMAS: lambda at: (
                 0 if at.queue[0].lacking else len(at.queue[0].run)
             ),
@@ -507,6 +511,13 @@ class RecordIntake(EpochListener):
             return 0  # their times are not known yet
         return self.waits.count_deliverable(first.run, first.arrival)
 
+    def _count_ready_for_agents(self, at: InputPartition) -> int:
+        """Return 0 if an agent of the partition is paused, or is awaited during its set-up."""
+        if self._find_paused_agents(at):
+            return 0
+        is_held = self.set_up_hold.try_hold(self.get_cursors(at.partition))
+        return 0 if is_held else len(at.queue[0].run)
+
     def _count_ready_for_lockstep(self, at: InputPartition) -> int:
         """Return how many queued records to deliver now, so that no agent gets far ahead.
 
@@ -518,9 +529,9 @@ class RecordIntake(EpochListener):
             return len(run)
         if self.misrouted.find_target_partition(run) is not None:
             return 1  # no agent reads it
-        return (
-            0 if at.piece is not None else min(at.piece_records, self._count_same_recipients(run))
-        )
+        if at.piece is not None:
+            return 0
+        return min(self.gate.pacer.choose_slice_size(at), self._count_same_recipients(run))
 
     def _on_table_progress(self) -> None:
         if self._timer is not None:
@@ -728,6 +739,8 @@ class RecordIntake(EpochListener):
         """Empty all queues after an abort. `requeue_uncommitted` refills them afterwards."""
         del ended
         self.waits.on_abort()
+        self.gate.pacer.on_abort()
+        self.set_up_hold.on_abort(self.gate.cursors)
         self.isolation.clear_plan()
         for at in [*self.inputs.busy]:
             self._clear_queue(at)

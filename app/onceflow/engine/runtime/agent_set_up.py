@@ -20,6 +20,7 @@ from faust.types import TopicT
 from onceflow.decisions.commit.copartition import find_missing_partitions
 from onceflow.decisions.dataflow import AGENT, Access, Edge
 from onceflow.decisions.order.order_plan import AgentInput
+from onceflow.engine.intake.set_up_hold import BLOCKED_POLLS_MAX, POLL_S
 from onceflow.engine.runtime.await_inspection import AwaitInspector
 from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.engine.topology.code_hints import find_names, find_reachable_objects
@@ -37,11 +38,7 @@ if TYPE_CHECKING:
 
 log = EventLogger(__name__)
 
-_POLL_S: Final = 0.01
 _MERGE_POLL_S: Final = 0.5
-
-_BLOCKED_POLLS_MAX: Final = 25
-"""How often all set-ups must be seen to wait for other code. A short wait saves a rebalance."""
 
 
 @dataclass(eq=False)
@@ -60,6 +57,7 @@ class AgentSetUpWaiter:
 
     def __post_init__(self) -> None:
         self.paused_by_operator = frozenset[str]()
+        self.intake.set_up_hold.is_blocked = self._is_blocked
         self._blocked_polls = 0
         self._inspectors: dict[str, AwaitInspector] = {}
         self._held_readers: dict[str, set[str]] = {}
@@ -101,7 +99,7 @@ class AgentSetUpWaiter:
         # A restore does not count towards the timeout, because no @app.task runs during it.
         while self.membership.is_takeover_pending:
             self._update_held_agents()
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(POLL_S)
         if await self._wait_until(self._update_held_agents):
             await self._wait_until(self._has_opened_topics)
         self.context.topology.awaited_agents.clear()
@@ -158,7 +156,7 @@ class AgentSetUpWaiter:
                         action="load models and data in App(lifespan=...)",
                     )
                 return False
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(POLL_S)
         return True
 
     def _count_blocked_poll(self) -> bool:
@@ -166,7 +164,7 @@ class AgentSetUpWaiter:
         self._blocked_polls += all(
             map(self._is_blocked, sorted(self.context.topology.starting_agents))
         )
-        return self._blocked_polls >= _BLOCKED_POLLS_MAX
+        return self._blocked_polls >= BLOCKED_POLLS_MAX
 
     def _is_blocked(self, name: str) -> bool:
         agent: Any = self.context.app.agents[name]

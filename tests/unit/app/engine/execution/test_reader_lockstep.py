@@ -100,29 +100,12 @@ def test_chunks_do_not_shrink_if_they_are_slow_regardless_of_size(reading, recor
     assert reading.now_s / sum(reading.sizes()) < 5 * seconds_at_best + 0.05
 
 
-def test_a_drain_timeout_shrinks_the_chunks_that_are_reprocessed(reading):
-    reading.arrived(run_of(0, 1_000))
-    room.shrink_lockstep_slices([reading.at])
-    reading.at.piece = None  # as an abort does
-    assert not room.finish_lockstep_slice(reading.at, reading.pieces[0], 0.0)
-    reading.arrived(run_of(0, 1_000))
-    assert reading.sizes() == [128, 32]
-
-
 def test_a_batch_with_a_fixed_one_second_cost_is_large_again_after_three(reading):
     """As a bulk insert or an upload does."""
     reading.arrived(run_of(0, 20_000))
     for _ in range(6):
         reading.finish(1.2)
     assert reading.sizes() == [128, 64, 512, 2048, 2048, 2048, 2048]
-
-
-def test_chunk_size_is_measured_per_partition():
-    busy, quick = InputPartition(Partition("in", 0)), InputPartition(Partition("in", 1))
-    run = run_of(0, 100)
-    room.start_lockstep_slice(busy, run)
-    room.shrink_lockstep_slices([busy, quick])
-    assert (busy.piece_records, quick.piece_records) == (32, 128)
 
 
 def test_time_spent_on_another_partition_does_not_count_for_a_chunk(reading):

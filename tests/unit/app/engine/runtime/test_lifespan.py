@@ -1,0 +1,61 @@
+"""``App(lifespan=...)`` in the test driver. `simulation.slow_agents` covers workers."""
+
+import asyncio
+from contextlib import asynccontextmanager, contextmanager
+
+import pytest
+
+import onceflow
+from onceflow.errors import ConfigError, OnceflowError
+from onceflow.testing import TopologyDriver, WorkerFailed
+
+
+async def test_lifespan_surrounds_the_agents_in_one_task(tmp_path):
+    steps = []
+
+    async def lifespan(app):
+        task = asyncio.current_task()
+        steps.append(app)
+        await app.send("in", value=1)
+        yield
+        steps.append(asyncio.current_task() is task)
+
+    app = onceflow.App("lifespan", lifespan=lifespan)
+
+    @app.agent(app.topic("in"))
+    async def read(stream):
+        async for value in stream:
+            steps.append(str(value))  # noqa: PERF401
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.settle()
+    assert steps == [app, "1", True]
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+async def test_lifespan_errors_fail_the_test(tmp_path, when):
+    async def lifespan(_):
+        if when == "after":
+            yield
+        raise OSError("no model")
+
+    app = onceflow.App("lifespan", lifespan=lifespan)
+    with pytest.raises((WorkerFailed, OnceflowError), match=f"{when} its yield.*no model"):
+        async with TopologyDriver(app, tmp_path):
+            pass
+
+
+async def _without_app():
+    yield
+
+
+def _synchronous(_):
+    yield
+
+
+@pytest.mark.parametrize(
+    "wrong", [1, asyncio.sleep, asynccontextmanager(_without_app), contextmanager(_synchronous)]
+)
+def test_lifespan_of_the_wrong_kind_is_rejected(wrong):
+    with pytest.raises(ConfigError, match="async context manager"):
+        onceflow.App("lifespan", lifespan=wrong)
