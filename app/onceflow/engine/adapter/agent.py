@@ -455,7 +455,7 @@ class Agent(faust.Agent):
             aref.actor_task = asyncio.create_task(self._execute_actor(aref, aref))
             self._actors.add(aref)
             return aref
-        if isinstance(aref, Awaitable):
+        if isinstance(cast("object", aref), Awaitable):
             self._check_no_sinks()
         return await super()._prepare_actor(aref, beacon)
 

@@ -31,7 +31,7 @@ from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.detached_partition import is_plain_table
 from onceflow.engine.tables.table import Table
 from onceflow.engine.topology.agent_inspection import find_agent_connections, unwrap_table
-from onceflow.engine.topology.code_hints import find_reachable_objects
+from onceflow.engine.topology.code_hints import find_names, find_reachable_objects
 from onceflow.errors import ConfigError
 from onceflow.observe.log_events import LogEvent
 
@@ -157,6 +157,10 @@ def _iter_obstacles(agent: Any) -> Iterator[str]:
         yield 'has order="time"'
     if agent.isolated_partitions:
         yield "has isolated_partitions"
+    for other in agent.app.agents.values():  # Its commit would wait for the reply, and vice versa.
+        is_named = any(each is agent for each in other.referenced_objects.objects)
+        if is_named and other.in_order is None and "ask" in find_names(other.fun):
+            yield f"answers ask() for {other.name}"
     for table in _list_tables(agent):
         if not is_plain_table(table):
             yield f"uses {table.name}, which is not a plain table"

@@ -484,10 +484,10 @@ def readdress_key_header(event: RecordEvent, target: str) -> list[Any]:
     names the record's current topic, the name is replaced with ``target``.
     """
     # The header that gives the key's type starts with the name of the topic in which it is valid.
-    own = f"{event.batch.run.topic} ".encode()
+    own, headers = f"{event.batch.run.topic} ".encode(), event.batch.run.headers
     return [
         (name, f"{target} ".encode() + value.removeprefix(own))
         if name == KEY_HEADER and value and value.startswith(own)
         else (name, value)
-        for name, value in (event.batch.run.headers and event.batch.run.headers[event.index]) or ()
+        for name, value in (headers[event.index] if headers else None) or ()
     ]
