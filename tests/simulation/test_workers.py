@@ -102,6 +102,14 @@ def test_an_outage_changes_no_result(seeds):
     assert {each.seed: each.problems for each in outcomes} == expected
 
 
+@pytest.mark.parametrize(
+    "seeds", [16, pytest.param(600, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
+)
+def test_agents_in_key_order_give_the_results_of_a_sequential_program(seeds: int):
+    outcomes = run_requests({"seed": seed, "scenario": "key_order"} for seed in range(seeds))
+    assert {each.seed: each.problems for each in outcomes if each.problems} == {}
+
+
 def test_an_outage_changes_results_in_arrival_order():
     [outcome] = run_requests([{"seed": 9, "order": "arrival"}], OUTAGE_TARGET)
     assert "wrong result" in str(outcome.problems)

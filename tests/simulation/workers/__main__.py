@@ -50,6 +50,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     add("--feature", choices=FEATURES, metavar="NAME", help="run only the seeds of: %(choices)s")
     add("--refactorings", action="store_true", help="compare spellings; see refactoring.py")
     add("--outages", action="store_true", help="compare live and backlog; see outages.py")
+    add("--key-order", action="store_true", help="run agents in key order; see key_order.py")
     names = {"nargs": "+", "default": [], "choices": sorted(NAMES), "metavar": "NAME"}
     add("--with", dest="required", help="run only outage seeds with all of: %(choices)s", **names)
     add("--without", help="run only outage seeds with none of these routes and features", **names)
@@ -144,14 +145,15 @@ def sweep(options: argparse.Namespace, engine: dict) -> bool:
     return not failures and not gaps
 
 
-def sweep_property(options: argparse.Namespace, target: str) -> bool:
-    """Run the seeds of `refactoring` or `outages`, and return whether all passed."""
+def sweep_property(options: argparse.Namespace, **engine) -> bool:
+    """Run the seeds of `refactoring`, `outages` or `key_order`, and return whether all passed."""
     seeds, totals = count(options.first), Counter()
     if options.outages:
         seeds = select_seeds(options.first, options.required, options.without)
     request = {"is_verbose": options.log, "design": options.design}
+    request |= {"scenario": "key_order"} if options.key_order else {}
     requests = [request | {"seed": seed} for seed in islice(seeds, options.log or options.seeds)]
-    for outcome in run_requests(requests, target, jobs=options.jobs):
+    for outcome in run_requests(requests, jobs=options.jobs, **engine):
         print_problems(outcome)
         totals.update(outcome.paths, seeds=1, failed=bool(outcome.problems), cpu_s=outcome.cpu_s)
         if totals["seeds"] % 50 == 0 or totals["seeds"] == len(requests):
@@ -175,7 +177,7 @@ def main(arguments: list[str]) -> int:
     options, engine = parse(arguments), {}
     if options.refactorings or options.outages:
         target = OUTAGE_TARGET if options.outages else REFACTORING_TARGET
-        return int(not sweep_property(options, target))
+        return int(not sweep_property(options, target=target))
     if options.coverage:
         return int(not measure(options))
     if options.mutants:
@@ -189,6 +191,8 @@ def main(arguments: list[str]) -> int:
         return int(not mutations.hunt(options.mutations, options.first, options.jobs))
     if options.mutation:
         engine = mutations.subprocess_options(options.mutation)
+    if options.key_order:
+        return int(not sweep_property(options, **engine))
     run = repeat if options.log or options.plan or options.scenario else sweep
     return int(not run(options, engine))
 

@@ -2,6 +2,7 @@
 
 from simulation.workers import directed
 from simulation.workers.directed_batches import BATCH_SCENARIOS
+from simulation.workers.directed_key_order import KEY_ORDER_SCENARIOS
 from simulation.workers.directed_progress import PROGRESS_SCENARIOS
 from simulation.workers.directed_sink_loss import SINK_LOSS_SCENARIOS
 from simulation.workers.directed_slow_readers import SLOW_READER_SCENARIOS
@@ -18,4 +19,5 @@ SCENARIOS = {
     **SLOW_READER_SCENARIOS,
     **WAIT_SCENARIOS,
     **PROGRESS_SCENARIOS,
+    **KEY_ORDER_SCENARIOS,
 }

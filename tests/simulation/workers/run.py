@@ -24,14 +24,17 @@ from simulation.workers.scenario import run_plan
 def run_request(request: dict) -> dict:
     """Run the plan of a seed; or a given plan or directed scenario, with the seed's timing."""
     seed = request["seed"]
-    plan = msgspec.convert(request["plan"], Plan) if request.get("plan") else draw_plan(seed)
+    if name := request.get("scenario"):
+        scenario = SCENARIOS[name]
+    else:
+        plan = msgspec.convert(request["plan"], Plan) if request.get("plan") else draw_plan(seed)
+        scenario = partial(run_plan, plan)
     started_s = time.process_time()
     with temporary_run_directory() as directory:
         simulation = Simulation(seed, directory)
         pairs = record_pairs(simulation)
         if request.get("is_verbose"):
             print_events(simulation)
-        scenario = SCENARIOS[name] if (name := request.get("scenario")) else partial(run_plan, plan)
         simulation.run(partial(scenario, simulation))
     return {
         "problems": simulation.problems[:20],

@@ -14,6 +14,7 @@ from itertools import count, islice
 from typing import NamedTuple
 
 from simulation.workers.mutations import (
+    key_order_variants,
     lake_variants,
     past_faults,
     protocol_variants,
@@ -26,6 +27,7 @@ from simulation.workers.sweep import Outcome, run_requests, upgrade_seeds
 MUTATIONS = {
     each.name: each
     for module in (
+        key_order_variants,
         lake_variants,
         past_faults,
         protocol_variants,
