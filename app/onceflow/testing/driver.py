@@ -255,6 +255,9 @@ class TopologyDriver:
         if self._failure is not None and self._runtime.inbox.is_running:
             # A failed worker commits nothing more.
             self._runtime.inbox.stopped.set()
+        context = self._runtime.context
+        if not context.settings.is_explicit("drain_timeout_s"):  # No worker would repeat a call.
+            context.settings = context.settings.model_copy(update={"drain_timeout_s": 0})
         await self._app.stop()
         await asyncio.to_thread(self._resolve_prepared_sink_txns)
 

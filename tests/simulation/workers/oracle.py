@@ -283,7 +283,7 @@ def _may_be_dead_lettered(
 
 def _is_caused_by_faults(plan: Plan, agent: Agent, error: str) -> bool:
     """Return whether the injected faults can make an agent give up a good record with an error."""
-    if "record_bound_s" in error:  # a suspended process exceeds the processing timeout
+    if "record_timeout_s" in error:  # a suspended process exceeds the processing timeout
         paused_s = sum(
             fault.duration_s for fault in plan.all_faults if fault.kind is FaultKind.PAUSE
         )

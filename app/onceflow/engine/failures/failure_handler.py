@@ -747,28 +747,30 @@ class FailureHandler(EpochListener):
                     for p, (position, wanted) in blocker.behind.items()
                 },
                 error="the records in flight did not finish within "
-                f"record_bound_s={self.context.settings.record_bound_s}",
+                f"record_timeout_s={self.context.settings.record_bound_s}",
                 meaning="the transaction is aborted; its records will be reprocessed, in smaller "
                 "runs if several agents read the same topic",
                 action="if this repeats, find out what blocks these agents, or increase "
-                "record_bound_s",
+                "record_timeout_s",
             )
 
     def _missing_ack_error(self) -> Exception:
         return TimeoutError(
             "a record from a noack() stream was not acknowledged within "
-            f"record_bound_s={self.context.settings.record_bound_s} after a commit became due. The "
-            "transaction is aborted and its records will be reprocessed. Call event.ack() for each "
-            "record without waiting for later records, which are delivered only after the commit."
+            f"record_timeout_s={self.context.settings.record_bound_s} after a commit became due. "
+            "The transaction is aborted and its records will be reprocessed. Call event.ack() for "
+            "each record without waiting for later records, which arrive only after the commit."
         )
 
     def _processing_timeout_error(self) -> Exception:
         return TimeoutError(
-            f"the record took longer than record_bound_s={self.context.settings.record_bound_s} "
+            f"the record took longer than record_timeout_s={self.context.settings.record_bound_s} "
             "(the processing timeout). The transaction is aborted, its output is discarded, and "
-            "its records will be reprocessed. Increase the setting or make the agent faster. An "
-            "agent must not wait for later records of another stream or for the results of its own "
-            "sends, because they arrive only after the current record has finished."
+            "its records will be reprocessed. For slow calls, give the agent ahead=, or "
+            'concurrency= with in_order="key"; '
+            "see 'onceflow docs tutorial-models'. Otherwise increase the setting. An agent must "
+            "not wait for later records of another stream or for the results of its own sends, "
+            "because they arrive only after the current record has finished."
         )
 
     def _abort_for_exited_reader(self, reader: StreamReader) -> None:

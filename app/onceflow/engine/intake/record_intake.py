@@ -60,7 +60,7 @@ if TYPE_CHECKING:
         RecordDeliveryGate,
         SubscriptionCursor,
     )
-    from onceflow.engine.intake.async_io import AsyncCallManager
+    from onceflow.engine.intake.async_call_manager import AsyncCallManager
     from onceflow.engine.intake.merged_inputs import MergedInputs
     from onceflow.engine.intake.sorted_inputs import SortedInputs
     from onceflow.engine.intake.topic_registry import TopicRegistry

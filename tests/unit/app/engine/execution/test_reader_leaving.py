@@ -244,7 +244,7 @@ async def test_a_drain_timeout_without_a_culprit_reports_what_it_waited_for(worl
     assert world.posted == [ev.DrainTimedOut(1)]
     [line] = [r.msg.keys for r in caplog.records if r.msg.event == "epoch_aborted"]
     assert line["positions"] == {"source-0": {"read_up_to": 0, "wanted": 9}}
-    assert "record_bound_s" in line["error"]
+    assert "record_timeout_s" in line["error"]
 
 
 async def test_a_copy_of_an_agents_stream_is_read_by_the_same_agent(world):
