@@ -299,6 +299,9 @@ LARGE_STATE = (
     *_large_state("state-session-rows", "session", state.session, state.streams_session),
 )
 """In the names of turns, the kind of customers stands in place of "rows"."""
+CALLS = Contestant(
+    "calls-answers", "ours, 200 calls of 1 to 3 s in key order", SMALL, _faust("calls")
+)
 RESTORING = Contestant("restore", "ours, a table restored", SMALL, _faust("restored"))
 FAILOVER = Contestant(
     "failover-onceflow", "ours, standby replicas", replace(SMALL, partitions=6), _faust("failover")

@@ -15,9 +15,10 @@ from dataclasses import dataclass, field, replace
 from itertools import product
 from pathlib import Path
 
-from bench import iceberg
+from bench import calls, iceberg
 from bench.baseline import Baseline
 from bench.contestants import (
+    CALLS,
     COMMIT_MS,
     CONTESTANTS,
     DISTANT,
@@ -116,6 +117,10 @@ class Bench:
         for each, worker_type in ((FAILOVER, OnceflowWorker), (FAILOVER_STREAMS, StreamsWorker)):
             found.append((each.name, each.title, self._failover, (each, worker_type)))
         found.append((FOLLOWING.name, FOLLOWING.title, self._following, ()))
+        found.append((CALLS.name, CALLS.title, self._answers, ()))
+        for hangs, topic in calls.HANGING.items():
+            title = f"ours, a counter beside an agent that hangs on {topic}"
+            found.append((f"calls-hang-{hangs}", title, self._hanging, (hangs,)))
         sizes = self._size.rows, *self._size.more_rows
         for (kind, choose), rows, each in product(KINDS.items(), sizes, LARGE_STATE):
             title = f"{each.title}: {rows:,} rows, {kind} keys"
@@ -213,6 +218,18 @@ class Bench:
             "pause_round_trips": pause_ms and round(pause_ms / round_trip_ms, 1),
             "verified": backlog["verified"] and steady["verified"],
         }
+
+    def _answers(self):
+        with self._job(CALLS.name, None, COMMIT_MS) as job:
+            return calls.measure_answers(job, functools.partial(_process, CALLS, None), self._size)
+
+    def _hanging(self, hangs):
+        source, start = self._input(CALLS.source), functools.partial(_process, CALLS, None)
+        with (
+            self._job("calls-alone", source, COMMIT_MS) as alone,
+            self._job("calls-hang", source, COMMIT_MS) as beside,
+        ):
+            return calls.measure_hanging((alone, beside), start, self._size, hangs)
 
     def _iceberg(self, name, measure, arguments):
         with self._job(name, None, COMMIT_MS) as job:

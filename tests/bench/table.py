@@ -34,6 +34,7 @@ MEASURES = (
     "pause_round_trips",
     *(f"{scenario}_pause_s" for scenario in SCENARIOS),
     "following_share",
+    "kept_share",
     "rocksdb_mb",
     *(measure for table in ICEBERG_TABLES for measure in table),
 )
@@ -81,6 +82,8 @@ GOALS = (
         Goal(f"beside-{broken}", "per_wall_s", 0.8, "beside-alone")
         for broken in ("typing-error", "after-a-write", "after-a-wait", "away")
     ),
+    Goal("calls-answers", "per_wall_s", 80),
+    Goal("calls-hang-own", "kept_share", 0.9),
     Goal("restore", "per_wall_s", 300_000),
     Goal("restore", "peak_rss_mb", 600, at_most=True),
     Goal("failover-onceflow", "add_pause_s", 2, at_most=True),
