@@ -64,7 +64,9 @@ class KeyOrder:
         names, runtime = [f"{app.conf.id}-{name}{PENDING_SUFFIX}"], get_runtime(app)
         self.topic = self.source.derive(topics=names, internal=True, config=REPARTITION_CONFIG)
         self.finished.fed_by, self.finished.split_keys = frozenset(names), None
-        clear_declared_partition_counts(app, names, like=self.source.topics)
+        clear_declared_partition_counts(
+            app, [*names, self.finished.changelog_topic], like=self.source.topics
+        )
         runtime.context.topology.repartition_topics.update(names)
         runtime.graph.add_forwarding_edges(names, self.source.topics)
         self._declare_forwarder(names[0])

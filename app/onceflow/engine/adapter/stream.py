@@ -683,7 +683,7 @@ class Stream(faust.Stream[V_co]):
             event = self.current_event
             send_args = (
                 get_inherited_send_args(event)
-                if type(event) is RecordEvent and should_inherit_metadata(event)
+                if isinstance(event, RecordEvent) and should_inherit_metadata(event)
                 else {}
             )
             for target in targets:

@@ -485,8 +485,10 @@ class TopicCreator:
             )
             for each in listed
         }
+        following = {name for name, plan in plans.items() if plan.like}
+        leading = [each for each in listed if str(each.changelog_topic_name) not in following]
         self._needed |= infer_topic_partitions(
-            {each.name: each.partition_count for each in listed}, counts, default
+            {each.name: each.partition_count for each in leading}, counts, default
         )
         self._needed |= {name: each.partition_count for each in listed for name in each.alike}
 

@@ -35,6 +35,7 @@ from onceflow.engine.topology.agent_inspection import (
     AgentTopicsAndTables,
     find_agent_connections,
     find_callback_topics,
+    get_destinations,
     get_topic_names,
 )
 from onceflow.engine.topology.code_hints import find_names
@@ -169,7 +170,7 @@ class DataflowGraph:
             if agent.referenced_objects.may_change_partitions or not connections.reads:
                 unknown |= names.difference([str(each.name) for each in agent.hidden_tables])
             for name in names:
-                found.setdefault(name, set()).update(connections.reads)
+                found.setdefault(name, set()).update(get_destinations(agent))
         materialized = {
             table.name: set(table.materialized_topics)
             for table in self._state.list_tables()
@@ -184,7 +185,7 @@ class DataflowGraph:
         """
 
         def get_direct_inputs(agent: str) -> list[str]:
-            return get_topic_names(self._agents[agent.removeprefix(AGENT)].channel)
+            return get_destinations(self._agents[agent.removeprefix(AGENT)])
 
         found, flow = self.map_tables_to_input_topics(), self.flow
         users = {

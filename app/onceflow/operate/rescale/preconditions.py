@@ -14,9 +14,9 @@ The checks run before any partition is added. There are three cases:
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from math import inf
-from typing import Any
+from typing import Any, cast
 
 from onceflow.decisions.rescale_plan import REPARTITION_ADVICE, RescaledTopic
 from onceflow.engine.runtime.runtime import EngineRuntime
@@ -96,6 +96,13 @@ def explain_immovable_table(
         return (
             "is part of a table-table or foreign-key join, whose state cannot be moved. Instead, "
             f"{REPARTITION_ADVICE}"
+        )
+    agents = cast("Iterable[Any]", runtime.app.agents.values())
+    has_marks = any(each.key_order and each.key_order.finished is source for each in agents)
+    if has_marks and _has_live_rows(runtime.clients.config, rows, old_count):
+        return (
+            "marks pending records, which cannot be moved: let the workers finish them, for "
+            "example with 'onceflow worker --until-end'"
         )
     if is_outer_join_timer_table(runtime, source) and _has_live_rows(
         runtime.clients.config, rows, old_count

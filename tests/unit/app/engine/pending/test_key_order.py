@@ -220,3 +220,19 @@ async def test_a_scan_stops_the_worker(tmp_path):
         await driver.feed("tickets", 1, key="a")
         with pytest.raises(WorkerFailed, match="scans the table history"):
             await driver.settle()
+
+
+@pytest.mark.parametrize(("of_topic", "of_table"), [(3, None), (None, 3)])
+async def test_the_internal_topics_follow_the_partition_count(tmp_path, of_topic, of_table):
+    app = onceflow.App("desk", topic_partitions=2)
+    counts = app.Table("counts", default=int, partitions=of_table)
+
+    @app.agent(app.topic("in", key_type=str, partitions=of_topic), concurrency=2, in_order="key")
+    async def count(stream):
+        async for key, _ in stream.items():
+            counts[key] += 1
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed("in", 1, key="a", partition=2)
+        await driver.settle()
+        assert driver.table("counts") == {"a": 1}
