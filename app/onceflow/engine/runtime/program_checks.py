@@ -83,9 +83,9 @@ async def _check_pending_records(components: EngineComponents) -> None:
         if is_left and await has_unprocessed_records(components.clients, [topic]):
             raise ConfigError(
                 f"{topic} has unfinished records, but their agent was renamed or no longer runs "
-                'with concurrency= and in_order="key". No records were processed. Run the previous '
-                "code with --until-end first. To discard the records, delete the topic. See "
-                "'onceflow docs key-order'."
+                'with concurrency= and in_order="key". No records were processed. Let the previous '
+                "code finish them first. To discard the records, delete the topic. See "
+                "'onceflow docs key-order#finish-pending-records'."
             )
 
 

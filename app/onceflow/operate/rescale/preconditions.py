@@ -101,8 +101,8 @@ def explain_immovable_table(
     has_marks = any(each.key_order and each.key_order.finished is source for each in agents)
     if has_marks and _has_live_rows(runtime.clients.config, rows, old_count):
         return (
-            "marks pending records, which cannot be moved: let the workers finish them, for "
-            "example with 'onceflow worker --until-end'"
+            "marks pending records, which cannot be moved: let the workers finish them first "
+            "('onceflow docs key-order#finish-pending-records')"
         )
     if is_outer_join_timer_table(runtime, source) and _has_live_rows(
         runtime.clients.config, rows, old_count

@@ -229,8 +229,8 @@ async def test_the_internal_topics_follow_the_partition_count(tmp_path, of_topic
 
     @app.agent(app.topic("in", key_type=str, partitions=of_topic), concurrency=2, in_order="key")
     async def count(stream):
-        async for key, _ in stream.items():
-            counts[key] += 1
+        async for key, number in stream.items():
+            counts[key] += number
 
     async with TopologyDriver(app, tmp_path) as driver:
         await driver.feed("in", 1, key="a", partition=2)
