@@ -21,7 +21,7 @@ class SlowShop(outbox_recovery.Shop):
             app.agent(source, sink=[app.topic("out")], concurrency=concurrency, **uses)(classify)
 
             async def count(stream):
-                async for key, _ in stream.items():
+                async for key, _ in stream.items():  # noqa: PERF102 - not a dict
                     counts[key] += 1
                     on_count()
 
