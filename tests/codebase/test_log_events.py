@@ -56,8 +56,8 @@ LEVELS_KEPT = {
     "info, warning": "transaction_forgotten",
     "info, debug": """
         epoch_size_limited task_deferred warming_up store_deleted
-        compatibility_kept
-        topic_created worker_started worker_stopping worker_stopped partitions_assigned calls_draining
+        compatibility_kept calls_draining
+        topic_created worker_started worker_stopping worker_stopped partitions_assigned
         partitions_revoked task_taken_over task_restoring task_restored task_running
         task_closed record_retried run_goes_on run_over nothing_subscribed
         setting_without_effect incarnation_fenced branches_resolved replica_following
