@@ -91,6 +91,7 @@ from onceflow.operate.rescale.preconditions import (
     find_misplaced_record,
     find_unread_record_with_moving_key,
     is_outer_join_timer_table,
+    marks_pending_records,
 )
 from onceflow.operate.rescale.row_migration import (
     MovedKeyCache,
@@ -390,7 +391,8 @@ def _collect_table_facts(
     )
     immovable_reason = explain_immovable_table(runtime, source, rows, before)
     placement = None
-    if not immovable_reason and not is_outer_join_timer_table(runtime, source):
+    is_empty = is_outer_join_timer_table(runtime, source) or marks_pending_records(runtime, source)
+    if not (immovable_reason or is_empty):
         placement = inspect_row_placement(runtime.clients.config, rows, before)
     is_own = isinstance(source, DeduplicationTable) and source.topics is not None
     return RescaleTableFacts(name, topic, placement, stop_reason, immovable_reason, is_own)

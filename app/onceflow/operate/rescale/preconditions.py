@@ -97,9 +97,9 @@ def explain_immovable_table(
             "is part of a table-table or foreign-key join, whose state cannot be moved. Instead, "
             f"{REPARTITION_ADVICE}"
         )
-    agents = cast("Iterable[Any]", runtime.app.agents.values())
-    has_marks = any(each.key_order and each.key_order.finished is source for each in agents)
-    if has_marks and _has_live_rows(runtime.clients.config, rows, old_count):
+    if marks_pending_records(runtime, source) and _has_live_rows(
+        runtime.clients.config, rows, old_count
+    ):
         return (
             "marks pending records, which cannot be moved: let the workers finish them first "
             "('onceflow docs key-order#finish-pending-records')"
@@ -113,6 +113,12 @@ def explain_immovable_table(
             f"and pass --producers-stopped. Alternatively, {REPARTITION_ADVICE}"
         )
     return ""
+
+
+def marks_pending_records(runtime: EngineRuntime, source: Any) -> bool:
+    """Return whether ``source`` is the table of finished records of an agent in key order."""
+    agents = cast("Iterable[Any]", runtime.app.agents.values())
+    return any(each.key_order and each.key_order.finished is source for each in agents)
 
 
 def _has_live_rows(config: ClientConfig, rows: ChangelogRowAccessor, old_count: int) -> bool:
