@@ -14,12 +14,12 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextvars import ContextVar
 from copy import deepcopy
 from functools import cached_property
-from types import CoroutineType, SimpleNamespace
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any, cast
 
 import faust
 from faust.agents import agent as faust_agent
-from faust.agents.actor import AsyncIterableActor, AwaitableActor
+from faust.agents.actor import AsyncIterableActor
 from faust.agents.replies import ReplyPromise
 from faust.types import TP, AppT, ChannelT, StreamT
 from mode.utils.futures import maybe_async
@@ -29,7 +29,7 @@ from mode.utils.types.trees import NodeT
 
 from onceflow.decisions.order.order_plan import RecordOrder
 from onceflow.engine.adapter.deduplication import declare_state
-from onceflow.engine.adapter.key_order import KeyOrder, declare_key_order
+from onceflow.engine.adapter.key_order import KeyOrderMixin
 from onceflow.engine.adapter.opened_subscriptions import OpenedSubscriptions, opened_subscriptions
 from onceflow.engine.adapter.reply_consumer import get_reply_reader
 from onceflow.engine.adapter.topic import Topic
@@ -52,6 +52,7 @@ from onceflow.engine.failures.fault_watching import watch_engine_faults
 from onceflow.engine.failures.service_errors import parse_transient
 from onceflow.engine.intake.async_call_manager import AsyncCallManager
 from onceflow.engine.intake.async_io import AgentAsyncCallRunner, AsyncCallSpec
+from onceflow.engine.intake.call_pacing import check_rate_limit
 from onceflow.engine.output.sender import OutputRecordSender, get_sender
 from onceflow.engine.runtime.background_tasks import wait_until_active
 from onceflow.engine.runtime.runtime import get_runtime
@@ -154,16 +155,6 @@ def _parse_order(order: str | None) -> RecordOrder | None:
     return None if order is None else RecordOrder(order)
 
 
-def _check_rate_limit(rate_limit: object, *, has_calls: bool) -> None:
-    is_positive = isinstance(rate_limit, int | float) and rate_limit > 0
-    if rate_limit is not None and not (is_positive and has_calls):
-        raise ConfigError(
-            f"Invalid rate_limit={rate_limit!r} for an agent. No records were processed. Use a "
-            'positive number of calls per second, together with ahead= or in_order="key". See '
-            "'onceflow docs async-io'."
-        )
-
-
 def _list_partitioned_tables(used: ObjectsUsedByCode) -> set[str]:
     """Return the names of the tables among these objects, without the global tables."""
     kinds = LookupMixin, WindowWrapperLookupMixin
@@ -171,7 +162,7 @@ def _list_partitioned_tables(used: ObjectsUsedByCode) -> set[str]:
     return {each.name for each in tables if not getattr(each, "is_global", False)}
 
 
-class Agent(faust.Agent):
+class Agent(KeyOrderMixin):
     """A stream processing function with its input and sinks. `@app.agent` creates it.
 
     Workers start all agents of the app. Call the methods of an agent to send it records, or to send
@@ -197,7 +188,6 @@ class Agent(faust.Agent):
     """
 
     deduplication: Any = None
-    key_order: KeyOrder | None = None
     _cancelled: frozenset[ActorRef] = frozenset()
 
     def __init__(  # noqa: PLR0913 - the arguments of `App.agent`
@@ -220,7 +210,7 @@ class Agent(faust.Agent):
     ) -> None:
         """Create the agent. ``error_policy`` is the ``on_error`` argument of `App.agent`."""
         self.ahead = ahead
-        _check_rate_limit(rate_limit, has_calls=ahead is not None or in_order == "key")
+        check_rate_limit(rate_limit, has_calls=ahead is not None or in_order == "key")
         self.in_order, self.call_timeout_s, self.rate_limit = in_order, call_timeout_s, rate_limit
         self.is_transient = parse_transient(transient)
         self.uses = parse_uses(uses, "An agent")
@@ -291,12 +281,7 @@ class Agent(faust.Agent):
         second attempt, made after the whole app has been imported. It also declares the pending
         topic of an agent with ``in_order="key"``.
         """
-        is_keyed = self.in_order == "key" and self.ahead is None and self.key_order is None
-        if is_keyed and (self.concurrency > 1 or self.rate_limit):
-            self.key_order = declare_key_order(self)
-            if self.key_order is not None:
-                self.channel, self.after, self.order = self.key_order.topic, (), RecordOrder.ARRIVAL
-                self.referenced_objects.objects.append(self.key_order.finished)
+        self._declare_key_order()
         if self.deduplication is None:
             declare_state(self, self.referenced_objects.deduplication)
             if self.deduplication is not None:
@@ -348,29 +333,6 @@ class Agent(faust.Agent):
         the tuple is empty.
         """
         return self.channel.join_tables if isinstance(self.channel, Topic) else ()
-
-    @property
-    def input(self) -> ChannelT:
-        """Where records for this agent are sent. In key order, ``channel`` is a copy of it."""
-        return self.channel if self.key_order is None else self.key_order.source
-
-    async def send(self, **record: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride] - all are passed on
-        target: Any = SimpleNamespace(channel=self.input, _create_req=self._create_req)
-        return await faust.Agent.send(target, **record)
-
-    async def _on_start_supervisor(self) -> None:
-        if self.key_order is None:
-            await super()._on_start_supervisor()
-        else:
-            self.supervisor.add(await self._start_one(index=0))
-            await self.supervisor.start()
-
-    def actor_from_stream(self, stream: StreamT | None, **options: Any) -> ActorRef:  # pyright: ignore[reportIncompatibleMethodOverride]
-        if self.key_order is None or stream is not None:
-            return super().actor_from_stream(stream, **options)
-        stream = self.stream(options.get("channel"), concurrency_index=0)
-        work = self.key_order.read_finished_records(stream)
-        return AwaitableActor(self, stream, work, index=0, loop=self.loop, beacon=self.beacon)
 
     def call_detached(self, actor: Any) -> Awaitable[Any]:
         """Call the agent's function for a `DetachedActor`, in the task of that actor."""
@@ -451,11 +413,7 @@ class Agent(faust.Agent):
             )
 
     async def _prepare_actor(self, aref: ActorRef, beacon: NodeT) -> ActorRef:
-        if self.key_order is not None:  # This actor does not run the function that yields.
-            aref.actor_task = asyncio.create_task(self._execute_actor(aref, aref))
-            self._actors.add(aref)
-            return aref
-        if isinstance(cast("object", aref), Awaitable):
+        if self.key_order is None and isinstance(cast("object", aref), Awaitable):
             self._check_no_sinks()
         return await super()._prepare_actor(aref, beacon)
 
@@ -980,11 +938,7 @@ class Agent(faust.Agent):
         )
 
     def _check_may_await_reply(self, operation: str, delivery: str) -> None:
-        if self.key_order is not None and current_record() is not None:
-            raise OutsideRecord(
-                f"{operation}() inside an agent would never get a reply: {self.name} runs in key "
-                "order, so it gets the request only after a commit. Nothing was sent. Use send()."
-            )
+        self._check_reply_needs_no_commit(operation)
         if delivery == "exactly_once" and (current_record() or current_detached_record()):
             raise OutsideRecord(
                 f"{operation}() inside an agent would wait for its own transaction: the request "

@@ -21,6 +21,7 @@ from onceflow.engine.execution.record_event import (
 )
 from onceflow.engine.execution.task_interruption_check import reraise_interruption
 from onceflow.errors import ProcessingError
+from onceflow.public_names import repr_error
 
 
 class DetachedStream(Stream[Any]):
@@ -103,7 +104,8 @@ class DetachedActor:
             await self._pause_during_rebalances(self._agent.call_detached(self))
             self._report(None)
         except asyncio.CancelledError as error:
-            self._report(ProcessingError(f"the agent awaited something cancelled ({error!r})"))
+            message = f"the agent awaited something that was cancelled ({repr_error(error)})"
+            self._report(ProcessingError(message))
         except BaseException as error:  # noqa: BLE001 - loop root: on_error decides
             reraise_interruption(error)
             self._report(error)

@@ -7,11 +7,17 @@ Faust actor only lets the offset pass finished records; `engine.pending` runs th
 from __future__ import annotations
 
 import ast
+import asyncio
 import inspect
 import re
 from collections.abc import Iterator
 from functools import partial
+from types import SimpleNamespace
 from typing import Any, Final
+
+import faust
+from faust.agents.actor import AwaitableActor
+from faust.types import ChannelT, StreamT
 
 from onceflow.decisions.order.order_plan import RecordOrder
 from onceflow.engine.adapter.detached_actor import DetachedActor
@@ -23,7 +29,8 @@ from onceflow.engine.clients.topic_creation import (
     REPARTITION_CONFIG,
     clear_declared_partition_counts,
 )
-from onceflow.engine.execution.detached_event import build_unsupported_error
+from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
+from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.intake.call_pacing import CallPacer
 from onceflow.engine.pending.key_order_runner import KeyOrderRunner
 from onceflow.engine.pending.pending_record import KeyOrderedAgent
@@ -32,7 +39,7 @@ from onceflow.engine.stores.detached_partition import is_plain_table
 from onceflow.engine.tables.table import Table
 from onceflow.engine.topology.agent_inspection import find_agent_connections, unwrap_table
 from onceflow.engine.topology.code_hints import find_names, find_reachable_objects
-from onceflow.errors import ConfigError
+from onceflow.errors import ConfigError, OutsideRecord
 from onceflow.observe.log_events import LogEvent
 
 _UNSUPPORTED_METHODS: Final = frozenset(
@@ -75,12 +82,8 @@ class KeyOrder:
         agent = self._agent
 
         async def forward(stream: Any) -> None:
-            async for event in stream.events():
-                key, headers = (
-                    event.batch.run.keys[event.index],
-                    readdress_key_header(event, target),
-                )
-                await forward_unchanged(event, target, key, event.batch.number, headers or None)
+            async for event, stop in stream.parts(lambda event, stop: (stop, (event, stop))):
+                await _copy_records(event, stop, target)
 
         own = find_agent_connections(agent, ())
         followed = [
@@ -90,10 +93,11 @@ class KeyOrder:
             and not each.is_global
             and each.materialized_topics.isdisjoint([*own.reads, *own.sends])
         ]
-        agent.app.agent(
+        faust.App.agent(
+            agent.app,
             self.source,
             name=agent.name + PENDING_AGENT_SUFFIX,
-            on_error=agent.policy,
+            error_policy=agent.policy,
             after=[*agent.after, *followed],
             wait=agent.wait_s,
         )(forward)
@@ -126,12 +130,67 @@ class KeyOrder:
         return read()
 
 
+class KeyOrderMixin(faust.Agent):
+    """The methods of Faust's agent that work differently with a pending topic."""
+
+    key_order: KeyOrder | None = None
+
+    def _declare_key_order(self: Any) -> None:
+        is_keyed = self.in_order == "key" and self.ahead is None and self.key_order is None
+        if is_keyed and (self.concurrency > 1 or self.rate_limit):
+            self.key_order = declare_key_order(self)
+            if self.key_order is not None:
+                self.channel, self.after, self.order = self.key_order.topic, (), RecordOrder.ARRIVAL
+                self.referenced_objects.objects.append(self.key_order.finished)
+
+    @property
+    def input(self) -> ChannelT:
+        """Where records for this agent are sent. In key order, ``channel`` is a copy of it."""
+        return self.channel if self.key_order is None else self.key_order.source
+
+    async def send(self, **record: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride] - all are passed on
+        target: Any = SimpleNamespace(channel=self.input, _create_req=self._create_req)
+        return await faust.Agent.send(target, **record)
+
+    async def _on_start_supervisor(self) -> None:
+        if self.key_order is None:
+            await super()._on_start_supervisor()
+        else:
+            self.supervisor.add(await self._start_one(index=0))
+            await self.supervisor.start()
+
+    def actor_from_stream(self, stream: StreamT | None, **options: Any) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        if self.key_order is None or stream is not None:
+            return super().actor_from_stream(stream, **options)
+        stream = self.stream(options.get("channel"), concurrency_index=0)
+        work = self.key_order.read_finished_records(stream)
+        return AwaitableActor(self, stream, work, index=0, loop=self.loop, beacon=self.beacon)
+
+    async def _prepare_actor(self, aref: Any, beacon: Any) -> Any:
+        if self.key_order is not None:  # This actor does not run the function that yields.
+            aref.actor_task = asyncio.create_task(self._execute_actor(aref, aref))
+            self._actors.add(aref)
+            return aref
+        return await super()._prepare_actor(aref, beacon)
+
+    def _check_reply_needs_no_commit(self, operation: str) -> None:
+        if self.key_order is not None and current_record() is not None:
+            raise OutsideRecord(
+                f"{operation}() inside an agent would never get a reply: {self.name} runs in key "
+                "order, so it gets the request only after a commit. Nothing was sent. Use send()."
+            )
+
+
 def declare_key_order(agent: Any) -> KeyOrder | None:
     """Set an agent up to run concurrently in key order, or else to run one record at a time."""
     if (obstacle := next(_iter_obstacles(agent), None)) is None:
         return KeyOrder(agent)
     if agent.rate_limit is not None:
-        raise build_unsupported_error(agent.name, f"has rate_limit= and {obstacle}")
+        raise ConfigError(
+            f"Agent {agent.name} {obstacle}, so rate_limit= cannot apply to it. No records were "
+            "processed. Move that to another agent, or remove rate_limit=. See "
+            "'onceflow docs key-order#limits'."
+        )
     agent.concurrency, context = 1, get_runtime(agent.app).context
     report = partial(
         context.diagnostics.report,
@@ -142,6 +201,24 @@ def declare_key_order(agent: Any) -> KeyOrder | None:
     )
     context.declaration_checks.append(report)
     return None
+
+
+async def _copy_records(event: RecordEvent, stop: int, target: str) -> None:
+    """Forward the records from ``event`` up to the index ``stop``, without decoding them."""
+    run, start, sender = event.batch.run, event.index, get_runtime(event.app).sender
+    if target not in sender.existing:
+        await sender.topic_creator.ensure_topic(target)
+    if run.headers is not None:
+        for index in range(start, stop):
+            each = RecordEvent(event.channel, event.batch, index, None)
+            headers = readdress_key_header(each, target) or None
+            await forward_unchanged(each, target, run.keys[index], run.number, headers)
+        return
+    while start < stop:
+        rest = slice(start, stop)
+        keys, values, times_ms = run.keys[rest], run.values[rest], run.event_times[rest]
+        start += sender.send_batch(target, keys, values, times_ms, run.number, InheritedEventTime)
+        await asyncio.sleep(0)
 
 
 def _list_tables(agent: Any) -> list[Any]:

@@ -86,7 +86,7 @@ class DetachedEvent(RecordEvent[Any]):
 def build_unsupported_error(agent: str, operation: str) -> ConfigError:
     return ConfigError(
         f'Agent {agent} {operation}, which is not possible with in_order="key" and concurrency=. '
-        "The record had no effect. Move that work to another agent, or set concurrency=1. See "
+        "The record had no effect. Move that work to an agent that reads the results. See "
         "'onceflow docs key-order#limits'."
     )
 

@@ -6,6 +6,7 @@ import asyncio
 import math
 
 from onceflow.engine.failures.service_errors import read_retry_after_s
+from onceflow.errors import ConfigError
 
 _CATCH_UP_S = 0.01
 """How late a call may start without delaying the next. Timers are too coarse for high rates."""
@@ -36,3 +37,13 @@ class CallPacer:
         """Postpone all calls that have not started, if the error has a ``Retry-After``."""
         if after_s := read_retry_after_s(error):
             self._next_s = max(self._next_s, asyncio.get_running_loop().time() + after_s)
+
+
+def check_rate_limit(rate_limit: object, *, has_calls: bool) -> None:
+    is_positive = isinstance(rate_limit, int | float) and rate_limit > 0
+    if rate_limit is not None and not (is_positive and has_calls):
+        raise ConfigError(
+            f"Invalid rate_limit={rate_limit!r} for an agent. No records were processed. Use a "
+            'positive number of calls per second, together with ahead= or in_order="key". See '
+            "'onceflow docs async-io'."
+        )

@@ -206,7 +206,7 @@ class OutputRecordSender(EpochListener):
         reference, delivery = get_current_ref(None), self._delivery.get(delivery)
         event: Any = reference() if reference is not None else None
         if event.__class__ is DetachedEvent and delivery == "exactly_once":
-            return self._buffer_send(event, topic, key, value, partition, timestamp, headers)
+            return self._buffer_send(event, topic, key, value, headers, partition, timestamp)
         timestamp_ms = None
         if timestamp is not None or (topic in self.timestamps.read and self._inherits_time(topic)):
             timestamp_ms, headers = self._resolve_timestamp(topic, timestamp, headers)
@@ -246,22 +246,14 @@ class OutputRecordSender(EpochListener):
         return self._accepted[topic] if partition is None else AcceptedSendResult(topic, partition)
 
     def _buffer_send(
-        self,
-        event: DetachedEvent,
-        topic: str,
-        key: bytes | None,
-        value: bytes | None,
-        partition: int | None,
-        timestamp: float | None,
-        headers: Any,
+        self, event: DetachedEvent, topic: str, key: Any, value: Any, headers: Any, *place: Any
     ) -> Awaitable[RecordMetadata]:
         if get_sender(event.app) is not self:
             event.reject(f"sends to {topic}, which another application has declared")
         headers = normalize_headers(topic, headers or ())
         self._check_size(topic, key, value, headers)
-        send = partial(
-            self.send, topic, copy(key), copy(value), partition, timestamp, copy(headers)
-        )
+        partition, at_s = place
+        send = partial(self.send, topic, copy(key), copy(value), partition, at_s, copy(headers))
         event.get_effects(f"{SEND} {topic}").sends.append(send)
         return AcceptedSendResult(topic, partition)
 

@@ -22,6 +22,7 @@ from onceflow.engine.execution.commit_event_queue import EpochEnded
 from onceflow.engine.execution.detached_event import BufferedEffects, DetachedEvent
 from onceflow.engine.execution.record_event import RecordEvent, identify_failure_suspects
 from onceflow.engine.execution.stream_reader import InFlightBatch, StreamReader
+from onceflow.engine.execution.topic_subscription import explain_decode_error
 from onceflow.engine.pending.pending_record import (
     KeyOrderedAgent,
     PendingPartition,
@@ -240,7 +241,8 @@ class KeyOrderRunner:
         try:
             event.value = self._decode(self._values_of(work.run)[work.index])
         except Exception as undecodable:  # noqa: BLE001 - loop root: on_error decides
-            return self._on_failure(record, event, undecodable, FailureKind.REFUSED)
+            error = explain_decode_error(event.channel, work.run.values[work.index], undecodable)
+            return self._on_failure(record, event, error, FailureKind.REFUSED)
         work.at.running += 1
         try:
             async with asyncio.timeout(self.timeout_s):

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.observe.logs import print_to_console
+from onceflow.public_names import repr_error
 
 if TYPE_CHECKING:
     from onceflow.engine.clients.worker_context import WorkerContext
@@ -99,7 +100,7 @@ class LifespanRunner:
                 raise
             self._error = OnceflowError(
                 f"The lifespan of {self._context.app.conf.id} failed "
-                f"{'after' if has_started else 'before'} its yield: {error!r}. "
+                f"{'after' if has_started else 'before'} its yield: {repr_error(error)}. "
                 f"{'No data was lost' if has_started else 'No records were processed'}. {_SEE}"
             )
             self._error.__cause__ = error

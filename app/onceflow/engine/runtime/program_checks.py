@@ -52,7 +52,7 @@ async def check_stored_state(components: EngineComponents) -> None:
     The offset backup must have been read. Tables are matched by their changelog topics.
     """
     context, state = components.context, components.state_registry
-    await _check_pending_records(components)
+    await check_pending_records(components)
     if not (stored := _find_stored_tables(components)):
         return
     current = build_table_definitions(context, state)
@@ -73,18 +73,23 @@ async def check_stored_state(components: EngineComponents) -> None:
             _compare_fields(context.diagnostics, source, before.fields)
 
 
-async def _check_pending_records(components: EngineComponents) -> None:
+def _map_pending_topics(components: EngineComponents) -> dict[str, str]:
+    """Map each pending topic that the application has used to the changelog of its marks."""
+    known = find_known_topics(components.offset_backup.cached_records)
+    names = sorted(e.removesuffix(PENDING_SUFFIX) for e in known if e.endswith(PENDING_SUFFIX))
+    found = {each + PENDING_SUFFIX: f"{each}-finished-changelog" for each in names}
+    return {topic: changelog for topic, changelog in found.items() if changelog in known}
+
+
+async def check_pending_records(components: EngineComponents) -> None:
     """Refuse to leave records behind in the pending topic of a former key-ordered agent."""
-    context, metadata = components.context, components.offset_backup.cached_records
-    known, own = find_known_topics(metadata), context.topology.repartition_topics
-    for topic in sorted(each for each in known if each.endswith(PENDING_SUFFIX)):
-        has_marks = f"{topic.removesuffix(PENDING_SUFFIX)}-finished-changelog" in known
-        is_left = has_marks and topic not in own
-        if is_left and await has_unprocessed_records(components.clients, [topic]):
+    own = components.context.topology.repartition_topics
+    for topic in _map_pending_topics(components):
+        if topic not in own and await has_unprocessed_records(components.clients, [topic]):
             raise ConfigError(
                 f"{topic} has unfinished records, but their agent was renamed or no longer runs "
-                'with concurrency= and in_order="key". No records were processed. Let the previous '
-                "code finish them first. To discard the records, delete the topic. See "
+                'concurrently with in_order="key". No records were processed. Restore its name and '
+                "arguments until it has finished them; an empty loop body discards them. See "
                 "'onceflow docs key-order#finish-pending-records'."
             )
 
@@ -93,7 +98,8 @@ def _find_stored_tables(components: EngineComponents) -> dict[str, TableDefiniti
     metadata = components.offset_backup.cached_records
     known = find_known_topics(metadata)  # A reset forgets these, but not the manifest.
     manifest = find_manifest(metadata) or infer_manifest(components.app.conf.id, known)
-    return {name: each for name, each in manifest.tables.items() if each.changelog in known}
+    kept = {*known}.difference(_map_pending_topics(components).values())
+    return {name: each for name, each in manifest.tables.items() if each.changelog in kept}
 
 
 async def _has_records(admin: KafkaAdmin, changelog: str) -> bool:

@@ -196,15 +196,9 @@ class EngineRuntime(EngineComponents):
         self.context.diagnostics.raise_if_strict()
         self.status.publish_identity()
         self._start_http_server()
-        self.context.metrics.update(
-            metric_definitions.BUILD_INFO,
-            1,
-            self.app.conf.id,
-            self.context.settings.worker_id or "",
-            version("onceflow"),
-            python_version(),
-            librdkafka_version(),
-        )
+        worker = self.app.conf.id, self.context.settings.worker_id or ""
+        versions = version("onceflow"), python_version(), librdkafka_version()
+        self.context.metrics.update(metric_definitions.BUILD_INFO, 1, *worker, *versions)
         self._configure_agents()
         if not await self.lifespan.start():
             return

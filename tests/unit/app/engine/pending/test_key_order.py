@@ -236,3 +236,20 @@ async def test_the_internal_topics_follow_the_partition_count(tmp_path, of_topic
         await driver.feed("in", 1, key="a", partition=2)
         await driver.settle()
         assert driver.table("counts") == {"a": 1}
+
+
+async def test_a_faust_app_gets_headers_and_dead_letters_undecodable_records(tmp_path):
+    app, seen = faust.App("desk", broker="onceflow://localhost:9092", topic_partitions=1), []
+
+    @app.agent(app.topic("in"), name="note", concurrency=2, in_order="key")
+    async def note(stream):
+        async for event in stream.events():
+            seen.append((event.value, event.headers, event.timestamp))  # noqa: PERF401
+
+    async with TopologyDriver(app, tmp_path) as driver:
+        await driver.feed("in", b"{", timestamp=1)
+        await driver.feed("in", 1, headers={"h": b"x"}, timestamp=2)
+        await driver.settle()
+        [letter] = driver.outputs("desk-dead-letter")
+    assert dict(letter.headers)["onceflow-agent"] == b"note"
+    assert seen == [(1, {"h": b"x"}, 2)]
