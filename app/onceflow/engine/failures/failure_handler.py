@@ -767,7 +767,7 @@ class FailureHandler(EpochListener):
             f"the record took longer than record_timeout_s={self.context.settings.record_bound_s} "
             "(the processing timeout). The transaction is aborted, its output is discarded, and "
             "its records will be reprocessed. For slow calls, give the agent ahead=, or "
-            'concurrency= with in_order="key"; '
+            'a concurrency= above 1 with in_order="key"; '
             "see 'onceflow docs tutorial-models'. Otherwise increase the setting. An agent must "
             "not wait for later records of another stream or for the results of its own sends, "
             "because they arrive only after the current record has finished."

@@ -52,7 +52,6 @@ async def check_stored_state(components: EngineComponents) -> None:
     The offset backup must have been read. Tables are matched by their changelog topics.
     """
     context, state = components.context, components.state_registry
-    await check_pending_records(components)
     if not (stored := _find_stored_tables(components)):
         return
     current = build_table_definitions(context, state)

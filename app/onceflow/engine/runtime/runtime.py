@@ -26,7 +26,11 @@ from onceflow.engine.failures.failure_options import resolve_failure_options
 from onceflow.engine.runtime.background_tasks import BackgroundTaskController
 from onceflow.engine.runtime.component_wiring import EngineComponents
 from onceflow.engine.runtime.lifespan import LifespanRunner
-from onceflow.engine.runtime.program_checks import check_declarations, check_stored_state
+from onceflow.engine.runtime.program_checks import (
+    check_declarations,
+    check_pending_records,
+    check_stored_state,
+)
 from onceflow.engine.runtime.query_service import QueryService
 from onceflow.engine.runtime.repartition_topic_names import (
     check_repartition_names,
@@ -218,6 +222,7 @@ class EngineRuntime(EngineComponents):
         await self.compatibility.load()
         self.edge_observer.load()
         await choose_stream_topic_names(self, self.offset_backup.known_topics)
+        await check_pending_records(self)
         await check_stored_state(self)
         self.context.diagnostics.raise_if_strict()
         self._subscribe_to_role_changes()

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from onceflow.engine.intake.disorder_warning import report_order_gaps
 from onceflow.engine.runtime.component_wiring import EngineComponents
-from onceflow.engine.runtime.program_checks import check_declarations, check_stored_state
+from onceflow.engine.runtime.program_checks import (
+    check_declarations,
+    check_pending_records,
+    check_stored_state,
+)
 from onceflow.engine.runtime.topology_description import predict_order
-from onceflow.errors import OnceflowError
+from onceflow.errors import ConfigError, OnceflowError
 from onceflow.operate.check.rules import CheckFindingFactory, Finding
 
 
@@ -22,6 +26,10 @@ async def check_program(runtime: EngineComponents, timeout_s: float) -> list[Fin
     runtime.clients.admin.timeout_s = timeout_s
     try:
         await check_stored_state(runtime)
+        try:
+            await check_pending_records(runtime)
+        except ConfigError as error:
+            findings.append(overall.from_error(error))
     except OnceflowError as error:
         findings.append(overall.skipped(f"the stored state could not be compared: {error}"))
     finally:

@@ -393,6 +393,13 @@ class ReplayRunner:
     def list_accuracy_warnings(self) -> Iterator[str]:
         """Yield warnings about how the replay may differ from the original run."""
         checkpoints, request = self._history.notes, self._request
+        for name, agent in self._app.agents.items():
+            if agent.key_order is not None:
+                yield (
+                    f"{name} runs concurrently in key order. The replay lacks the records that had "
+                    "overtaken an unfinished one at its end, and keys may take other turns, so a "
+                    "difference in the agent's tables need not be an error."
+                )
         if skipped := get_runtime(self._app).background.skipped:
             yield (
                 f"These tasks, timers and crontabs do not run: {', '.join(skipped)}. Results that "
