@@ -33,6 +33,7 @@ from onceflow.engine.execution.stream_reader import (
     StreamReader,
 )
 from onceflow.engine.pending.pending_record import PendingRecord
+from onceflow.engine.pending.table_contention import BUSY_S, TableContention
 from onceflow.environment import env
 from onceflow.errors import StaleAttempt
 from onceflow.ids import Offset
@@ -41,13 +42,9 @@ from onceflow.limits import RETRY_BACKOFF_S_MAX
 if TYPE_CHECKING:
     from onceflow.engine.delivery.row_dispatch import RowDispatcher
     from onceflow.engine.failures.failure_handler import FailureHandler
-    from onceflow.engine.pending.table_contention import TableContention
 
 _ABORTS_MAX: Final = 3
 """After so many aborts of its effects, a record may be their cause, and stays out for a while."""
-
-_BUSY_S: Final = 0.005
-"""How often a record in turn checks whether another agent is still using its tables."""
 
 
 @dataclass(eq=False)
@@ -66,6 +63,10 @@ class EffectApplier(EpochListener):
     def add(self, record: PendingRecord, effects: BufferedEffects) -> None:
         """Take the effects of a finished run."""
         record.work.effects = effects
+        if table := self.contention.find_protected_table(record.work.run.number, effects):
+            self.contention.count_conflict(record.work, table)
+            self.set_stage(record, RecordStage.WAITING)
+            return
         self.set_stage(record, RecordStage.BUFFERED)
         self.apply_early()
 
@@ -190,7 +191,7 @@ class EffectApplier(EpochListener):
         while record.stage is RecordStage.BUFFERED and self.contention.is_in_use(  # noqa: ASYNC110
             work.effects.tables
         ):
-            await asyncio.sleep(_BUSY_S)
+            await asyncio.sleep(BUSY_S)
         if work.is_marked:
             del agent.finished[work.mark[0]]
             if record.stage < RecordStage.APPLIED:

@@ -192,7 +192,7 @@ class KeyOrderRunner:
                 return
             instance = await self._take_instance()
             try:
-                async with self.applier.contention.take_turn(work):
+                async with self.applier.contention.take_turn(work, event.effects):
                     await self.pacer.wait_for_turn()
                     if self._may_start(work.at):
                         backoff_s = await self._call(instance, record, event)

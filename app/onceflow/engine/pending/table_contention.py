@@ -1,7 +1,8 @@
 """Keeps key-ordered agents and the other users of their tables out of each other's way.
 
 Without it, a slow record would never get past an entry that changes often. So a record that keeps
-conflicting *reserves* its tables for one run: nothing else that uses them starts in its partition.
+conflicting *reserves* its tables for one run: nothing else that uses them starts in its partition,
+and a record that is running already loses any conflict with it.
 """
 
 from __future__ import annotations
@@ -14,8 +15,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.dataflow import AGENT, Access
+from onceflow.engine.execution.detached_event import BufferedEffects
 from onceflow.engine.execution.input_partition import DeliveryWaitReason
+from onceflow.engine.failures.failure_handler import list_in_flight_records
 from onceflow.engine.pending.pending_record import RecordWork
+from onceflow.environment import env
 from onceflow.ids import Partition
 from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
@@ -26,6 +30,12 @@ if TYPE_CHECKING:
 
 _CONFLICTS_MAX: Final = 2
 """The number of conflicts after which a record reserves its tables."""
+
+_DELIVERED_S_MAX: Final = 2.0
+"""How long a reserving record waits for other agents, which may be waiting for a retry."""
+
+BUSY_S: Final = 0.005
+"""How often a waiting record checks whether another agent is still using its tables."""
 
 
 @dataclass(eq=False)
@@ -38,6 +48,8 @@ class TableContention:
     def __post_init__(self) -> None:
         self.key_ordered_agents: set[str] = set()
         self._reserved: dict[int, set[str]] = {}
+        self._protected: dict[int, BufferedEffects] = {}
+        """The run that has the reservation of each partition number."""
         self._turns = defaultdict[int, asyncio.Lock](asyncio.Lock)
 
     def _uses(self, agent: str, tables: Collection[str]) -> bool:
@@ -62,6 +74,18 @@ class TableContention:
             for each in self.intake.get_cursors(partition)
         )
 
+    def find_protected_table(self, number: int, effects: BufferedEffects) -> str | None:
+        """Return a table in which ``effects`` would change what a reserving record has read."""
+        other = self._protected.get(number, effects)
+        reads = () if other is effects else other.reads
+        return next((each[0] for each in effects.writes if each in reads), None)
+
+    def _has_delivered_records(self, number: int) -> bool:
+        """Return whether an agent that is held back has yet to finish what it has received."""
+        held = (e.batch for _, e in list_in_flight_records(self.intake.gate.cursors))
+        unread = (e for each in self.intake.gate.cursors for e in each.list_unfinished_batches())
+        return any(e.number == number and self.is_held_back(e.partition) for e in (*held, *unread))
+
     def count_conflict(self, work: RecordWork, table: str) -> None:
         context, agent = self.intake.context, work.at.agent.name
         work.conflicts += 1
@@ -77,7 +101,7 @@ class TableContention:
             )
 
     @asynccontextmanager
-    async def take_turn(self, work: RecordWork) -> AsyncGenerator[None]:
+    async def take_turn(self, work: RecordWork, effects: BufferedEffects) -> AsyncGenerator[None]:
         """Wait for earlier reservations, and make one if the record needs it."""
         number = work.run.number
         if work.conflicts < _CONFLICTS_MAX:
@@ -87,9 +111,12 @@ class TableContention:
             yield
             return
         async with self._turns[number]:
-            self._reserved[number] = work.effects.tables
+            self._reserved[number], self._protected[number] = work.effects.tables, effects
             try:
+                until_s = env.monotonic() + _DELIVERED_S_MAX
+                while self._has_delivered_records(number) and env.monotonic() < until_s:  # noqa: ASYNC110
+                    await asyncio.sleep(BUSY_S)
                 yield
             finally:
-                del self._reserved[number]
+                del self._reserved[number], self._protected[number]
                 self.intake.deliver_waiting_records(DeliveryWaitReason.CALLS)
