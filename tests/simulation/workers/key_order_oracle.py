@@ -211,7 +211,8 @@ class CallOracle:
         conflicts = CONFLICTS_MAX * self.has_rival(job, shares_totals=design.has("totals across"))
         rejections = (RETRIES + 1) * sum(map(self.oracle.is_rejected, self.oracle.jobs))
         events = 2 * len(design.faults) + self.has_rebalances + rejections
-        limits = {"failure": retries * (1 + events), "event": events}
+        # An event can also take the last attempt, whose dead letter was not committed yet.
+        limits = {"failure": retries + (retries + 1) * events, "event": events}
         excess = sum(max(0, count - limits.get(cause, 0)) for cause, count in causes.items())
         if excess > conflicts * (1 + events):
             self.report("repeated call", f"{listed}; causes: {dict(causes)}")

@@ -17,15 +17,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from onceflow.engine.execution.reader_lockstep import PIECE_S_SHORT
 from onceflow.environment import env
 from onceflow.limits import PIECE_RECORDS_FIRST, PIECE_RECORDS_MAX
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.input_partition import InputPartition
-    from onceflow.engine.execution.record_delivery_pausing import SubscriptionCursor
     from onceflow.engine.execution.stream_reader import InFlightBatch
     from onceflow.ids import Partition
 
@@ -37,6 +35,26 @@ _OVERHEAD_S: Final = 0.002
 
 _MEASURED_ROUNDS: Final = 4
 """How many full rounds are measured before their size changes."""
+
+_FAST_S: Final = 0.1
+"""Pacing ends if the measured records have taken less than this time."""
+
+
+class PacedCursor(Protocol):
+    """What the pacer needs of a `SubscriptionCursor`."""
+
+    gate: Any
+    waiters: Any
+    batches: Any
+    collected: Any
+    batch: InFlightBatch | None
+    in_progress: int
+    is_awaited: bool
+    is_sequential: bool
+
+    def get_position(self, partition: Partition) -> int | None: ...
+
+    def is_behind(self, partition: Partition, limit: int) -> bool: ...
 
 
 @dataclass(slots=True)
@@ -54,7 +72,7 @@ class _Pace:
 class _Round:
     began_s: float
     batches: dict[InFlightBatch, None] = field(default_factory=dict[Any, None])
-    cursors: dict[SubscriptionCursor, None] = field(default_factory=dict[Any, None])
+    cursors: dict[PacedCursor, None] = field(default_factory=dict[Any, None])
     records: int = 0
     is_full: bool = False
 
@@ -68,12 +86,12 @@ class ReaderPacer:
         timeout_s: How long a commit waits for the readers.
     """
 
-    def __init__(self, all_cursors: Sequence[SubscriptionCursor]) -> None:
+    def __init__(self, all_cursors: Sequence[PacedCursor]) -> None:
         self._all_cursors = all_cursors
         self.paces: dict[str, _Pace] = {}
         self.probes_topics = True
         self.timeout_s = 0.0
-        self.get_cursors: Callable[[Partition], Sequence[SubscriptionCursor]] = lambda _: ()
+        self.get_cursors: Callable[[Partition], Sequence[PacedCursor]] = lambda _: ()
         self._rounds: dict[str, _Round] = {}
         self._probed: set[str] = set()
 
@@ -163,7 +181,7 @@ class ReaderPacer:
         pace.was_full |= ended.is_full
         if pace.records_left > 0:
             return
-        if pace.total_s < PIECE_S_SHORT:
+        if pace.total_s < _FAST_S:
             del self.paces[topic]
         elif all(each.is_sequential for each in ended.cursors):
             self.paces[topic] = _Pace(1, PIECE_RECORDS_FIRST)
@@ -173,7 +191,7 @@ class ReaderPacer:
             self.paces[topic] = _Pace(size, size * _MEASURED_ROUNDS)
 
 
-def _flush_lists(cursors: Iterable[SubscriptionCursor]) -> None:
+def _flush_lists(cursors: Iterable[PacedCursor]) -> None:
     """Make ``take()`` deliver the records that it holds."""
     for each in cursors:
         if each.collected and not each.is_awaited:

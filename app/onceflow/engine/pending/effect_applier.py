@@ -59,6 +59,8 @@ class EffectApplier(EpochListener):
         self.buffered: dict[PendingRecord, None] = {}
         self._applied: list[PendingRecord] = []
         self._gate = self.failures.gate
+        self._has_suspect = False
+        """Each epoch takes one suspect early, so that innocent ones wait for no slow call."""
 
     def add(self, record: PendingRecord, effects: BufferedEffects) -> None:
         """Take the effects of a finished run."""
@@ -108,12 +110,18 @@ class EffectApplier(EpochListener):
 
     def must_wait_for_turn(self, record: PendingRecord) -> bool:
         policy, partition = self.failures.policy, record.work.at.partition
+        failed = self._count_failed_attempts(record)
         return (
             self.failures.context.upgrade_policy.is_shadow  # It may not keep its marks.
             or (record.work.in_turn_until_s > 0 and record.work.in_turn_until_s > env.monotonic())
             or record.offset in policy.get_exhausted_records(partition)
-            or policy.count_failed_attempts(partition, Offset(record.offset)) is not None
+            or (failed is not None and (failed > 0 or self._has_suspect))
         )
+
+    def _count_failed_attempts(self, record: PendingRecord) -> int | None:
+        """Return 0 for one of several suspects, and None for a record that is no suspect."""
+        partition = record.work.at.partition
+        return self.failures.policy.count_failed_attempts(partition, Offset(record.offset))
 
     def _iter_early_records(self) -> Iterator[PendingRecord]:
         inputs, passed = self.failures.isolation.inputs, set[PendingRecord]()
@@ -169,6 +177,7 @@ class EffectApplier(EpochListener):
         finally:
             event.live = False
         self.set_stage(record, RecordStage.APPLIED)
+        self._has_suspect |= self._count_failed_attempts(record) is not None
         self._gate.progress.set()
 
     def _defer(self, record: PendingRecord, event: RecordEvent, reason: str) -> None:
@@ -213,6 +222,7 @@ class EffectApplier(EpochListener):
 
     def on_commit(self, ended: EpochEnded) -> None:
         del ended
+        self._has_suspect = False
         applied, self._applied = self._applied, []
         for record in applied:
             record.stage = RecordStage.DONE
@@ -220,6 +230,7 @@ class EffectApplier(EpochListener):
 
     def on_abort(self, ended: EpochEnded) -> None:
         del ended
+        self._has_suspect = False
         for work in [each.work for each in self._applied]:
             work.aborts += 1
             if work.aborts >= _ABORTS_MAX:
