@@ -6,7 +6,7 @@ import pytest
 
 from acceptance.applications import APPLICATIONS
 from acceptance.conditions import CONDITIONS
-from acceptance.known_faults import FENCED, find_surprises, list_reasons
+from acceptance.known_faults import find_surprises, list_reasons
 from acceptance.real import RealDeployment
 from acceptance.run import Run
 from acceptance.verdict import describe
@@ -36,8 +36,6 @@ def test_an_application_gives_the_right_results(cell, postgres_place, tmp_path):
         CONDITIONS[condition](run)
         symptoms = run.finish()
     print(describe(symptoms))
-    # On a real broker, any rebalance can meet the race behind this known fault.
-    by_chance = FENCED if FENCED[0] in symptoms else ()
-    assert find_surprises(cell, symptoms.keys() - by_chance, is_timed=False) == []
+    assert find_surprises(cell, symptoms, is_timed=False) == []
     if symptoms:
         pytest.xfail("; ".join(list_reasons(cell)))

@@ -208,7 +208,14 @@ class CallOracle:
             self.report("call after the commit", listed)
         causes = Counter(self.find_cause(*pair) for pair in pairwise(calls))
         retries = RETRIES * (design.on_error != "dead_letter")
-        conflicts = CONFLICTS_MAX * self.has_rival(job, shares_totals=design.has("totals across"))
+        peers = [job]
+        if design.has("totals after"):  # It can build on the total of a record that conflicts.
+            place = job[1].partition, job[1].label
+            peers = [
+                each for each in self.oracle.jobs if (each[1].partition, each[1].label) == place
+            ]
+        is_across = design.has("totals across")
+        conflicts = CONFLICTS_MAX * any(self.has_rival(e, shares_totals=is_across) for e in peers)
         rejections = (RETRIES + 1) * sum(map(self.oracle.is_rejected, self.oracle.jobs))
         events = 2 * len(design.faults) + self.has_rebalances + rejections
         # An event can also take the last attempt, whose dead letter was not committed yet.

@@ -320,10 +320,8 @@ class Agent(KeyOrderMixin):
 
         The agent's code does not mention these tables.
         """
-        finished = None if self.key_order is None else self.key_order.finished
-        return [
-            each for each in (*self.join_tables, self.deduplication, finished) if each is not None
-        ]
+        own = self.deduplication, self.key_order and self.key_order.finished
+        return [each for each in (*self.join_tables, *own) if each is not None]
 
     @property
     def join_tables(self) -> tuple[Any, ...]:
@@ -336,11 +334,8 @@ class Agent(KeyOrderMixin):
 
     def call_detached(self, actor: Any) -> Awaitable[Any]:
         """Call the agent's function for a `DetachedActor`, in the task of that actor."""
-        runtime = get_runtime(self.app)
         _current_agent.set(self)
         _current_actor.set(actor)
-        mark_agent_task()
-        watch_engine_faults(runtime.context, runtime.gate)
         if isinstance(work := self.fun(actor.stream), Awaitable):
             self._check_no_sinks(self._sinks)
             return work

@@ -18,8 +18,11 @@ from onceflow.engine.execution.record_event import (
     AgentContextMarker,
     CurrentRecordWeakRef,
     current_event_ref,
+    mark_agent_task,
 )
 from onceflow.engine.execution.task_interruption_check import reraise_interruption
+from onceflow.engine.failures.fault_watching import watch_engine_faults
+from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.errors import ProcessingError
 from onceflow.public_names import repr_error
 
@@ -100,6 +103,9 @@ class DetachedActor:
             self._outcome.set_result(error)
 
     async def _run(self) -> None:
+        runtime = get_runtime(self._agent.app)
+        mark_agent_task()
+        watch_engine_faults(runtime.context, runtime.gate)
         try:
             await self._pause_during_rebalances(self._agent.call_detached(self))
             self._report(None)

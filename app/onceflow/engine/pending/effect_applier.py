@@ -15,6 +15,7 @@ import math
 from collections.abc import Collection, Iterator
 from contextvars import copy_context
 from dataclasses import dataclass
+from itertools import count
 from typing import TYPE_CHECKING, Final
 
 from onceflow.decisions.key_order import RecordStage
@@ -33,7 +34,7 @@ from onceflow.engine.execution.stream_reader import (
     StreamReader,
 )
 from onceflow.engine.pending.pending_record import PendingRecord
-from onceflow.engine.pending.table_contention import BUSY_S, TableContention
+from onceflow.engine.pending.table_contention import BUSY_S, CONFLICTS_MAX, TableContention
 from onceflow.environment import env
 from onceflow.errors import StaleAttempt
 from onceflow.ids import Offset
@@ -58,13 +59,14 @@ class EffectApplier(EpochListener):
     def __post_init__(self) -> None:
         self.buffered: dict[PendingRecord, None] = {}
         self._applied: list[PendingRecord] = []
+        self._sequence = count()
         self._gate = self.failures.gate
         self._has_suspect = False
         """Each epoch takes one suspect early, so that innocent ones wait for no slow call."""
 
     def add(self, record: PendingRecord, effects: BufferedEffects) -> None:
         """Take the effects of a finished run."""
-        record.work.effects = effects
+        record.work.effects, record.work.sequence = effects, next(self._sequence)
         if table := self.contention.find_protected_table(record.work.run.number, effects):
             self.contention.count_conflict(record.work, table)
             self.set_stage(record, RecordStage.WAITING)
@@ -78,6 +80,8 @@ class EffectApplier(EpochListener):
             self.buffered[record] = None
         else:
             self.buffered.pop(record, None)
+            if record.work in self.contention.in_turn:
+                self.contention.in_turn.remove(record.work)
         if stage is RecordStage.APPLIED:
             self._applied.append(record)
         at.queue.set_stage(record, stage)
@@ -142,6 +146,7 @@ class EffectApplier(EpochListener):
     def apply_early(self) -> None:
         """Apply all buffered records that the open transaction can take now."""
         gate, failures = self._gate, self.failures
+        self.contention.in_turn = [each.work for each in self.buffered if self._keeps_tables(each)]
         if not (self.buffered and failures.inbox.is_open) or gate.only is not None:
             return
         blocked = set[str]()
@@ -150,12 +155,35 @@ class EffectApplier(EpochListener):
                 if failures.is_attempt_void:
                     return
                 work, tables = record.work, record.work.effects.tables
-                if tables & blocked or self.contention.is_in_use(tables):
+                if tables & blocked or self._is_blocked(record):
                     blocked |= tables  # Later records may have read this one's writes.
                 elif work.is_marked:  # by another owner, or in a commit with an unknown outcome
                     self.set_stage(record, RecordStage.DONE)
                 elif record.is_next_of_key and self.check_reads(record):
                     copy_context().run(self._apply_and_mark, record)
+
+    def _keeps_tables(self, record: PendingRecord) -> bool:
+        """Return whether a record's reservation lasts until its turn, which is next."""
+        work = record.work
+        is_next = record.offset <= work.at.head and work.at.owned.is_set()
+        return work.conflicts >= CONFLICTS_MAX and is_next and self.must_wait_for_turn(record)
+
+    def _is_blocked(self, record: PendingRecord) -> bool:
+        work = record.work
+        return self.contention.is_in_use(work.effects.tables) or any(
+            each.run.number == work.run.number
+            and each.sequence < work.sequence
+            and not each.effects.reads.keys().isdisjoint(work.effects.writes)
+            for each in self.contention.in_turn
+        )
+
+    def awaits_early_records(self, record: PendingRecord) -> bool:
+        """Return whether a record may have read writes that have yet to be applied."""
+        work = record.work
+        return any(
+            each.work.run.number == work.run.number and each.work.sequence < work.sequence
+            for each in self._iter_early_records()
+        )
 
     def _apply_and_mark(self, record: PendingRecord) -> None:
         work, agent = record.work, record.work.at.agent

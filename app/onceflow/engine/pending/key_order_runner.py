@@ -119,6 +119,7 @@ class KeyOrderRunner:
             and record.is_next_of_key
             and self.applier.must_wait_for_turn(record)
             and all(each.partition != record.work.at.partition for each in unread)
+            and not self.applier.awaits_early_records(record)
             and self.applier.check_reads(record)
         )
 

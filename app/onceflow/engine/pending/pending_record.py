@@ -62,6 +62,7 @@ class RecordWork:
 
     Fields:
         effects: Those of its last finished run. They are kept until they are committed.
+        sequence: Orders the runs of a worker by their ends.
         in_turn_until_s: Until this monotonic time, it takes effect only in offset order.
     """
 
@@ -69,6 +70,7 @@ class RecordWork:
     run: RecordRun
     index: int
     effects: BufferedEffects = field(init=False)
+    sequence: int = 0
     failures: int = 0
     conflicts: int = 0
     aborts: int = 0

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from onceflow.engine.intake.record_intake import RecordIntake
     from onceflow.engine.topology.dataflow_graph import DataflowGraph
 
-_CONFLICTS_MAX: Final = 2
+CONFLICTS_MAX: Final = 2
 """The number of conflicts after which a record reserves its tables."""
 
 _DELIVERED_S_MAX: Final = 2.0
@@ -47,6 +47,8 @@ class TableContention:
 
     def __post_init__(self) -> None:
         self.key_ordered_agents: set[str] = set()
+        self.in_turn: list[RecordWork] = []
+        """The finished runs whose reservations last until they are applied in offset order."""
         self._reserved: dict[int, set[str]] = {}
         self._protected: dict[int, BufferedEffects] = {}
         """The run that has the reservation of each partition number."""
@@ -68,8 +70,9 @@ class TableContention:
 
     def is_held_back(self, partition: Partition) -> bool:
         """Return whether an ordinary agent of ``partition`` has to wait for a reservation."""
-        tables = self._reserved.get(partition.number)
-        return tables is not None and any(
+        kept = [each.effects.tables for each in self.in_turn if each.run.number == partition.number]
+        tables = set(self._reserved.get(partition.number, ())).union(*kept)
+        return bool(tables) and any(
             each.owner not in self.key_ordered_agents and self._uses(each.owner, tables)
             for each in self.intake.get_cursors(partition)
         )
@@ -90,7 +93,7 @@ class TableContention:
         context, agent = self.intake.context, work.at.agent.name
         work.conflicts += 1
         context.metrics.update(metric_definitions.CALL_CONFLICTS, 1, agent)
-        if work.conflicts == _CONFLICTS_MAX:
+        if work.conflicts == CONFLICTS_MAX:
             context.diagnostics.report(
                 LogEvent.CALLS_CONFLICT,
                 table=table,
@@ -104,7 +107,7 @@ class TableContention:
     async def take_turn(self, work: RecordWork, effects: BufferedEffects) -> AsyncGenerator[None]:
         """Wait for earlier reservations, and make one if the record needs it."""
         number = work.run.number
-        if work.conflicts < _CONFLICTS_MAX:
+        if work.conflicts < CONFLICTS_MAX:
             if self._uses(work.at.agent.name, self._reserved.get(number, ())):
                 async with self._turns[number]:
                     pass
