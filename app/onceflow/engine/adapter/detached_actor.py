@@ -53,8 +53,7 @@ class DetachedStream(Stream[Any]):
     def clone(self, **_: Any) -> NoReturn:
         self._reject("derives another stream from its own")
 
-    async def _start_reading(self, *, is_ordered: bool) -> NoReturn:
-        del is_ordered
+    async def _start_reading(self, **_: bool) -> NoReturn:
         self._reject("reads several records at a time")
 
     def _reject(self, operation: str) -> NoReturn:

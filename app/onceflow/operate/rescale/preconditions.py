@@ -14,7 +14,7 @@ The checks run before any partition is added. There are three cases:
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from math import inf
 from typing import Any, cast
 
@@ -117,7 +117,7 @@ def explain_immovable_table(
 
 def marks_pending_records(runtime: EngineRuntime, source: Any) -> bool:
     """Return whether ``source`` is the table of finished records of an agent in key order."""
-    agents = cast("Iterable[Any]", runtime.app.agents.values())
+    agents = cast("Any", runtime.app).agents.values()
     return any(each.key_order and each.key_order.finished is source for each in agents)
 
 
