@@ -42,6 +42,7 @@ def test_editors_show_every_setting_with_its_default():
         for argument, default in zip(typed.kwonlyargs, typed.kw_defaults, strict=True)
     }
     assert str(onceflow.App("x").conf.broker[0]) == shown.pop("broker")
+    assert shown.pop("lifespan") is None, "it is code, and so not a setting"
     assert shown.keys() == {PREFERRED_NAMES.get(name, name) for name in Settings.model_fields}
     assert Settings.load(shown, {}).model_dump() == Settings.load({}, {}).model_dump()
 
