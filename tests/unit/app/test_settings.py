@@ -61,6 +61,7 @@ def test_defaults_are_those_of_the_design():
         "retry_backoff_ms": 100,
         "record_bound_s": 15,
         "revoke_bound_s": 5,
+        "drain_timeout_s": 10,
         "session_timeout_ms": 10_000,
         "worker_id": None,
         "on_stop": None,
