@@ -53,8 +53,24 @@ def is_transient_error(error: BaseException) -> bool:
 
 def read_retry_after_s(error: BaseException) -> float:
     """Return the delay in the ``Retry-After`` header of an error's HTTP response, or else 0."""
-    if isinstance(error, BaseExceptionGroup):
-        return max(map(read_retry_after_s, cast("Any", error).exceptions))
+    return max(map(_read_own_retry_after_s, _walk_leaves(error)))
+
+
+def _walk_leaves(
+    error: BaseException, is_skipped: Callable[[BaseException], bool] = lambda _: False
+) -> Iterator[BaseException]:
+    """Yield an error, or the members of its groups, which may be nested to any depth."""
+    waiting = [error]
+    while waiting:
+        if is_skipped(each := waiting.pop()):
+            continue
+        if isinstance(each, BaseExceptionGroup):
+            waiting += cast("Any", each).exceptions
+        else:
+            yield each
+
+
+def _read_own_retry_after_s(error: BaseException) -> float:
     for each in _walk_causes(error):
         for headers in _read_response_fields(each, "headers"):
             if hasattr(headers, "get") and (
@@ -105,13 +121,10 @@ def parse_transient(transient: Any) -> Callable[[BaseException], bool] | None:
             "'onceflow docs error-handling'."
         )
 
-    def is_transient(error: Any) -> bool:
-        return any(_passes(test, error) for test in tests) or (
-            isinstance(error, BaseExceptionGroup)
-            and all(map(is_transient, cast("Any", error).exceptions))
-        )
+    def is_named(error: BaseException) -> bool:
+        return any(_passes(test, error) for test in tests)
 
-    return is_transient
+    return lambda error: next(_walk_leaves(error, is_named), None) is None
 
 
 def _is_error_test(test: Any) -> bool:
