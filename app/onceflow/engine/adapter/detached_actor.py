@@ -89,7 +89,8 @@ class DetachedActor:
         return await self._outcome
 
     async def take_next_record(self) -> DetachedEvent:
-        if self.task.cancelling():  # The agent has swallowed its cancellation.
+        # Not `Task.cancelling`: a failed task group can leave that set.
+        if self._outcome.cancelled():  # The agent has swallowed its cancellation.
             raise asyncio.CancelledError
         self._report(None)
         return await self._records.get()

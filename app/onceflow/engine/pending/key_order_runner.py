@@ -83,7 +83,7 @@ class KeyOrderRunner:
         self._free_indexes = [*reversed(range(self.concurrency))]
         self._variables = copy_context()
         self._suspended: set[Partition] = set()
-        self._is_start_scheduled = self._is_draining = False
+        self._is_start_scheduled = self._is_draining = self._has_set_up = False
 
     # -- the queues --
 
@@ -191,7 +191,9 @@ class KeyOrderRunner:
             if (event := self._build_event(work)) is None:
                 self.applier.set_stage(record, RecordStage.DONE)
                 return
-            instance = await self._take_instance()
+            if (instance := await self._take_instance(event)) is None:
+                await asyncio.sleep(REFUSED_BACKOFF_S)
+                return
             try:
                 async with self.applier.contention.take_turn(work, event.effects):
                     await self.pacer.wait_for_turn()
@@ -215,7 +217,8 @@ class KeyOrderRunner:
         event.is_owned = work.at.owned.is_set
         return event
 
-    async def _take_instance(self) -> AgentInstance:
+    async def _take_instance(self, event: DetachedEvent) -> AgentInstance | None:
+        """Return None if the set-up has failed, although it succeeded for an earlier instance."""
         if self._idle:
             return self._idle.pop()
         instance = self.create_instance(self._free_indexes.pop())
@@ -226,10 +229,19 @@ class KeyOrderRunner:
             instance.task.cancel()
             self._return_instance(instance)
             raise
+        except Exception as error:
+            if not self._has_set_up:
+                raise
+            self._return_instance(instance)
+            dead_letters = self.applier.failures.dead_letters
+            dead_letters.report_failure(identify_failure_suspects(event), error)
+            return None
+        self._has_set_up = True
         return instance
 
     def _return_instance(self, instance: AgentInstance) -> None:
         if instance.task.done() or instance.task.cancelling():
+            instance.task.cancel()
             self._free_indexes.append(instance.index)
         else:
             self._idle.append(instance)

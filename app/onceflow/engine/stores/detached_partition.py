@@ -57,7 +57,13 @@ class _DetachedPartition:
         self.event.reject(f"scans the table {self.table.name}")
 
     def cell_to_write(self, key: Any) -> _Cell:
-        return _Cell(deepcopy(key), self.part.cell_to_read(key).store_key)
+        cell = self.part.cell_to_read(key)
+        if cell.value is ABSENT and not isinstance(key, str | bytes):
+            # The table cannot find an equal key, such as 1 for 1.0, that is only in the buffer.
+            for (_, store_key), entry in self.event.effects.writes.items():
+                if entry.table is self.table and entry.key == key:
+                    return _Cell(entry.key, store_key)
+        return _Cell(deepcopy(key), cell.store_key)
 
     def get_value(self, key: Any) -> Any:
         return self.decode_cell(self.cell_to_write(key))

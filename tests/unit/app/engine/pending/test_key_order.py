@@ -253,3 +253,58 @@ async def test_a_faust_app_gets_headers_and_dead_letters_undecodable_records(tmp
         [letter] = driver.outputs("desk-dead-letter")
     assert dict(letter.headers)["onceflow-agent"] == b"note"
     assert seen == [(1, {"h": b"x"}, 2)]
+
+
+async def test_a_set_up_that_fails_later_is_retried(tmp_path):
+    desk, set_ups = Desk(), []
+
+    @desk.agent
+    async def connect(stream):
+        set_ups.append(None)
+        if len(set_ups) == 2:
+            raise ConnectionError
+        async for number in stream:
+            if len(set_ups) == 1:
+                raise ConnectionError
+            await desk.out.send(value=number)
+
+    async with TopologyDriver(desk.app, tmp_path) as driver:
+        await driver.feed("tickets", 1, key="a")
+        await driver.settle()
+        assert outputs(driver) == [1]
+
+
+async def test_a_handled_error_of_a_task_group_fails_no_record(tmp_path):
+    desk = Desk()
+
+    async def fail():
+        raise OSError
+
+    @desk.agent
+    async def fall_back(stream):
+        async for number in stream:
+            try:
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(fail())
+            except* OSError:
+                await desk.out.send(value=number)
+
+    async with TopologyDriver(desk.app, tmp_path) as driver:
+        await driver.feed_many("tickets", [("a", 1), ("a", 2)])
+        await driver.settle()
+        assert outputs(driver) == [1, 2]
+
+
+async def test_equal_keys_share_a_new_entry(tmp_path):
+    desk = Desk()
+
+    @desk.agent
+    async def add(stream):
+        async for number in stream:
+            desk.history[1] += [number]
+            desk.history[1.0] += [number]
+
+    async with TopologyDriver(desk.app, tmp_path) as driver:
+        await driver.feed("tickets", 7, key="a")
+        await driver.settle()
+        assert driver.table("history") == {1: [7, 7]}
