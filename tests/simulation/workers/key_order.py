@@ -103,10 +103,12 @@ class Run:
             self.service.is_slow = False
         self.wait_for("no progress", lambda: next(oracle.list_missing(), ""))
         simulation.sleep(0.4)  # A duplicate would be in the next commit.
-        if simulation.scheduler.paths["log.concurrency_ignored"]:
+        is_concurrent = design.scanning is None
+        if is_concurrent and simulation.scheduler.paths["log.concurrency_ignored"]:
             simulation.report_problem("false diagnostic", "concurrency_ignored")
         if not simulation.problems:
             oracle.check_rows()
+        if is_concurrent and not simulation.problems:
             CallOracle(oracle, self.service).check()
 
 

@@ -74,6 +74,8 @@ class Design:
     settings: dict = field(default_factory=dict)
     faults: tuple[Fault, ...] = ()
     tickets: tuple[Ticket, ...] = field(default=(), repr=False)
+    scanning: int | None = None
+    """The ticket for which the first agent scans a table, and so ceases to be concurrent."""
 
     def has(self, *features: str) -> bool:
         return any(each in self.features for each in features)
@@ -117,7 +119,10 @@ def draw_design(rng: Random) -> Design:
         Fault(kind, round(rng.uniform(0, 0.5), 3), rng.randrange(2), lasts_s, rng.choice(_POINTS))
         for kind, lasts_s in rng.choices(kinds, k=rng.choice((0, 0, 0, 1, 1, 1, 1, 2)))
     )
-    return replace(design, settings=settings, faults=faults, tickets=_draw_tickets(rng, design))
+    design = replace(design, settings=settings, faults=faults, tickets=_draw_tickets(rng, design))
+    if rng.random() < 0.2 and not design.has("slow call", "very slow call", "timeouts"):
+        return replace(design, scanning=rng.randrange(len(design.tickets)))
+    return design
 
 
 def _draw_tickets(rng: Random, design: Design) -> tuple[Ticket, ...]:

@@ -123,6 +123,8 @@ def _make_body(design, name, service, out, *, history, totals=None, prices=None,
             entry.append(mark)
         makes_call = name == FIRST or not design.has("plain second")
         fails = makes_call and await service.call(name, ticket, seen["history"])
+        if ticket.number == design.scanning and name == FIRST:
+            len(history)
         if ticket.deletes:
             history.pop(ticket.entry, None)
         else:

@@ -12,7 +12,7 @@ from types import coroutine
 from typing import Any, NoReturn, Self
 
 from onceflow.engine.adapter.stream import Stream
-from onceflow.engine.execution.detached_event import DetachedEvent, build_unsupported_error
+from onceflow.engine.execution.detached_event import DetachedEvent
 from onceflow.engine.execution.record_event import (
     FILTERED,
     AgentContextMarker,
@@ -31,6 +31,7 @@ class DetachedStream(Stream[Any]):
     """A stream that gets its records, one at a time, from a `DetachedActor`."""
 
     actor: DetachedActor
+    reject: Callable[[str], NoReturn]
     _reading_task: object = None
 
     def __aiter__(self) -> Self:
@@ -39,7 +40,7 @@ class DetachedStream(Stream[Any]):
     async def __anext__(self) -> Any:
         task = asyncio.current_task()
         if self._reading_task not in (None, task):
-            self._reject("reads its stream in several tasks")
+            self.reject("reads its stream in several tasks")
         self._reading_task = task
         if type(marker := current_event_ref.get(None)) is AgentContextMarker:
             marker.reader = task
@@ -51,13 +52,10 @@ class DetachedStream(Stream[Any]):
                 return value
 
     def clone(self, **_: Any) -> NoReturn:
-        self._reject("derives another stream from its own")
+        self.reject("derives another stream from its own")
 
     async def _start_reading(self, **_: bool) -> NoReturn:
-        self._reject("reads several records at a time")
-
-    def _reject(self, operation: str) -> NoReturn:
-        raise build_unsupported_error(self.reader.agent, operation)
+        self.reject("reads several records at a time")
 
 
 class DetachedActor:
@@ -66,6 +64,7 @@ class DetachedActor:
     def __init__(self, agent: Any, index: int) -> None:
         self.stream = DetachedStream(agent.channel, app=agent.app, concurrency_index=index)
         self.stream.actor, self.stream.reader.agent = self, agent.name
+        self.stream.reject = agent.key_order.fall_back
         self.index = index
         self._agent = agent
         self._records = asyncio.Queue[DetachedEvent]()
@@ -85,6 +84,7 @@ class DetachedActor:
         self, event: DetachedEvent, may_run: asyncio.Event, on_finished: Callable[[], None]
     ) -> BaseException | None:
         self._outcome, self._may_run, self._on_finished = asyncio.Future(), may_run, on_finished
+        event.reject = self.stream.reject
         self._records.put_nowait(event)
         return await self._outcome
 

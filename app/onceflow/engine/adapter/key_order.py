@@ -2,6 +2,7 @@
 
 An internal agent copies the input to that topic, and the agent itself subscribes to it. Its one
 Faust actor only lets the offset pass finished records; `engine.pending` runs the user's function.
+If that function does something that cannot be buffered, the actor takes over and runs it.
 """
 
 from __future__ import annotations
@@ -11,12 +12,14 @@ import asyncio
 import inspect
 import re
 from collections.abc import Iterator
+from contextvars import Context
 from functools import partial
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, NoReturn, cast
 
 import faust
 from faust.agents.actor import AwaitableActor
+from faust.exceptions import Skip
 from faust.types import ChannelT, StreamT
 
 from onceflow.decisions.order.order_plan import RecordOrder
@@ -33,13 +36,13 @@ from onceflow.engine.execution.output_timestamp_policy import InheritedEventTime
 from onceflow.engine.execution.record_event import RecordEvent, current_record
 from onceflow.engine.intake.call_pacing import CallPacer
 from onceflow.engine.pending.key_order_runner import KeyOrderRunner
-from onceflow.engine.pending.pending_record import KeyOrderedAgent
+from onceflow.engine.pending.pending_record import KeyOrderedAgent, compute_mark
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.stores.detached_partition import is_plain_table
 from onceflow.engine.tables.table import Table
 from onceflow.engine.topology.agent_inspection import find_agent_connections, unwrap_table
 from onceflow.engine.topology.code_hints import find_names, find_reachable_objects
-from onceflow.errors import ConfigError, OutsideRecord
+from onceflow.errors import ConfigError, OutsideRecord, StaleAttempt
 from onceflow.observe.log_events import LogEvent
 
 _UNSUPPORTED_METHODS: Final = frozenset(
@@ -53,6 +56,7 @@ class KeyOrder:
 
     def __init__(self, agent: Any) -> None:
         app, self._agent, self.source = agent.app, agent, agent.channel
+        self.is_sequential = False
         # Workers may import the agent's module under different names.
         name = re.sub(r"[^\w-]", "_", agent.name.rpartition(".")[2], flags=re.ASCII)
         if f"{name}-finished" in app.tables:
@@ -117,17 +121,43 @@ class KeyOrder:
         )
         return self._runner
 
-    def read_finished_records(self, stream: Any) -> Any:
-        """Return the coroutine of the agent's Faust actor."""
+    def fall_back(self, operation: str) -> NoReturn:
+        """End a run that needs a transaction, and restart the agent as an ordinary one."""
+        runtime = get_runtime(self._agent.app)
+        if not self._runner.is_halted:
+            self._runner.is_halted = True
+            try:
+                _check_no_rate_limit(self._agent, operation)
+            except ConfigError as error:
+                runtime.context.fail(error)
+                raise
+            _report_sequential(self._agent, operation)
+            Context().run(runtime.inbox.spawn, runtime.epochs.abort_and_reprocess())
+        message = f"Agent {self._agent.name} {operation}, so its record will be reprocessed."
+        raise StaleAttempt(message)
 
-        async def read() -> None:
-            async for event in stream.events():
-                await self._runner.finish(event, stream.reader)
-
+    def attach(self, stream: Any) -> None:
+        """Prepare the stream of a new Faust actor."""
         self._runner.agent.channel = stream.channel
-        # The runner decodes the values, and has dead-lettered those that it could not.
+        # A finished record is not decoded again; it may have been dead-lettered for its value.
         stream.channel.reading = lambda: (lambda value: value, lambda run: run.values)
-        return read()
+        self.is_sequential = self._runner.is_halted
+        if self.is_sequential:
+            self._runner.retire()
+            stream.prepend_processor(self._decode_unless_finished)
+
+    def _decode_unless_finished(self, _: object) -> Any:
+        event = cast("RecordEvent", current_record())
+        key, checksum = compute_mark(event.batch.run, event.index)
+        if self.finished.parts[event.batch.number].get_value(key) == checksum:
+            del self.finished[key]
+            raise Skip
+        self._runner.decode_value(event)
+        return event.value
+
+    async def read_finished_records(self, stream: Any) -> None:
+        async for event in stream.events():
+            await self._runner.finish(event, stream.reader)
 
 
 class KeyOrderMixin(faust.Agent):
@@ -163,11 +193,15 @@ class KeyOrderMixin(faust.Agent):
         if self.key_order is None or stream is not None:
             return super().actor_from_stream(stream, **options)
         stream = self.stream(options.get("channel"), concurrency_index=0)
+        self.key_order.attach(stream)
+        if self.key_order.is_sequential:
+            return super().actor_from_stream(stream, **options)
         work = self.key_order.read_finished_records(stream)
         return AwaitableActor(self, stream, work, index=0, loop=self.loop, beacon=self.beacon)
 
     async def _prepare_actor(self, aref: Any, beacon: Any) -> Any:
-        if self.key_order is not None:  # This actor does not run the function that yields.
+        if self.key_order is not None and not self.key_order.is_sequential:
+            # This actor does not run the function that yields.
             aref.actor_task = asyncio.create_task(self._execute_actor(aref, aref))
             self._actors.add(aref)
             return aref
@@ -185,22 +219,28 @@ def declare_key_order(agent: Any) -> KeyOrder | None:
     """Set an agent up to run concurrently in key order, or else to run one record at a time."""
     if (obstacle := next(_iter_obstacles(agent), None)) is None:
         return KeyOrder(agent)
+    _check_no_rate_limit(agent, obstacle)
+    agent.concurrency, context = 1, get_runtime(agent.app).context
+    context.declaration_checks.append(partial(_report_sequential, agent, obstacle))
+    return None
+
+
+def _check_no_rate_limit(agent: Any, obstacle: str) -> None:
     if agent.rate_limit is not None:
         raise ConfigError(
-            f"Agent {agent.name} {obstacle}, so rate_limit= cannot apply to it. No records were "
-            "processed. Move that to another agent, or remove rate_limit=. See "
+            f"Agent {agent.name} {obstacle}, so rate_limit= cannot apply to it. No data was lost. "
+            "Move that to another agent, or remove rate_limit=. See "
             "'onceflow docs key-order#limits'."
         )
-    agent.concurrency, context = 1, get_runtime(agent.app).context
-    report = partial(
-        context.diagnostics.report,
+
+
+def _report_sequential(agent: Any, obstacle: str) -> None:
+    get_runtime(agent.app).context.diagnostics.report(
         LogEvent.CONCURRENCY_IGNORED,
         agent=agent.name,
         meaning=f"the agent {obstacle}, so it keeps key order by processing one record at a time",
         action="move that to another agent; see 'onceflow docs key-order#limits'",
     )
-    context.declaration_checks.append(report)
-    return None
 
 
 async def _copy_records(event: RecordEvent, stop: int, target: str) -> None:

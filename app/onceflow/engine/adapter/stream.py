@@ -816,6 +816,11 @@ class Stream(faust.Stream[V_co]):
         """
         return deduplicate_stream(self, DeduplicateOptions(key, within, grace, scope, late, name))
 
+    def prepend_processor(self, processor: Callable[[Any], Any]) -> None:
+        """Add a pinned processor that runs before all others."""
+        self._processors.insert(0, processor)
+        self.pin_processors()
+
     def pin_processors(self) -> None:
         """Pin the stream's current processors, so that they stay on this stream.
 

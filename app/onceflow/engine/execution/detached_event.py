@@ -10,9 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, NoReturn, TypeAlias
 
-from onceflow.engine.clients.worker_context import get_context
 from onceflow.engine.execution.record_event import RecordEvent, get_current_ref
-from onceflow.errors import ConfigError, OutsideRecord
+from onceflow.errors import OutsideRecord
 
 EntryId: TypeAlias = tuple[str, bytes]
 """The name of a table, and a store key."""
@@ -53,6 +52,7 @@ class DetachedEvent(RecordEvent[Any]):
     Attributes:
         find_buffered: Returns an entry that a finished record is about to write, if any.
         is_owned: Returns whether this worker has the record's partition at the moment.
+        reject: Ends the run, because it attempts an operation that cannot be buffered.
         unknown_fields: The undeclared fields of the objects read, which a table forgets at commits.
     """
 
@@ -60,6 +60,7 @@ class DetachedEvent(RecordEvent[Any]):
     effects: BufferedEffects
     find_buffered: Callable[[EntryId], TableEntry | None]
     is_owned: Callable[[], bool]
+    reject: Callable[[str], NoReturn]
     unknown_fields: dict[int, Any]
 
     def ack(self) -> bool:
@@ -74,21 +75,6 @@ class DetachedEvent(RecordEvent[Any]):
                 "rejected. Await the work before the agent takes the next record."
             )
         return self.effects
-
-    def reject(self, operation: str) -> NoReturn:
-        """Stop the worker, even if the agent catches the error."""
-        error = build_unsupported_error(self.agent, operation)
-        self.effects.is_void = True
-        get_context(self.app).fail(error)
-        raise error
-
-
-def build_unsupported_error(agent: str, operation: str) -> ConfigError:
-    return ConfigError(
-        f'Agent {agent} {operation}, which is not possible with in_order="key" and concurrency=. '
-        "The record had no effect. Move that work to an agent that reads the results. See "
-        "'onceflow docs key-order#limits'."
-    )
 
 
 def current_detached_record() -> DetachedEvent | None:

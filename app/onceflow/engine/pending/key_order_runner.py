@@ -84,10 +84,22 @@ class KeyOrderRunner:
         self._variables = copy_context()
         self._suspended: set[Partition] = set()
         self._is_start_scheduled = self._is_draining = self._has_set_up = False
+        self.is_halted = False
+        """Whether the agent has turned out to need a transaction, so no further run counts."""
+        self._is_retired = False
+
+    def retire(self) -> None:
+        """Leave all records to the agent's subscription, which skips the marked ones."""
+        self._is_retired = True
+        self._suspended.clear()
+        self.drop_partitions(frozenset(self._partitions))
+        self.applier.contention.key_ordered_agents.discard(self.name)
 
     # -- the queues --
 
     def add_run(self, run: RecordRun) -> None:
+        if self._is_retired:
+            return
         if (at := self._partitions.get(run.partition)) is None:
             at = self._partitions[run.partition] = PendingPartition(self.agent, run.partition)
         for index, offset in enumerate(run.offsets):
@@ -97,10 +109,8 @@ class KeyOrderRunner:
     def count_deliverable(self, run: RecordRun) -> int:
         """Return how many records at the head of a partition's queue the offset can pass."""
         if (at := self._partitions.get(run.partition)) is None:
-            return 0
-        if (
-            not at.owned.is_set()
-        ):  # Its tables are restored, and those that it waits for are loaded.
+            return len(run) if self._is_retired else 0
+        if not at.owned.is_set():  # By now, its tables are restored and loaded.
             self._forget(at, self.intake.inbox.machine.committed_offsets.get(run.partition, 0))
             self._suspended.discard(run.partition)
             at.owned.set()
@@ -169,6 +179,7 @@ class KeyOrderRunner:
         return at.owned.is_set() and not (
             self._context.is_stopping
             or self._is_draining
+            or self.is_halted
             or at.is_leaving
             or self.name in self.intake.paused
             or self.intake.inputs[at.partition].is_held_by_sink
@@ -230,6 +241,8 @@ class KeyOrderRunner:
             self._return_instance(instance)
             raise
         except Exception as error:
+            if self.is_halted:
+                return None
             if not self._has_set_up:
                 raise
             self._return_instance(instance)
@@ -252,10 +265,9 @@ class KeyOrderRunner:
         """Run the loop's body, and return the backoff that has to follow."""
         work, begun_s, kind = record.work, env.monotonic(), None
         try:
-            event.value = self._decode(self._values_of(work.run)[work.index])
+            self.decode_value(event)
         except Exception as undecodable:  # noqa: BLE001 - loop root: on_error decides
-            error = explain_decode_error(event.channel, work.run.values[work.index], undecodable)
-            return self._on_failure(record, event, error, FailureKind.REFUSED)
+            return self._on_failure(record, event, undecodable, FailureKind.REFUSED)
         work.at.running += 1
         try:
             async with asyncio.timeout(self.timeout_s):
@@ -273,9 +285,20 @@ class KeyOrderRunner:
         self._context.metrics.update(metric_definitions.CALL_DURATION, took_s, self.name)
         return 0 if has_finished or error is None else self._on_failure(record, event, error, kind)
 
+    def decode_value(self, event: RecordEvent) -> None:
+        run, index = event.batch.run, event.index
+        try:
+            event.value = self._decode(self._values_of(run)[index])
+        except Exception as error:
+            if (
+                explained := explain_decode_error(event.channel, run.values[index], error)
+            ) is error:
+                raise
+            raise explained from error
+
     def _on_finished(self, record: PendingRecord, event: DetachedEvent) -> None:
         event.live, failures = False, self.applier.failures
-        if not (event.effects.is_void or failures.stores.has_damaged_store):
+        if not (self.is_halted or event.effects.is_void or failures.stores.has_damaged_store):
             if record.work.failures:
                 failures.policy.on_retry_succeeded(self.name)
             self.applier.add(record, event.effects)
@@ -288,7 +311,7 @@ class KeyOrderRunner:
         kind: FailureKind | None,
     ) -> float:
         work, failures = record.work, self.applier.failures
-        if event.effects.is_void or not event.is_owned():
+        if self.is_halted or event.effects.is_void or not event.is_owned():
             return 0
         self._context.metrics.update(metric_definitions.CALL_FAILURES, 1, self.name)
         self.pacer.on_failure(error)
@@ -359,7 +382,7 @@ class KeyOrderRunner:
         for at in self._select(partitions):
             if not at.owned.is_set():
                 self._forget(self._partitions.pop(at.partition), math.inf)
-        if self._context.is_stopping:
+        if self._context.is_stopping or self._is_retired:
             for task in (*self._tasks.values(), *[each.task for each in self._idle]):
                 task.cancel()
 

@@ -78,19 +78,22 @@ class RecordWork:
 
     @property
     def mark(self) -> tuple[str, int]:
-        """The record's entry in the table of finished records.
-
-        The checksum tells it from a record at the same offset of a recreated topic.
-        """
-        run, index = self.run, self.index
-        checksum = crc32(run.values[index] or b"", crc32(run.keys[index] or b""))
-        key = f"{run.topic}-{run.number}-{run.offsets[index]}"
-        return key, crc32(b"%d" % run.kafka_timestamps[index], checksum)
+        return compute_mark(self.run, self.index)
 
     @property
     def is_marked(self) -> bool:
         key, checksum = self.mark
         return self.at.agent.finished.parts[self.run.number].get_value(key) == checksum
+
+
+def compute_mark(run: RecordRun, index: int) -> tuple[str, int]:
+    """Return a record's entry in the table of finished records.
+
+    The checksum tells it from a record at the same offset of a recreated topic.
+    """
+    checksum = crc32(run.values[index] or b"", crc32(run.keys[index] or b""))
+    key = f"{run.topic}-{run.number}-{run.offsets[index]}"
+    return key, crc32(b"%d" % run.kafka_timestamps[index], checksum)
 
 
 PendingRecord: TypeAlias = KeyedRecord[RecordWork]

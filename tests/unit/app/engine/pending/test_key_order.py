@@ -208,8 +208,55 @@ async def test_an_agent_with_windows_runs_one_record_at_a_time(tmp_path, caplog)
     assert "concurrency_ignored" in caplog.text
 
 
-async def test_a_scan_stops_the_worker(tmp_path):
+@pytest.mark.parametrize("operation", ["scan", "global table", "channel"])
+async def test_what_cannot_be_buffered_runs_one_record_at_a_time(tmp_path, caplog, operation):
     desk = Desk()
+    flags, channel = desk.app.GlobalTable("flags", partitions=1), desk.app.channel()
+    slow = desk.held[1]
+
+    @desk.agent
+    async def answer(stream):
+        async for key, number in stream.items():
+            await desk.call(number)
+            if number == 1 and operation == "scan":
+                assert [*desk.history] == ["b"]
+            elif number == 1 and operation == "channel":
+                await channel.send(value=number)
+            elif number == 1:
+                flags[key] = number
+            desk.history[key] += [number]
+            await desk.out.send(value=desk.history[key])
+
+    async with TopologyDriver(desk.app, tmp_path) as driver:
+        await driver.feed_many("tickets", [("a", 1), ("b", b"{"), ("b", 2), ("a", b"{"), ("a", 3)])
+        await commit_until(driver, lambda: outputs(driver))
+        slow.set()
+        await driver.settle()
+        assert outputs(driver) == [[2], [1], [1, 3]]
+        assert len(driver.outputs("desk-dead-letter")) == 2
+        assert driver.table("answer-finished") == {}
+    assert "concurrency_ignored" in caplog.text
+
+
+async def test_take_in_a_helper_runs_one_list_at_a_time(tmp_path):
+    desk = Desk()
+
+    def read_pairs(records):
+        return records.take(2, within=60)
+
+    @desk.agent
+    async def answer(stream):
+        async for numbers in read_pairs(stream):
+            await desk.out.send(value=numbers)
+
+    async with TopologyDriver(desk.app, tmp_path) as driver:
+        await driver.feed_many("tickets", [("a", 1), ("a", 2)])
+        await driver.settle()
+        assert outputs(driver) == [[1, 2]]
+
+
+async def test_a_scan_excludes_a_rate_limit(tmp_path):
+    desk = Desk(rate_limit=100)
 
     @desk.agent
     async def scan(stream):
