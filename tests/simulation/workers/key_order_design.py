@@ -120,7 +120,9 @@ def draw_design(rng: Random) -> Design:
         for kind, lasts_s in rng.choices(kinds, k=rng.choice((0, 0, 0, 1, 1, 1, 1, 2)))
     )
     design = replace(design, settings=settings, faults=faults, tickets=_draw_tickets(rng, design))
-    if rng.random() < 0.2 and not design.has("slow call", "very slow call", "timeouts"):
+    # An ordinary agent delays commits, and is not isolated from other ordinary agents.
+    unfit = "slow call", "very slow call", "timeouts", "plain second", "awaiting second"
+    if rng.random() < 0.3 and not design.has(*unfit):
         return replace(design, scanning=rng.randrange(len(design.tickets)))
     return design
 

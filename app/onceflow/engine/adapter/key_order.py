@@ -238,7 +238,8 @@ def _report_sequential(agent: Any, obstacle: str) -> None:
     get_runtime(agent.app).context.diagnostics.report(
         LogEvent.CONCURRENCY_IGNORED,
         agent=agent.name,
-        meaning=f"the agent {obstacle}, so it keeps key order by processing one record at a time",
+        meaning=f"the agent {obstacle}, so it keeps key order by processing one record at a time. "
+        "Like any ordinary agent, it can overwrite what another agent writes during an await",
         action="move that to another agent; see 'onceflow docs key-order#limits'",
     )
 
