@@ -59,12 +59,10 @@ def find_unsafe_topic_change(
         at = rescaled.get(name)
         is_rescaled = at is not None and at.matches_topic(*now)
         if name in changelogs and before.partition_count != now.partition_count and not is_rescaled:
-            wanted = -(-now.partition_count // before.partition_count) * before.partition_count
             return DataAtRisk(
                 f"The changelog {name} had {before.partition_count} partitions when {app_id} last "
                 f"ran, and has {now.partition_count} now, so keys no longer map to the partitions "
-                "that hold their state. No records were processed. Redistribute the state with "
-                f"'onceflow rescale MODULE:APP {name}={wanted} --execute', which also works after "
-                "partitions were added. See 'onceflow docs rescaling'."
+                "that hold their state. No records were processed. Keep the workers stopped. "
+                "See 'onceflow docs rescaling'."
             )
     return None

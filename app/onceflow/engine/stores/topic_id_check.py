@@ -90,12 +90,10 @@ class TopicIdGuard:
         self._pinned = pinned
 
     def _format_partition_count_error(self, name: str, before: int, count: int, notice: str) -> str:
-        wanted = -(-count // before) * before
         return (
             f"The topic {name} had {before} partitions when this application first read it, and "
             f"has {count} now, so keys no longer map to the partitions that hold their state. "
-            f"{notice} Redistribute the state with 'onceflow rescale MODULE:APP {name}={wanted} "
-            "--execute', which also works after partitions were added. If neither state nor "
+            f"{notice} Keep the workers stopped. If neither state nor "
             f"ordering depends on keys, remove {self._path} instead to accept the change. See "
             "'onceflow docs rescaling'."
         )
