@@ -80,6 +80,10 @@ def counted(line: str) -> Counter[str]:
     return Counter({word: int(number) for number, word in found if word in COUNTED})
 
 
+def count_failed(counts: Counter[str]) -> int:
+    return counts["failed"] + counts["error"] + counts["errors"]
+
+
 def parse_duration(line: str) -> tuple[float, str] | None:
     """Parse a line of pytest's ``--durations`` report into seconds and the test's name."""
     found = DURATION_LINE.match(line)
@@ -104,6 +108,7 @@ class Run:
         self.name = name
         self.counts: Counter[str] = Counter()
         self.failures: list[str] = []
+        self._internal_error = ""
         self.durations: list[tuple[float, str]] = []
         self.process = subprocess.Popen(
             command,
@@ -128,11 +133,22 @@ class Run:
                 self.counts = counted(line)
             if FAILURE_LINE.match(line):
                 self.failures.append(line.strip())
+            if line.partition("INTERNALERROR>")[2].strip():
+                self._internal_error = line.strip()
+        self.process.stdout.close()
 
     def wait(self) -> int:
         """Wait until the process has exited and its output is printed; returns the exit code."""
         self._reader.join()
         return self.process.wait()
+
+    def count_unreported_failure(self) -> None:
+        """Count the process itself as failed, unless failed tests explain its exit code."""
+        code = self.process.returncode
+        if code not in (0, NO_TESTS) and not (code == 1 and count_failed(self.counts)):
+            self.counts["failed"] += 1
+            reason = self._internal_error or "its lines above say why"
+            self.failures.append(f"FAILED process {self.name} with exit code {code}: {reason}")
 
 
 def wait_for_all(runs: list[Run]) -> list[int]:
@@ -195,11 +211,13 @@ def main(arguments: list[str]) -> int:
         codes = wait_for_all(runs)
     durations = [duration for run in runs for duration in run.durations]
     print(*cost_report(durations, options.slowest, time.monotonic() - started), sep="\n")
+    for run in runs[: len(tiers)]:
+        run.count_unreported_failure()
     if options.checks and codes[-1]:
         runs[-1].counts["failed"] = 1
         runs[-1].failures.append(f"FAILED make {target}")
     counts = sum((run.counts for run in runs), Counter())
-    failed = counts["failed"] + counts["error"] + counts["errors"]
+    failed = count_failed(counts)
     code = verdict(codes, counts)
     if code and not failed:
         print(f"pytest ended with {' and '.join(map(str, codes))}; the lines above say why")

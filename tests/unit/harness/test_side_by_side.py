@@ -10,7 +10,15 @@ from collections import Counter
 import pytest
 
 from harness.tiers import REPOSITORY
-from side_by_side import CLOSING_LINE, FAILURE_LINE, cost_report, counted, parse_duration, verdict
+from side_by_side import (
+    CLOSING_LINE,
+    FAILURE_LINE,
+    Run,
+    cost_report,
+    counted,
+    parse_duration,
+    verdict,
+)
 
 
 @pytest.mark.parametrize(
@@ -76,6 +84,23 @@ def test_the_slowest_tests_of_all_processes_are_listed_before_the_cpu_time():
         "    9.5 s  tests/unit/test_x.py::test_y[a b]",
     ]
     assert re.fullmatch(r"CPU time: \d+\.\d min; elapsed: 61 s", cpu_time)
+
+
+@pytest.mark.parametrize(
+    ("output", "code", "reason"),
+    [
+        ("INTERNALERROR> KeyError: 1\n1 failed in 1s", 3, "INTERNALERROR> KeyError: 1"),
+        ("Timeout", 1, "its lines above say why"),
+        ("1 failed in 1s", 1, None),
+        ("3 deselected in 1s", 5, None),
+    ],
+)
+def test_a_process_that_dies_is_named(tmp_path, output, code, reason):
+    run = Run("unit", [sys.executable, "-c", f"print({output!r}); exit({code})"], tmp_path)
+    run.wait()
+    run.count_unreported_failure()
+    expected = [f"FAILED process unit with exit code {code}: {reason}"] if reason else []
+    assert run.failures == expected
 
 
 ORPHANING = """
