@@ -68,6 +68,12 @@ def array_to_list(value: Any) -> Any:
     return value.as_py() if hasattr(value, "as_py") else value.to_pylist()
 
 
+def format_array_hint(value: Any) -> str:
+    """Return the advice to append to a JSON encoder's error, or "" if the value is no array."""
+    is_array = is_array_class(value.__class__) and hasattr(value, "tolist")
+    return "; convert the array with .tolist()" if is_array else ""
+
+
 def may_convert_to_builtin_scalar(cls: type[Any]) -> bool:
     """Return whether `to_builtin_scalar` might change an instance of the class ``cls``."""
     is_number = cls.__module__ == "numpy" or hasattr(cls, "__index__")

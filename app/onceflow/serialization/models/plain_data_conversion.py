@@ -24,6 +24,7 @@ import orjson
 
 from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.serialization.builtin_scalar_conversion import (
+    format_array_hint,
     may_convert_to_builtin_scalar,
     to_builtin_scalar,
 )
@@ -141,7 +142,7 @@ def json_default(value: Any) -> Any:
         found = to_external(value)
     if found is value:
         message = f"a value of type {type(value).__name__} cannot be serialized as JSON"
-        raise TypeError(message)
+        raise TypeError(message + format_array_hint(value))
     return found
 
 

@@ -24,7 +24,7 @@ from faust.utils import iso8601
 from faust.utils.json import on_default
 
 from onceflow.decisions.compatibility import KeptBehavior
-from onceflow.serialization.builtin_scalar_conversion import to_builtin_scalar
+from onceflow.serialization.builtin_scalar_conversion import format_array_hint, to_builtin_scalar
 from onceflow.serialization.json_parsing import (
     FloatWithSourceDigits,
     copy_bytes_to_free_spare_buffer,
@@ -107,7 +107,13 @@ def _is_model_class(cls: type[Any]) -> bool:
 def _convert_like_faust(value: Any) -> Any:
     if value is NOT_FINITE:
         return value
-    return value.total_seconds() if isinstance(value, timedelta) else on_default(value)
+    try:
+        return value.total_seconds() if isinstance(value, timedelta) else on_default(value)
+    except TypeError as error:
+        if hint := format_array_hint(value):
+            message = f"JSON cannot serialize {type(value).__name__!r}{hint}"
+            raise TypeError(message) from error
+        raise
 
 
 _as_stored = partial(_convert_unknown_type, to_table_storage_form)

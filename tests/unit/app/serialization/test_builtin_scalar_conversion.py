@@ -12,6 +12,8 @@ from onceflow.serialization.builtin_scalar_conversion import (
     may_convert_to_builtin_scalar,
     to_builtin_scalar,
 )
+from onceflow.serialization.models.plain_data_conversion import json_default
+from onceflow.serialization.topics.json_codec import write_json, write_table_json
 
 
 class Color(enum.Enum):
@@ -54,3 +56,9 @@ def test_a_scalar_of_another_class_becomes_its_plain_value(value, plain):
 )
 def test_everything_else_stays_as_it_is(value):
     assert to_builtin_scalar(value) is value
+
+
+@pytest.mark.parametrize("encode", [write_json, write_table_json, json_default])
+def test_the_json_error_for_an_array_says_how_to_convert_it(encode):
+    with pytest.raises(TypeError, match=r"ndarray.*\.tolist\(\)"):
+        encode(np.zeros(3))
