@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from onceflow.engine.execution.task_interruption_check import reraise_interruption
 from onceflow.errors import ConfigError, OnceflowError
 from onceflow.observe.logs import print_to_console
 from onceflow.public_names import repr_error
@@ -94,17 +95,26 @@ class LifespanRunner:
             async with lifespan(self._context.app):
                 self._start_ended.set()
                 await self._stopping.wait()
-        except (Exception, asyncio.CancelledError) as error:
-            has_started = self._start_ended.is_set()
-            if isinstance(error, asyncio.CancelledError) and (has_started or self.was_interrupted):
+        except asyncio.CancelledError as error:
+            if self._start_ended.is_set() or self.was_interrupted:
                 raise
-            self._error = OnceflowError(
-                f"The lifespan of {self._context.app.conf.id} failed "
-                f"{'after' if has_started else 'before'} its yield: {repr_error(error)}. "
-                f"{'No data was lost' if has_started else 'No records were processed'}. {_SEE}"
-            )
-            self._error.__cause__ = error
-            if isinstance(error, OnceflowError):
-                self._error.exit_code = error.exit_code
-            if has_started:
-                self._context.fail(self._error)
+            self._fail(repr_error(error), error)
+        except BaseException as error:  # noqa: BLE001 - loop root: the app's own code
+            reraise_interruption(error)
+            self._fail(repr_error(error), error)
+        else:
+            if not self._stopping.is_set():  # Agents would go on with closed clients.
+                self._fail("it was cancelled, and ended while the worker was running", None)
+
+    def _fail(self, reason: str, cause: BaseException | None) -> None:
+        has_started = self._start_ended.is_set()
+        self._error = OnceflowError(
+            f"The lifespan of {self._context.app.conf.id} failed "
+            f"{'after' if has_started else 'before'} its yield: {reason}. "
+            f"{'No data was lost' if has_started else 'No records were processed'}. {_SEE}"
+        )
+        self._error.__cause__ = cause
+        if isinstance(cause, OnceflowError):
+            self._error.exit_code = cause.exit_code
+        if has_started:
+            self._context.fail(self._error)

@@ -32,17 +32,47 @@ async def test_lifespan_surrounds_the_agents_in_one_task(tmp_path):
     assert steps == [app, "1", True]
 
 
+class PanicException(BaseException):
+    """As extensions in Rust raise it."""
+
+
+@pytest.mark.parametrize("kind", [OSError, PanicException])
 @pytest.mark.parametrize("when", ["before", "after"])
-async def test_lifespan_errors_fail_the_test(tmp_path, when):
+async def test_lifespan_errors_fail_the_test(tmp_path, when, kind):
     async def lifespan(_):
         if when == "after":
             yield
-        raise OSError("no model")
+        raise kind("no model")
 
     app = onceflow.App("lifespan", lifespan=lifespan)
     with pytest.raises((WorkerFailed, OnceflowError), match=f"{when} its yield.*no model"):
         async with TopologyDriver(app, tmp_path):
             pass
+
+
+async def test_a_lifespan_that_ends_early_stops_the_worker(tmp_path):
+    lost, closed = asyncio.Event(), asyncio.Event()
+
+    async def keep_alive():
+        await lost.wait()
+        raise OSError
+
+    async def lifespan(_):
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(keep_alive())
+                yield
+        except* OSError:
+            closed.set()
+
+    async def run():
+        async with TopologyDriver(onceflow.App("lifespan", lifespan=lifespan), tmp_path) as driver:
+            lost.set()
+            await closed.wait()
+            await driver.settle()
+
+    with pytest.raises((WorkerFailed, OnceflowError), match="ended while the worker was running"):
+        await run()
 
 
 async def _without_app():
