@@ -13,6 +13,9 @@ from simulation import outbox_recovery
 
 
 class SlowShop(outbox_recovery.Shop):
+    async def before_count(self, n):
+        """Do nothing. A scenario can replace this, to slow down the counter."""
+
     def deploy(self, classify, records, *, is_merged=False, concurrency=1, **settings):
         def make_app():
             app = onceflow.App("shop", topic_partitions=8, **settings)
@@ -21,7 +24,9 @@ class SlowShop(outbox_recovery.Shop):
             app.agent(source, sink=[app.topic("out")], concurrency=concurrency, **uses)(classify)
 
             async def count(stream):
-                async for key, _ in stream.items():  # noqa: PERF102 - not a dict
+                async for key, n in stream.items():
+                    if "in" in stream.channel.topics:
+                        await before_count(n)
                     counts[key] += 1
                     on_count()
 
@@ -31,7 +36,7 @@ class SlowShop(outbox_recovery.Shop):
             return app
 
         self.records, self.counted = records, asyncio.Event()
-        on_count = self.counted.set
+        on_count, before_count = self.counted.set, self.before_count
         for topic in ("in", "other", "out"):
             self.kafka.create_topic(topic, 8)
         for n in range(records):
@@ -61,6 +66,22 @@ def slow_calls(shop, *, call_s=3, records=32, fast=0, repeats=0, **options):
     shop.deploy(classify, records, **options)
     shop.expect_results(records * call_s + 40)
     assert len(calls) <= records + repeats, len(calls)
+
+
+def merged_times(shop, *, first_s=10, second_s=10, slow=(1,), failed=(1,), **settings):
+    """Two merged agents take turns on the ``slow`` records; the timeout is 15 s."""
+
+    async def classify(stream):
+        async for n in stream:
+            await asyncio.sleep(first_s * (n in slow))
+            yield n
+
+    shop.before_count = lambda n: asyncio.sleep(second_s * (n in slow))
+    shop.deploy(classify, 6, is_merged=True, retries_max=1, **settings)
+    shop.expect_results(150)
+    letters = shop.kafka.records("shop-dead-letter")
+    assert sorted(json.loads(each.value) for each in letters) == [*failed], letters
+    assert all("merged agents" in str(each.headers) for each in letters), letters
 
 
 def slow_lists(shop):
@@ -168,6 +189,12 @@ SCENARIOS = {
     "calls_near_the_timeout": partial(slow_calls, call_s=13, records=6),
     "calls_that_become_slow": partial(slow_calls, records=20, fast=2, repeats=8),
     "merged_calls": partial(slow_calls, records=16, is_merged=True),
+    "merged_times_beyond_the_timeout": merged_times,
+    "merged_times_in_two_partitions": partial(merged_times, slow=(1, 2), failed=(1, 2)),
+    "merged_times_with_a_hanging_call": partial(merged_times, first_s=3, second_s=9999),
+    "merged_times_that_fit": partial(
+        merged_times, first_s=3, second_s=11, slow=range(1, 6), failed=(), on_error="dead_letter"
+    ),
     "concurrent_calls": partial(slow_calls, records=20, concurrency=2, repeats=12),
     "set_up_after_an_abort": partial(slow_set_up, load_s=20, failures=1, loads=2),
     "set_up_beyond_the_hold": partial(slow_set_up, load_s=90, loads=2),

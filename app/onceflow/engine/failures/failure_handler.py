@@ -70,6 +70,11 @@ from onceflow.engine.failures.skip_without_abort import (
     build_record_failure,
     narrow_to_failed_record,
 )
+from onceflow.engine.failures.timeout_errors import (
+    build_merged_timeout_error,
+    build_missing_ack_error,
+    build_timeout_error,
+)
 from onceflow.environment import env
 from onceflow.errors import (
     OnceflowError,
@@ -125,7 +130,8 @@ class FailureHandler(EpochListener):
     Fields:
         watched: the records that each stream reader was processing at the last `check_timeouts`
             call.
-        at_closing: the records that were being processed when the last commit began.
+        at_closing: the records in flight when the last commit began, for each subscription that had
+            a reader.
         handled: the agent errors that were already handled. An agent and a task that it started may
             both report the same error.
         handled_at: the id of the transaction attempt in which the errors in ``handled`` occurred.
@@ -154,7 +160,7 @@ class FailureHandler(EpochListener):
 
     def __post_init__(self) -> None:
         self.watched: dict[int, _InFlightRecordsSnapshot] = {}
-        self.at_closing: list[DeliveredRecords] = []
+        self.at_closing: dict[SubscriptionCursor, list[DeliveredRecords]] = {}
         self._resample_timer: asyncio.TimerHandle | None = None
         self.aborts = 0
         self.handled: list[BaseException] = []
@@ -687,7 +693,7 @@ class FailureHandler(EpochListener):
 
         If the commit times out, this list helps to identify the record that blocked the commit.
         """
-        self.at_closing = []
+        self.at_closing = {}
         self._sample_in_flight()
         if self._resample_timer is not None:
             self._resample_timer.cancel()
@@ -697,7 +703,26 @@ class FailureHandler(EpochListener):
         )
 
     def _sample_in_flight(self) -> None:
-        self.at_closing += [held for _, held in list_in_flight_records(self.gate.cursors)]
+        for cursor in [each for each in self.gate.cursors if each.readers]:
+            in_flight = [held for _, held in list_in_flight_records([cursor])]
+            self.at_closing.setdefault(cursor, []).extend(in_flight)
+
+    def _find_timeout_error(self, held: DeliveredRecords) -> Exception | None:
+        """Return an error if the records were in progress for nearly the whole wait of a commit.
+
+        Merged agents take turns on a record, so their times add up. If they had no other work,
+        smaller transactions cannot help.
+        """
+        timeout_s, partition = self.context.settings.record_bound_s, held.culprits.partition
+        if any(held in each for each in self.at_closing.values()):
+            return build_timeout_error(timeout_s)
+        cursors = self.isolation.cursors(partition)
+        if not all(each in self.at_closing and each.find_merge(partition) for each in cursors):
+            return None
+        begun = {each.culprits for cursor in cursors for each in self.at_closing[cursor]}
+        if begun != {held.culprits}:
+            return None
+        return build_merged_timeout_error(timeout_s, [each.owner for each in cursors])
 
     def on_commit_wait_timeout(self, commit_epoch: CommitEpoch) -> None:
         """Abort the transaction, because a commit has waited too long for the agents.
@@ -712,19 +737,19 @@ class FailureHandler(EpochListener):
             self.inbox.post(ev.DrainTimedOut(commit_epoch))
             return
         for reader, held in list_in_flight_records(self.gate.cursors):
-            # Blame a record that was in progress for nearly the whole wait.
-            if held in self.at_closing:
-                self._fail_in_flight_records(
-                    reader, self._processing_timeout_error(), FailureKind.TOO_SLOW
-                )
+            if error := self._find_timeout_error(held):
+                self._fail_in_flight_records(reader, error, FailureKind.TOO_SLOW)
                 return
+        timeout_s = self.context.settings.record_bound_s
         unacknowledged = self.gate.find_unacknowledged_record()
         if unacknowledged is not None:
-            self._report_and_abort(unacknowledged, self._missing_ack_error(), FailureKind.TOO_SLOW)
+            self._report_and_abort(
+                unacknowledged, build_missing_ack_error(timeout_s), FailureKind.TOO_SLOW
+            )
             return
         if untracked := [each for each in self.gate.cursors if _has_untracked_records(each)]:
             self._suspect_all_epoch_records(
-                untracked, self._processing_timeout_error(), FailureKind.TOO_SLOW
+                untracked, build_timeout_error(timeout_s), FailureKind.TOO_SLOW
             )
             return
         self._log_commit_wait_timeout()
@@ -753,25 +778,6 @@ class FailureHandler(EpochListener):
                 action="if this repeats, find out what blocks these agents, or increase "
                 "record_timeout_s",
             )
-
-    def _missing_ack_error(self) -> Exception:
-        return TimeoutError(
-            "a record from a noack() stream was not acknowledged within "
-            f"record_timeout_s={self.context.settings.record_bound_s} after a commit became due. "
-            "The transaction is aborted and its records will be reprocessed. Call event.ack() for "
-            "each record without waiting for later records, which arrive only after the commit."
-        )
-
-    def _processing_timeout_error(self) -> Exception:
-        return TimeoutError(
-            f"the record took longer than record_timeout_s={self.context.settings.record_bound_s} "
-            "(the processing timeout). The transaction is aborted, its output is discarded, and "
-            "its records will be reprocessed. For slow calls, give the agent ahead=, or "
-            'a concurrency= above 1 with in_order="key"; '
-            "see 'onceflow docs tutorial-models'. Otherwise increase the setting. An agent must "
-            "not wait for later records of another stream or for the results of its own sends, "
-            "because they arrive only after the current record has finished."
-        )
 
     def _abort_for_exited_reader(self, reader: StreamReader) -> None:
         """Abort the transaction, because a loop over a stream ended with unfinished records.
@@ -851,7 +857,7 @@ class FailureHandler(EpochListener):
             elif now_s - before.since_s > timeout_s:
                 # Always an abort: it is the only way to stop an actor that is still running.
                 self._fail_in_flight_records(
-                    reader, self._processing_timeout_error(), FailureKind.TOO_SLOW
+                    reader, build_timeout_error(timeout_s), FailureKind.TOO_SLOW
                 )
             else:
                 seen[id(reader)] = before

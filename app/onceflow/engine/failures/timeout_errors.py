@@ -1,0 +1,36 @@
+"""Builds the errors of records that exceed the processing timeout."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+
+def build_missing_ack_error(timeout_s: float) -> Exception:
+    return TimeoutError(
+        "a record from a noack() stream was not acknowledged within "
+        f"record_timeout_s={timeout_s} after a commit became due. "
+        "The transaction is aborted and its records will be reprocessed. Call event.ack() for "
+        "each record without waiting for later records, which arrive only after the commit."
+    )
+
+
+def build_timeout_error(timeout_s: float) -> Exception:
+    return TimeoutError(
+        f"the record took longer than record_timeout_s={timeout_s} "
+        "(the processing timeout). The transaction is aborted, its output is discarded, and "
+        "its records will be reprocessed. For slow calls, give the agent ahead=, or "
+        'a concurrency= above 1 with in_order="key"; '
+        "see 'onceflow docs tutorial-models'. Otherwise increase the setting. An agent must "
+        "not wait for later records of another stream or for the results of its own sends, "
+        "because they arrive only after the current record has finished."
+    )
+
+
+def build_merged_timeout_error(timeout_s: float, agents: Iterable[str]) -> Exception:
+    return TimeoutError(
+        f"the record took longer than record_timeout_s={timeout_s} (the processing timeout) in "
+        f"{' and '.join(agents)} together. On a topic with merged agents, the agents take turns, "
+        "so their times add up. The transaction is aborted, its output is discarded, and its "
+        "records will be reprocessed. Increase the setting, or move slow calls to ahead=; see "
+        "'onceflow docs tutorial-models'."
+    )
