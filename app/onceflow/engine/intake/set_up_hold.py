@@ -85,7 +85,8 @@ class SetUpHold:
                     agents=[agent],
                     meaning=f"the agent has not started to read within {SET_UP_S_MAX:.0f} s; the "
                     f"other agents of its topic wait for it for up to {timeout_s:.0f} s",
-                    action="load models and data in App(lifespan=...)",
+                    action="load models and data in App(lifespan=...). If the agent returns "
+                    "without reading, do not declare it: its topic cannot advance",
                 )
             blocked_polls += agent not in self._extended_s and self.is_blocked(agent)
             if blocked_polls >= BLOCKED_POLLS_MAX or waited_s > timeout_s:
