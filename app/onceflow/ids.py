@@ -35,6 +35,12 @@ The number increases by one for each commit attempt, and is never reused.
 Offset = NewType("Offset", int)
 """A Kafka offset: always the *next* record to read, as in a committed offset."""
 
+BACKLOG_OFFSET_MAX = Offset(-10)
+"""The backlog of a rescale has negative offsets, up to this one. Higher ones are placeholders."""
+
+NO_OFFSET: int = -(2**62)
+"""Lower than any offset, which neither 0 nor -1 is."""
+
 SCHEME = "onceflow"
 """The broker URL scheme that selects onceflow's engine, as in ``onceflow://host:port``."""
 
@@ -52,6 +58,11 @@ Agents never consume this topic as input.
 
 NO_TOPIC_ID = "AAAAAAAAAAAAAAAAAAAAAA"
 """The placeholder id that the client returns if the brokers do not report topic ids."""
+
+
+def is_explicit_offset(offset: int) -> bool:
+    """Return whether an offset is a position in a log or in a backlog, and no placeholder."""
+    return offset >= 0 or NO_OFFSET < offset <= BACKLOG_OFFSET_MAX
 
 
 def is_same_topic(topic_id: str, other_id: str) -> bool:

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from importlib import import_module
 from typing import TYPE_CHECKING, Annotated, Any
@@ -28,6 +28,7 @@ from onceflow.public_names import repr_error
 
 if TYPE_CHECKING:
     from onceflow.operate.rescale.planning import RescalePlan, RescaleRequest
+    from onceflow.operate.rescale.unread_records import TopicBacklog
 
 app = typer.Typer()
 
@@ -110,8 +111,8 @@ def rescale(
         str,
         typer.Argument(
             metavar="TOPIC=COUNT",
-            help="An input topic and its new partition count, which must be a multiple of the "
-            "current count.",
+            help="An input topic and its new partition count, which may be the count to "
+            "which another tool has raised it.",
         ),
     ],
     *,
@@ -127,7 +128,8 @@ def rescale(
 
     A rescale takes two runs, because producers need time to learn the new
     partition count (the settling time, --settle). The first run adds the
-    partitions. Then start the workers, which process only the old partitions.
+    partitions. Then start the workers, which process only the old partitions,
+    or no input at all if COUNT is no multiple of the current count.
     When the settling time has passed, stop the workers and run the command
     again to move the state. With --producers-stopped, one run does both steps.
 
@@ -141,7 +143,11 @@ def rescale(
     from onceflow.decisions.rescale_plan import RescaleStage
     from onceflow.engine.runtime.runtime import get_runtime
     from onceflow.operate.repair.changelog_check import survey_changelogs
-    from onceflow.operate.rescale.execute import collect_rescale_facts, execute_rescale
+    from onceflow.operate.rescale.execute import (
+        collect_rescale_facts,
+        execute_rescale,
+        survey_backlogs,
+    )
     from onceflow.operate.rescale.planning import (
         check_rescale_allowed,
         is_rescale_in_progress,
@@ -175,7 +181,9 @@ def rescale(
         if execute
         else None
     )
-    print_result(build_rescale_document(plan, moved), output, print_rescale_plan)
+    backlogs = [] if execute or facts.misplaced else survey_backlogs(application, facts)
+    document = build_rescale_document(plan, moved, backlogs, is_shuffle=facts.is_shuffle)
+    print_result(document, output, print_rescale_plan)
     if not execute:
         check_rescale_allowed(plan)
         print_message("Dry run: nothing was changed. Add --execute to apply this plan.")
@@ -183,6 +191,13 @@ def rescale(
         print_message(
             f"Now start the workers. They process only the old partitions (count: {plan.before}); "
             "the new partitions wait until you run this command again without --undo."
+        )
+    elif plan.stage is RescaleStage.SETTLING and facts.is_shuffle:
+        wait = "" if growing.producers_stopped else f" After {request.settle_s:.0f} s,"
+        print_message(
+            "Now start the workers. They read no input, but finish open transactions, outbox rows "
+            f"and pending records.{wait or ' Then'} stop them and run this command again to move "
+            "the state."
         )
     elif plan.stage is RescaleStage.SETTLING:
         until = f"After {request.settle_s:.0f} s,"
@@ -208,7 +223,13 @@ def import_function(text: str) -> Any:
         ) from error
 
 
-def build_rescale_document(plan: RescalePlan, moved: int | None) -> dict[str, Any]:
+def build_rescale_document(
+    plan: RescalePlan,
+    moved: int | None,
+    backlogs: Sequence[TopicBacklog] = (),
+    *,
+    is_shuffle: bool = False,
+) -> dict[str, Any]:
     """Return the JSON output of ``onceflow rescale``. The field names are a public interface.
 
     ``moved`` is the number of table entries that were moved, or None for a dry run.
@@ -225,13 +246,21 @@ def build_rescale_document(plan: RescalePlan, moved: int | None) -> dict[str, An
         "tables": plan.tables,
         "rows": plan.rows if moved is None else moved,
         "expected_s": plan.expected_s,
+        "is_shuffle": is_shuffle,
+        "backlogs": [each._asdict() for each in backlogs],
     }
 
 
 def print_rescale_plan(document: Mapping[str, Any]) -> None:
     """Print the result of ``onceflow rescale``. In a dry run, print what it would do."""
+    from onceflow.operate.rescale.unread_records import TopicBacklog
+
     print_table(document["topics"], title="topics that grow together")
-    if document["stage"] == "settling":
+    for each in document["backlogs"]:
+        print_message(TopicBacklog(**each).describe())
+    if document["stage"] == "settling" and document["is_shuffle"]:
+        print_message("Workers read no input until a second run has moved the state.")
+    elif document["stage"] == "settling":
         print_message(
             "Workers do not read the new partitions until all producers know the new count."
         )

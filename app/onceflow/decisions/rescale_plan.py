@@ -1,12 +1,12 @@
 """Decides how a stateful application is rescaled to more partitions.
 
-The new partition count must be a multiple of the old count. For example, going from 8 to 32
+In a *split*, the new partition count is a multiple of the old one. For example, going from 8 to 32
 partitions sends the keys of partition 3 only to partitions 3, 11, 19 and 27. So a partition's state
 is split, and never merged with the state of another partition.
 
 Kafka does not move records, and producers take a few minutes to notice new partitions. During that
 time, a key's records arrive in both its old and its new partition. To preserve the order of each
-key's records, a rescale has these steps:
+key's records, a split has these steps:
 
 1. Partitions are added to the topic. The application still reads only the old partitions
    (`RescaleStage.SETTLING`).
@@ -15,6 +15,10 @@ key's records, a rescale has these steps:
 
 Watermarks do not advance during the rescale. Otherwise a window could close without the records
 that wait in the new partitions.
+
+Any other rescale is a *shuffle*. From 6 to 8 partitions, keys also move between old partitions, so
+those receive records for state that they do not have yet. Workers therefore read no input in step
+1, and step 2 also moves the unread records, to a `Backlog`.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ from math import log
 from typing import Final, NamedTuple
 
 from onceflow.errors import ConfigError, invariant
-from onceflow.ids import Partition, is_same_topic
+from onceflow.ids import BACKLOG_OFFSET_MAX, Partition, is_same_topic
 
 REPARTITION_ADVICE: Final = (
     "repartition the input to any partition count with app.group_by(..., partitions=...) in a new "
@@ -34,6 +38,12 @@ REPARTITION_ADVICE: Final = (
     "ID')"
 )
 """Text for error messages: if a rescale is impossible, repartition with ``group_by``."""
+
+REPARTITION_BACK_ADVICE: Final = (
+    "keep the state where it is, and let the application read the grown topic through "
+    "app.group_by(..., partitions=...) with the old partition count"
+)
+"""Replaces `REPARTITION_ADVICE` once a topic has grown, because the old version cannot run."""
 
 
 class RescaleStage(StrEnum):
@@ -57,12 +67,19 @@ class RescaledTopic:
         before: The partition count before the rescale.
         count: The partition count after the rescale.
         first: The partition count before the topic's first rescale.
+        is_shuffled: Whether any of the topic's rescales was a shuffle.
     """
 
     topic_id: str
     before: int
     count: int
     first: int
+    is_shuffled: bool = False
+
+    @property
+    def counts(self) -> range:
+        """The partition counts that producers may have used."""
+        return range(self.first, self.count + 1, 1 if self.is_shuffled else self.first)
 
     def matches_topic(self, topic_id: str, partition_count: int) -> bool:
         """Return whether a topic in Kafka is still as the rescale left it.
@@ -88,6 +105,36 @@ class RescaledTopic:
         # Otherwise the producer picked the partition explicitly.
         is_misrouted = number < self.before and chosen % self.first == number % self.first
         return chosen if is_misrouted else number
+
+
+class Backlog(NamedTuple):
+    """The copies of unread records that precede an input partition; see `kafka.backlog`.
+
+    Fields:
+        topic: The backlog topic. The copies are in its partition with the same number.
+        start, end: Their offsets in that topic.
+        shift: What to subtract from those offsets to get the negative ones of the input partition.
+        resume: The offset at which the input partition itself continues.
+    """
+
+    topic: str
+    start: int
+    end: int
+    shift: int
+    resume: int
+
+    @classmethod
+    def create(cls, topic: str, offsets: range, resume: int, earlier: Backlog | None) -> Backlog:
+        """Choose offsets that are no placeholders, and that no ``earlier`` backlog has had."""
+        highest = BACKLOG_OFFSET_MAX if earlier is None else earlier.start - earlier.shift - 1
+        return cls(topic, offsets.start, offsets.stop, offsets.stop - highest, resume)
+
+    def to_input_offset(self, position: int) -> int:
+        return position - self.shift if position < self.end else self.resume
+
+    def count_lag(self, committed: int, end: int) -> int:
+        """Return the lag of an input partition whose committed offset is in this backlog."""
+        return max(0, self.end - self.shift - committed) + max(0, end - self.resume)
 
 
 class PartitionCopyProgress(NamedTuple):
@@ -121,6 +168,7 @@ class RescaleState:
         earlier: The topics that gained partitions in an earlier rescale, but not in this rescale.
         owners: The ids of the worker instances that last owned the partitions before the entries
             were moved. This field is set only after the move.
+        backlogs: The latest backlog of each partition, from this rescale or an earlier one.
     """
 
     stage: RescaleStage
@@ -132,6 +180,8 @@ class RescaleState:
     )
     earlier: Mapping[str, RescaledTopic] = field(default_factory=dict[str, RescaledTopic])
     owners: Sequence[str] = ()
+    is_shuffle: bool = False
+    backlogs: Mapping[Partition, Backlog] = field(default_factory=dict[Partition, Backlog])
 
     @property
     def old_partition_counts_in_use(self) -> dict[str, int]:
@@ -241,27 +291,17 @@ def used_partition_counts(
 def check_rescale_factor(topic: str, before: int, count: int, present: int) -> None:
     """Raise `ConfigError` if ``topic`` cannot be rescaled to ``count`` partitions.
 
-    ``count`` must be a larger multiple of ``before``, the partition count that the
+    ``count`` must be larger than ``before``, the partition count that the
     application uses now. It must also be at least ``present``, the topic's partition count in
     Kafka, because Kafka cannot remove partitions.
     """
-    if count > before and count % before == 0 and count >= present:
+    if count > before and count >= present:
         return
-    least = max(2, -(-present // before))
-    suggestions = ", ".join(str(before * factor) for factor in range(least, least + 3))
-    if count < present:
-        problem = "Kafka cannot remove partitions"
-    else:
-        problem = (
-            f"{count} is not a larger multiple of {before}, so the keys of different partitions "
-            "would be mixed"
-        )
     noun = "partition" if before == 1 else "partitions"
     added = f" in use ({present} in Kafka)" if present > before else ""
     raise ConfigError(
-        f"{topic} has {before} {noun}{added}, and {problem}. Nothing was changed. Choose "
-        f"{suggestions} or another multiple. Alternatively, {REPARTITION_ADVICE}. See "
-        "'onceflow docs rescaling'."
+        f"{topic} has {before} {noun}{added}, and Kafka cannot remove partitions. Nothing was "
+        f"changed. Choose {max(before + 1, present)} or more. See 'onceflow docs rescaling'."
     )
 
 

@@ -364,6 +364,13 @@ class ChangelogReader:
             and self._assigned_again < limits.SEEK_RETRIES_MAX
         )
 
+    def reassign(self, positions: Mapping[Partition, int], ends: Mapping[Partition, int]) -> None:
+        """Read other partitions or offsets from now on."""
+        self._position, self.high_watermarks = dict(positions), dict(ends)
+        if self._consumer is not None:
+            with translate_kafka_errors("assign partitions"):
+                self._assign(self._consumer)
+
     def position(self, partition: Partition) -> int:
         """Return the next offset to read, which is past any control records already seen."""
         return self._position[partition]

@@ -70,6 +70,7 @@ from onceflow.decisions.commit.offset_metadata_codec import (
 from onceflow.environment import env, token_hex
 from onceflow.errors import DataAtRisk, OnceflowError, Unreachable
 from onceflow.ids import POSITIONS_SUFFIX, Incarnation, Partition
+from onceflow.kafka.backlog import decode_offset, encode_offset
 from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC
 from onceflow.kafka.configuration import ClientConfig, ClientHooks, Isolation, build_offsets_config
 from onceflow.kafka.errors import (
@@ -539,9 +540,8 @@ class _OffsetConsumer:
         for row in response:
             if row.error is not None:
                 raise KafkaException(row.error)
-            offset = row.offset if row.offset >= 0 else None
             found[Partition(row.topic, row.partition)] = OffsetAndMetadata(
-                offset, _decode_metadata(row)
+                *decode_offset(row.offset, _decode_metadata(row))
             )
         return found
 
@@ -602,7 +602,7 @@ def commit_as_non_member(
     if not offsets:
         return
     rows = [
-        TopicPartition(p.topic, p.number, offset, metadata)
+        TopicPartition(*p, *encode_offset(offset, metadata))
         for p, (offset, metadata) in sorted(offsets.items())
     ]
     connection = ConnectionMonitor()

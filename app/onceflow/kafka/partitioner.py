@@ -27,3 +27,8 @@ def partition_for(key: bytes | None, partition_count: int) -> int | None:
     if key is None:
         return None
     return murmur2(key, partition_count)
+
+
+def find_count_of_placement(key: bytes | None, number: int, counts: Iterable[int]) -> int:
+    """Return the first partition count that puts ``key`` into partition ``number``, or else 0."""
+    return next((each for each in counts if partition_for(key, each) == number), 0)

@@ -60,6 +60,7 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping
+from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from itertools import count
 
@@ -76,13 +77,15 @@ from onceflow import limits
 from onceflow.environment import Thread, env
 from onceflow.errors import (
     ConfigError,
+    OnceflowError,
     OutcomeUnknown,
     SerializationError,
     TransactionAborted,
     Unreachable,
     invariant,
 )
-from onceflow.ids import GroupProtocol, Partition
+from onceflow.ids import GroupProtocol, Partition, is_explicit_offset
+from onceflow.kafka.backlog import BacklogReader
 from onceflow.kafka.backpressure import (
     DEFAULT_POLL_LIMITS,
     BackpressureState,
@@ -265,6 +268,8 @@ class PollThread:
         self._on_failure = on_failure
         self.on_overdue: Callable[[frozenset[Partition]], object] | None = None
         self.is_outdated: Callable[[frozenset[Partition]], bool] | None = None
+        self.backlog: BacklogReader | None = None
+        """Supplies the records at negative offsets, while the partition itself stays paused."""
         self._limits = bounds
         self._incremental = config["group.protocol"] == GroupProtocol.CONSUMER.value
         self._is_static_member = "group.instance.id" in config and not self._incremental
@@ -339,7 +344,7 @@ class PollThread:
         generation = next(self._generations)
         for partition, offset in offsets.items():
             invariant(
-                offset >= 0,
+                is_explicit_offset(offset),
                 "INV-EPOCH-2: a partition must start at an explicit offset",
                 partition=partition,
                 offset=offset,
@@ -353,11 +358,8 @@ class PollThread:
             self._position.update({p: (offset, generation) for p, offset in mine.items()})
             for partition in mine:
                 self._moved[partition] = 0
-            if self._halted & mine.keys():
-                self._restart_fetchers(consumer)
             with self._rejoin_on_error("start_at"):
-                seek_with_retry(consumer, mine)
-                resume_and_wake_fetcher(consumer, mine.keys() - self.held_back)
+                self._fetch_from_positions(consumer, mine.keys())
 
         return self._wait_until_started(
             self._commands.submit(seek_and_resume, "start_at"), generation
@@ -507,6 +509,8 @@ class PollThread:
         finally:
             self._stopping = True
             close_group_member(consumer)
+            if self.backlog is not None:
+                self.backlog.close()
             self._position.clear()
             self._commands.close()
 
@@ -673,8 +677,9 @@ class PollThread:
     def _consume_messages(self, consumer: Consumer) -> list[Message]:
         """Return the available messages; if there are none, wait briefly for some."""
         size = self._limits.poll_records_max
+        has_backlog = self.backlog is not None and self._deliver_backlog(consumer, self.backlog)
         messages = consumer.consume(size, 0.0)
-        if not messages:
+        if not (messages or has_backlog):
             # A command waits for this to end, and while nothing is started no record can come.
             idle_s = self._limits.poll_idle_s if self._position else self._limits.poll_idle_s / 5
             if self._last_iteration_s - self._last_probe_s < READ_PROOF_EXPECTED_S:
@@ -683,6 +688,25 @@ class PollThread:
             if messages:
                 messages += consumer.consume(size - 1, self._limits.poll_linger_s)
         return messages
+
+    def _deliver_backlog(self, consumer: Consumer, backlog: BacklogReader) -> bool:
+        """Deliver records at negative offsets, and return whether any partition waits for them."""
+        started, bounds = self._position, self._limits
+        wanted = {p: at for p, (at, _) in started.items() if at < 0 and p not in self.held_back}
+        if not wanted:
+            return False
+        try:
+            runs, after = backlog.poll(wanted, bounds.run_records_max, bounds.poll_idle_s / 5)
+        except OnceflowError as error:
+            self._post_to_loop(self._on_failure, error)
+            return False
+        for run in runs:
+            run.fetch = started[run.partition][1]
+        started |= {each: (at, started[each][1]) for each, at in after.items()}
+        if runs:
+            self._post_runs(consumer, runs, after)
+        self._fetch_from_positions(consumer, {each for each, at in after.items() if at >= 0})
+        return True
 
     def _deliver_messages(self, consumer: Consumer, messages: list[Message]) -> None:
         if not messages:
@@ -695,7 +719,7 @@ class PollThread:
             # A partition that is not started is paused, so that librdkafka delivers none of its
             # records. If it did, they would be read again after the start.
             started = self._position.get(partition)
-            if started is None:
+            if started is None or started[0] < 0:
                 continue
             position, generation = started
             new = build_record_runs(partition, group, generation, self._limits.run_records_max)
@@ -711,11 +735,16 @@ class PollThread:
         if runs:
             if self._failed_reads:
                 self._failed_reads -= Counter(dict.fromkeys(batch.groups, limits.FAILED_READS_MAX))
-            for run in runs:
-                self.flight.count_posted_records(run.partition, len(run), run.size_bytes)
-            self._post_to_loop(self._on_runs, runs)
-            if self.flow is BackpressureState.PAUSED:
-                self._pause_congested_partitions(consumer, batch.groups)
+            self._post_runs(consumer, runs, batch.groups)
+
+    def _post_runs(
+        self, consumer: Consumer, runs: list[RecordRun], of: Iterable[Partition]
+    ) -> None:
+        for run in runs:
+            self.flight.count_posted_records(run.partition, len(run), run.size_bytes)
+        self._post_to_loop(self._on_runs, runs)
+        if self.flow is BackpressureState.PAUSED:
+            self._pause_congested_partitions(consumer, of)
 
     def _seek_back_to_position(self, consumer: Consumer, partition: Partition, offset: int) -> None:
         """Seek to a partition's expected position, because librdkafka delivered another offset.
@@ -790,17 +819,15 @@ class PollThread:
         """
         again = sorted(self._halted if self._incremental else self._owned)
         self._halted.clear()
-        starts = [
-            TopicPartition(*p, self._position[p][0] if p in self._position else OFFSET_BEGINNING)
-            for p in again
-        ]
+        offsets = {each: at for each, (at, _) in self._position.items() if at >= 0}
+        starts = [TopicPartition(*each, offsets.get(each, OFFSET_BEGINNING)) for each in again]
         if self._incremental:
             consumer.incremental_unassign(to_topic_partitions(again))
             consumer.incremental_assign(starts)
         else:
             consumer.assign(starts)
         self._unread.update(again)
-        idle = [p for p in again if p in self.held_back or p not in self._position]
+        idle = [p for p in again if p in self.held_back or p not in offsets]
         consumer.pause(to_topic_partitions(idle))
 
     def _resume_congested_partitions(self, consumer: Consumer, due: frozenset[Partition]) -> None:
@@ -810,8 +837,16 @@ class PollThread:
         """
         resumed = self._position.keys() & due
         self.held_back -= due
-        seek_with_retry(consumer, {each: self._position[each][0] for each in resumed})
-        resume_and_wake_fetcher(consumer, resumed)
+        self._fetch_from_positions(consumer, resumed)
+
+    def _fetch_from_positions(self, consumer: Consumer, partitions: AbstractSet[Partition]) -> None:
+        if self._halted & partitions:
+            self._restart_fetchers(consumer)
+        offsets = {each: at for each in partitions if (at := self._position[each][0]) >= 0}
+        if in_backlog := partitions - offsets.keys():
+            consumer.pause(to_topic_partitions(in_backlog))
+        seek_with_retry(consumer, offsets)
+        resume_and_wake_fetcher(consumer, offsets.keys() - self.held_back)
 
     # Rebalance callbacks, called by librdkafka inside ``consume`` and ``close``.
 

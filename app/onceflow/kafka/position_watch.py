@@ -22,7 +22,9 @@ class PositionWatch:
 
     def find_changes(self, consumer: Consumer, delivered: Positions) -> Positions:
         """Return the new positions. ``delivered`` has those after the last delivered records."""
-        watched = [each for each in delivered if each.topic in self.topics]
+        watched = [
+            each for each, (at, _) in delivered.items() if each.topic in self.topics and at >= 0
+        ]
         found = consumer.position([TopicPartition(*each) for each in watched]) if watched else []
         # librdkafka's position is negative from a seek until it passes a record or a marker.
         before, self._last = (

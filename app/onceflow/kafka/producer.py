@@ -49,7 +49,8 @@ from onceflow.errors import (
     Unreachable,
     invariant,
 )
-from onceflow.ids import Partition
+from onceflow.ids import Partition, is_explicit_offset
+from onceflow.kafka.backlog import encode_offset
 from onceflow.kafka.blocking_admin_requests import CONSUMER_OFFSETS_TOPIC
 from onceflow.kafka.blocking_call_thread import BlockingCallThread
 from onceflow.kafka.configuration import NO_HOOKS, ClientConfig, ClientHooks, build_producer_config
@@ -452,8 +453,8 @@ class TransactionalProducer:
         rows: list[TopicPartition] = []
         for partition, offset, metadata in offsets:
             invariant(
-                offset >= 0,
-                "INV-EPOCH-2: offsets must not be negative, because librdkafka silently drops them",
+                is_explicit_offset(offset),
+                "INV-EPOCH-2: offsets must be explicit, because librdkafka drops placeholders",
                 partition=partition,
                 offset=offset,
             )
@@ -468,7 +469,7 @@ class TransactionalProducer:
                 partition=partition,
                 size_bytes=len(metadata.encode()),
             )
-            rows.append(TopicPartition(partition.topic, partition.number, offset, metadata))
+            rows.append(TopicPartition(*partition, *encode_offset(offset, metadata)))
         failure = self._send_offsets_while_flushing(rows, group_metadata)
         if failure is None:
             return

@@ -26,7 +26,7 @@ from onceflow.decisions.commit.offset_metadata_codec import (
 )
 from onceflow.decisions.commit.state_machine_effects import PositionToCommit
 from onceflow.errors import invariant
-from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
+from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition, is_explicit_offset
 
 if TYPE_CHECKING:
     from onceflow.decisions.commit.state_machine_events import (
@@ -249,9 +249,10 @@ def build_commit_offsets(
     partition's copy is due, its entry in the result includes the backup to write.
     """
     invariant(
-        pending.positions and all(at.offset >= 0 for at in pending.positions.values()),
+        pending.positions
+        and all(is_explicit_offset(at.offset) for at in pending.positions.values()),
         "INV-EPOCH-5: every transaction must have at least one explicit offset, and none may be "
-        "negative",
+        "a placeholder",
         positions=pending.positions,
     )
     final = {p: at for p, at in pending.positions.items() if at.backup.is_last}

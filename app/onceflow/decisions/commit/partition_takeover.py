@@ -48,7 +48,7 @@ from onceflow.decisions.commit.prepared_txn_recovery import (
 )
 from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
 from onceflow.errors import invariant
-from onceflow.ids import CommitEpoch, Incarnation, Offset, Partition
+from onceflow.ids import BACKLOG_OFFSET_MAX, CommitEpoch, Incarnation, Offset, Partition
 from onceflow.limits import PENDING_RETRY_S
 
 
@@ -381,7 +381,7 @@ def _choose_start_position(
 
 def _check_offset_in_log(partition: Partition, offset: Offset, bounds: LogBounds) -> None:
     """Fail the takeover if the committed offset is outside the partition's log."""
-    if bounds.log_start_offset <= offset <= bounds.log_end_offset:
+    if bounds.log_start_offset <= offset <= bounds.log_end_offset or offset <= BACKLOG_OFFSET_MAX:
         return
     where = f"{partition.topic}[{partition.number}]"
     if offset < bounds.log_start_offset:

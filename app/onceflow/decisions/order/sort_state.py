@@ -98,7 +98,8 @@ class SortState(NamedTuple):
     @property
     def end(self) -> int:
         """The offset after all records that this state refers to."""
-        return max(self.position, self.next_offset + 1, *[each.end for each in self.done])
+        after_next = self.position if self.next_offset == -1 else self.next_offset + 1
+        return max(self.position, after_next, *[each.end for each in self.done])
 
     def is_done(self, key: bytes, offset: int) -> bool:
         """Return whether the record with this key and offset has been processed."""

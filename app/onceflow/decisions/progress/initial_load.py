@@ -17,6 +17,10 @@ OPEN: Final = -1
 """The stored end of a load whose sources have not been forwarded yet."""
 
 
+BACKLOG: Final = -2
+"""The end of a load whose unread records a rescale has moved to a backlog."""
+
+
 @dataclass(slots=True)
 class InitialLoad:
     """The initial load of one partition.
@@ -36,7 +40,9 @@ class InitialLoad:
 
     def extends_to(self, offset: int) -> bool:
         """Return whether the load may have records at ``offset`` or later."""
-        return self.end == OPEN or offset < self.end
+        if self.end == BACKLOG:
+            return offset < 0
+        return self.end == OPEN or 0 <= offset < self.end
 
     def includes(self, offset: int, sort_key: bytes) -> bool:
         if sort_key and self.source_ends:

@@ -149,7 +149,7 @@ class SourceProgress:
         is_quiet = now_s - self._advanced_s.get(partition, 0) >= self._quiet_s(partition.topic)
         if at.offset >= end and (is_quiet or at.watermark_ms >= poll.wall_ms):
             return LAST_KEY
-        return pack_sort_key(at.watermark_ms, get_source_id(partition), at.offset)
+        return pack_sort_key(at.watermark_ms, get_source_id(partition), max(0, at.offset))
 
     def find_sources_ahead(self, records_max: int) -> set[Partition]:
         """Return the sources that are more than ``records_max`` ahead of the slowest with lag."""

@@ -9,12 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import closing
+from dataclasses import asdict
 from itertools import chain
 from typing import Any, Final
 
 import orjson
 
 from onceflow.decisions.rescale_plan import (
+    Backlog,
     PartitionCopyProgress,
     RescaledTopic,
     RescaleStage,
@@ -38,24 +40,40 @@ Earlier onceflow releases do not know this format, so their workers fail to star
 """
 
 
+_FORMAT_SHUFFLED: Final = 3
+"""The format from an application's first shuffle on. Earlier releases would misroute records."""
+
+
 def encode_rescale_state(rescale: RescaleState) -> bytes:
-    return orjson.dumps(
-        {
-            "format": _FORMAT_RETURNING if rescale.stage is RescaleStage.RETURNING else _FORMAT,
-            "stage": rescale.stage,
-            "since_ms": rescale.since_ms,
-            "topics": rescale.topics,
-            "forms": rescale.forms,
-            "copied": [[*partition, *copied] for partition, copied in rescale.copied.items()],
-            "earlier": rescale.earlier,
-            "owners": rescale.owners,
+    content: dict[str, Any] = {
+        "format": _FORMAT_RETURNING if rescale.stage is RescaleStage.RETURNING else _FORMAT,
+        "stage": rescale.stage,
+        "since_ms": rescale.since_ms,
+        "topics": _encode_topics(rescale.topics),
+        "forms": rescale.forms,
+        "copied": [[*partition, *copied] for partition, copied in rescale.copied.items()],
+        "earlier": _encode_topics(rescale.earlier),
+        "owners": rescale.owners,
+    }
+    if any(each.is_shuffled for each in (*rescale.topics.values(), *rescale.earlier.values())):
+        content |= {
+            "format": _FORMAT_SHUFFLED,
+            "is_shuffle": rescale.is_shuffle,
+            "backlogs": [[*partition, *each] for partition, each in rescale.backlogs.items()],
         }
-    )
+    return orjson.dumps(content)
+
+
+def _encode_topics(topics: Mapping[str, RescaledTopic]) -> dict[str, dict[str, Any]]:
+    return {
+        name: {field: value for field, value in asdict(each).items() if value is not False}
+        for name, each in topics.items()
+    }
 
 
 def decode_rescale_state(value: bytes) -> RescaleState:
     content: dict[str, Any] = orjson.loads(value)
-    if content["format"] not in (_FORMAT, _FORMAT_RETURNING):
+    if content["format"] not in (_FORMAT, _FORMAT_RETURNING, _FORMAT_SHUFFLED):
         raise DataAtRisk(
             "A newer version of onceflow rescaled this application and recorded that in a format "
             "that this version does not support. No records were processed. Run the newer version. "
@@ -72,6 +90,8 @@ def decode_rescale_state(value: bytes) -> RescaleState:
         },
         {name: RescaledTopic(**each) for name, each in content["earlier"].items()},
         content.get("owners", ()),  # earlier versions do not write them
+        content.get("is_shuffle", False),
+        {Partition(topic, n): Backlog(*each) for topic, n, *each in content.get("backlogs", ())},
     )
 
 

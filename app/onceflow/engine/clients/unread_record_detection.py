@@ -68,7 +68,7 @@ class EndOffsetTracker:
         for partition, tail in tails.items():
             log = self._logs[partition]
             if (
-                self.skip_offsets_without_records(partition, tail.position) < tail.end
+                0 <= self.skip_offsets_without_records(partition, tail.position) < tail.end
                 and log.last == tail != log.full
             ):
                 stalled[partition] = tail

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
@@ -13,7 +13,7 @@ from mode import Worker
 from onceflow.decisions.app_topology import AppTopology
 from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
 from onceflow.decisions.compatibility import Compatibility, KeptBehavior
-from onceflow.decisions.rescale_plan import RescaleStage, RescaleState
+from onceflow.decisions.rescale_plan import Backlog, RescaleStage, RescaleState
 from onceflow.decisions.upgrade.policy import UpgradePolicy
 from onceflow.engine.clients.component_registry import get_component_registry
 from onceflow.engine.clients.faust_internals import is_event_loop_run_by_worker
@@ -26,7 +26,7 @@ from onceflow.errors import (
     OnceflowError,
     Unreachable,
 )
-from onceflow.ids import POSITIONS_SUFFIX, Incarnation
+from onceflow.ids import POSITIONS_SUFFIX, Incarnation, Partition
 from onceflow.limits import ORDER_AHEAD_MS_MAX
 from onceflow.observe import metric_definitions
 from onceflow.observe.diagnostics import DiagnosticReporter
@@ -245,6 +245,15 @@ class WorkerContext:
         if root is None or not isinstance(root.data, Worker):
             return True
         return not is_event_loop_run_by_worker(root.data)
+
+    @property
+    def backlogs(self) -> Mapping[Partition, Backlog]:
+        return {} if self.rescale is None else self.rescale.backlogs
+
+    @property
+    def is_shuffle_settling(self) -> bool:
+        """Whether any partition may have records whose state a rescale has yet to move there."""
+        return self.rescale is not None and self.rescale.is_shuffle and self.is_rescale_settling
 
     @property
     def is_rescale_settling(self) -> bool:

@@ -43,7 +43,7 @@ from onceflow.errors import (
     Unreachable,
     invariant,
 )
-from onceflow.ids import Offset, Partition
+from onceflow.ids import NO_OFFSET, Offset, Partition
 from onceflow.kafka.errors import ProducerFull
 from onceflow.limits import RETRY_BACKOFF_S_MAX
 from onceflow.observe.health import HeartbeatSource
@@ -683,7 +683,9 @@ class EpochDriver:
         # Skip partitions that are not being fetched: the consumer seeks before it starts on them.
         mine = frozenset(partitions) & committed.keys() & self.intake.progress.fetched_partitions
         self.intake.drop_queues(mine)
-        self.intake.resume_fetching({p: Offset(max(committed[p], left.get(p, 0))) for p in mine})
+        self.intake.resume_fetching(
+            {p: Offset(max(committed[p], left.get(p, NO_OFFSET))) for p in mine}
+        )
 
     def _mark_stopped(self) -> None:
         self.inbox.stopped.set()

@@ -15,6 +15,7 @@ from onceflow.engine.topology.agent_inspection import get_topic_names
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, Unreachable
 from onceflow.ids import LEADER_SUFFIX, Partition, TaskId
+from onceflow.kafka.backlog import BacklogReader
 from onceflow.kafka.cluster_inspection import fetch_api_versions
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 from onceflow.kafka.configuration import ClientHooks, build_consumer_config
@@ -169,6 +170,7 @@ class GroupMembership:
                     await connected.stop()
                 connected = self._start_polling(_STATISTICS_SELDOM_MS)
             intake.poll = connected
+            connected.backlog = BacklogReader(self.clients.config, self.context.backlogs)
             common = self._get_common_topic_counts()
             # Without a persistent directory, the previous subscription is unknown. But an outdated
             # assignment lacks the partitions of a new topic.

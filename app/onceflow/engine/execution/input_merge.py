@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from onceflow.engine.execution.agent_handoff import AgentHandoff, Turn
+from onceflow.ids import NO_OFFSET
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.input_partition import InputPartitions
@@ -127,12 +128,12 @@ class MergedInput:
         return found
 
     def find_next_offset(self) -> int:
-        """Return the offset of the next record, or -1 if it is in flight or not fetched."""
+        """Return the next record's offset, or `NO_OFFSET` if it is in flight or not fetched."""
         if (found := self.find_next()) is None:
             queue = self.inputs[self.partition].queue
-            return queue[0].run.offsets[0] if queue else -1
+            return queue[0].run.offsets[0] if queue else NO_OFFSET
         _, batch, index = found
-        return -1 if batch is None else batch.run.offsets[index]
+        return NO_OFFSET if batch is None else batch.run.offsets[index]
 
     def list_unfinished_runs(self) -> list[RecordRun]:
         """Return the fetched runs whose times are known and that have records to be processed."""
@@ -211,7 +212,7 @@ class MergeReader:
         return stop if cursor.gate.closed else merged.find_stop(run, start, stop)
 
     def _find_trailing_stop(self, batch: InFlightBatch, start: int, stop: int) -> int:
-        position = min([each.get_position(batch.partition) or 0 for each in self._input.cursors])
+        position = min([each.get_reached_offset(batch.partition) for each in self._input.cursors])
         if batch.only and position < batch.next_offset:
             return start  # The reader may skip the batch as a whole.
         return bisect_left(batch.run.offsets, position, start, stop)

@@ -34,6 +34,7 @@ from onceflow.engine.execution.stream_reader import (
 from onceflow.engine.execution.topic_subscription import SubscribedTopic, build_message
 from onceflow.engine.serde.key_codecs import KEY_HEADER
 from onceflow.errors import ConfigError
+from onceflow.kafka.backlog import ORIGIN_HEADER
 
 current_event_ref: ContextVar[ref[Event] | None] = faust.streams._current_event  # pyright: ignore  # noqa: PGH003, SLF001
 """Faust's context variable with a weak reference to the event being processed.
@@ -55,11 +56,12 @@ _NOT_INHERITED = (
     "Faust-Ag-CorrelationId",
     DELIVERY_HEADER,
     KEY_HEADER,
+    ORIGIN_HEADER,
     EVENT_TIME,
 )
 """The headers that are not copied from an input record to its output records.
 
-They are the request/reply headers, the key header and the event time header.
+They are the request/reply headers, and those for the key, the origin and the event time.
 """
 
 FILTERED = object()

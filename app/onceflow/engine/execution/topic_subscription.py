@@ -29,6 +29,7 @@ from onceflow.engine.serde.structured_value_encoder import (
 )
 from onceflow.engine.serde.topic_codecs import TopicCodecs, build_topic_codecs, build_value_encoder
 from onceflow.errors import ConfigError
+from onceflow.kafka.backlog import ORIGIN_HEADER
 from onceflow.kafka.records import RecordRun
 from onceflow.serialization.json_parsing import read_json
 from onceflow.serialization.topics.json_codec import is_json_serializer
@@ -60,7 +61,12 @@ def build_message(app: AppT, run: RecordRun, index: int) -> Message:
         run.offsets[index],
         run.event_times[index] / 1000.0,
         0,
-        cast("HeadersArg", [each for each in headers if each[0] != KEY_HEADER] if headers else []),
+        cast(
+            "HeadersArg",
+            [each for each in headers if each[0] not in (KEY_HEADER, ORIGIN_HEADER)]
+            if headers
+            else [],
+        ),
         run.keys[index],
         run.values[index],
         None,

@@ -180,7 +180,7 @@ class FailedRecordSkipper:
             and ((merge := record.channel.cursor.find_merge(partition)) is None or merge.is_first)
             and not has_handled_later_record(record.channel.cursor, partition, record.offset)
             and all(
-                (each.get_position(partition) or 0) <= record.offset
+                each.get_reached_offset(partition) <= record.offset
                 for each in self.gate.cursors
                 if each is not record.channel.cursor
             )

@@ -204,7 +204,7 @@ class TransactionErrorHandler(EpochListener):
             )
             for cursor in gate.cursors
             for partition, start in committed.items()
-            if start < (stop := cursor.get_position(partition) or 0)
+            if start < (stop := cursor.get_reached_offset(partition))
         ]
 
     def get_written_topics(self) -> frozenset[str]:

@@ -57,7 +57,7 @@ from onceflow.engine.failures.skip_without_abort import AgentRecordFailure
 from onceflow.engine.intake.call_pacing import CallPacer
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError
-from onceflow.ids import AttemptId, Partition
+from onceflow.ids import NO_OFFSET, AttemptId, Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import REFUSED_BACKOFF_S
 from onceflow.observe import metric_definitions
@@ -491,14 +491,14 @@ class AgentAsyncCallRunner:
         for at in ended.inputs:
             state = at.calls.get(self.name)
             if state is not None:
-                offset = ended.offsets.get(at.partition, 0)
+                offset = ended.offsets.get(at.partition, NO_OFFSET)
                 for each in self.scheduler.pop_committed_offsets(at.partition, offset):
                     state.results.pop(each, None)
                     self._has_committed = True
                 if state.stop is not None:
                     self._stop_if_failed_record_is_next(at.partition, state.stop)
         for partition, kept in list(self._kept.items()):
-            for each in [each for each in kept if each < ended.offsets.get(partition, 0)]:
+            for each in [each for each in kept if each < ended.offsets.get(partition, NO_OFFSET)]:
                 del kept[each]
             if not kept:
                 del self._kept[partition]
@@ -563,7 +563,7 @@ class AgentAsyncCallRunner:
         for at in self._list_inputs():
             last, cursors = _find_last_called_offset(at), self._manager.get_cursors(at.partition)
             is_stuck = at.is_held_by_sink or at.held_by is DeliveryWaitReason.PAUSED
-            if not is_stuck and any((c.get_position(at.partition) or 0) <= last for c in cursors):
+            if not is_stuck and any(c.get_reached_offset(at.partition) <= last for c in cursors):
                 return False
         return not any(self._kept.values())
 
@@ -613,8 +613,8 @@ class AgentAsyncCallRunner:
 
 
 def _find_last_called_offset(at: InputPartition) -> int:
-    """Return the last uncommitted offset with any agent's result or call in flight, or -1."""
-    offsets = [-1]
+    """Return the last uncommitted offset with any agent's result or call in flight, if any."""
+    offsets = [NO_OFFSET]
     for state in at.calls.values():
         offsets += state.results
         offsets += [offset for offset, record in state.pending.items() if record.is_called]

@@ -27,7 +27,7 @@ from onceflow.engine.execution.input_merge import (
 )
 from onceflow.engine.execution.input_partition import DeliveryWaitReason, InputPartition
 from onceflow.environment import env
-from onceflow.ids import Partition
+from onceflow.ids import NO_OFFSET, Partition
 from onceflow.kafka.records import RecordRun
 
 if TYPE_CHECKING:
@@ -152,7 +152,7 @@ class MergedInputs:
         at, committed = intake.inputs[partition], intake.inbox.machine.committed_offsets
         if partition not in committed:
             return UNKNOWN_HEAD_MS
-        done = [each.done.get(partition, 0) for each in intake.get_cursors(partition)]
+        done = [each.done.get(partition, NO_OFFSET) for each in intake.get_cursors(partition)]
         position = at.queue[0].run.offsets[0] if at.queue else max([committed[partition], *done])
         if not self._context.upgrade.can_process(partition, position):
             return math.inf
@@ -215,7 +215,7 @@ class MergedInputs:
     def _find_next_change_ms(self, partition: Partition, agent: str) -> float:
         queue = self._intake.inputs[partition].queue
         for cursor in [each for each in self._intake.get_cursors(partition) if each.owner == agent]:
-            position = cursor.get_position(partition) or 0
+            position = cursor.get_reached_offset(partition)
             runs = [e.run for e in cursor.list_unfinished_batches() if e.partition == partition]
             runs += [queue[0].run] if queue and not queue[0].lacking else []
             for run in sorted(runs, key=lambda each: each.offsets[0]):

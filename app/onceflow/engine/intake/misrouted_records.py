@@ -27,7 +27,7 @@ from onceflow.engine.failures.dead_letters import (
     find_records_with_recipients,
     is_for_other_app,
 )
-from onceflow.kafka.partitioner import partition_for
+from onceflow.kafka.partitioner import find_count_of_placement, partition_for
 from onceflow.kafka.records import RecordRun
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -63,12 +63,12 @@ class MisroutedRecordHandler:
         """Return the old and new partition counts if ``run`` may contain misrouted records.
 
         A misrouted record was partitioned with the count from before a rescale. Return None if
-        the topic was not rescaled. Also return None if the rescale added this partition,
+        the topic was not rescaled. Also return None if a split added this partition,
         because a producer that uses the old count never writes to it.
         """
         rescale = self.context.rescale
         at = None if rescale is None else rescale.completed_topics.get(run.topic)
-        return at if at is not None and run.number < at.before else None
+        return at if at is not None and (at.is_shuffled or run.number < at.before) else None
 
     def split_out_special_records(self, run: RecordRun) -> Iterator[RecordRun]:
         """Split ``run`` into shorter runs, so that each special record is in a run of its own.
@@ -164,4 +164,6 @@ def _compute_correct_partition(key: bytes | None, number: int, rescaled: Rescale
         return number
     # Producers differ in whether they hash a key's schema id prefix, so accept both.
     bare = partition_for(strip_schema_prefix(key or b""), rescaled.count)
+    if rescaled.is_shuffled:
+        return chosen if find_count_of_placement(key, number, rescaled.counts) else number
     return number if bare == number else rescaled.resolve_correct_partition(number, chosen)

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from onceflow.decisions.commit import state_machine_events as ev
 from onceflow.decisions.error_policy import FailurePolicy
+from onceflow.engine.clients.topic_creation import PENDING_SUFFIX
 from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.execution import reader_lockstep
 from onceflow.engine.execution.batch_slicing import split_record_run
@@ -50,7 +51,7 @@ from onceflow.engine.intake.set_up_hold import SetUpHold
 from onceflow.engine.intake.table_catch_up_wait import TableWaitTracker
 from onceflow.environment import env
 from onceflow.errors import Unreachable, invariant
-from onceflow.ids import Offset, Partition
+from onceflow.ids import NO_OFFSET, Offset, Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.observe import metric_definitions
 
@@ -269,7 +270,7 @@ class RecordIntake(EpochListener):
             order.merges,
             order.graph.sources,
             *order.waits.values(),
-            [each.topic for each in self.sorted.sorters],
+            [each.topic for each in (*self.sorted.sorters, *self.context.backlogs)],
             [*graph.origins, *graph.flow.sources] if self.context.topology.has_event_time else (),
         )
         if self.poll is not None:
@@ -320,6 +321,8 @@ class RecordIntake(EpochListener):
         token. A paused agent's token has the form ``b"agent <name>"``, and is removed when the
         agent is resumed.
         """
+        if self.context.is_shuffle_settling and not at.partition.topic.endswith(PENDING_SUFFIX):
+            return {b"rescale"}  # Pending records cannot move once some of them are finished.
         if not self.paused:
             return set()
         readers = {cursor.owner for cursor in self.get_cursors(at.partition)}
@@ -700,7 +703,7 @@ class RecordIntake(EpochListener):
             invariant(poll is not None, "INV-EPOCH-3: only a subscribed consumer is positioned")
             for partition in offsets.keys() & self.inputs.keys():
                 self.inputs[partition].unfinished.truncate(offsets[partition])
-                self.inputs[partition].progress.fetched_to = 0
+                self.inputs[partition].progress.fetched_to = NO_OFFSET
             started = cast("PollThreadProtocol", poll).start_at(self.sorted.rewind(offsets))
             self.inbox.spawn(self._wait_for_seek(started))
 

@@ -220,8 +220,10 @@ class SortedInputs(EpochListener):
         sorted source has been read, even if it has released nothing.
         """
         sources, is_needed = self._graph.polled_topics, False
-        for partition in [e for e in offsets if e.topic in sources or e in self.committed]:
+        for partition in [*offsets]:
             offset = offsets[partition]
+            if not (partition.topic in sources or partition in self.committed or offset < 0):
+                continue
             end = self.skip_markers(partition, offset)
             if offset < end and self._context.upgrade.can_process(partition, end - 1):
                 offsets[partition], is_needed = Offset(end), True

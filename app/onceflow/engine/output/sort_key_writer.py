@@ -99,7 +99,10 @@ class SortKeyWriter(EpochListener):
             times_ms.append(latest_ms)
         self._pending_ms[route] = latest_ms
         source = repeat(get_source_id(run.partition))
-        return [*map(pack_sort_key, times_ms, source, run.offsets[start:stop])]
+        offsets = run.offsets[start:stop]
+        if run.offsets[0] < 0:  # Records with equal keys stay in the order of writing.
+            offsets = [max(0, each) for each in offsets]
+        return [*map(pack_sort_key, times_ms, source, offsets)]
 
     def add_header(self, topic: str, record: RecordEvent, headers: Headers | None) -> Headers:
         """Return ``headers`` with a sort key as the last one, which is where readers look."""

@@ -352,10 +352,11 @@ class EngineRuntime(EngineComponents):
             )
         self.clients.admin.counts = rescale.old_partition_counts_in_use
         if self.context.is_rescale_settling:
+            unread = "the input topics" if rescale.is_shuffle else "the new partitions"
             log.warning(
                 LogEvent.PARTITIONS_SETTLING,
                 topics={name: [at.before, at.count] for name, at in rescale.topics.items()},
-                meaning="a rescale is not finished: the new partitions are not read yet, and the "
+                meaning=f"a rescale is not finished: {unread} are not read yet, and the "
                 "watermark does not advance",
                 action="wait until the settling time (--settle) has passed, stop the workers, and "
                 "run 'onceflow rescale' again with --execute",

@@ -78,7 +78,7 @@ class TopicIdGuard:
                     "'onceflow docs troubleshooting'."
                 )
             at = (rescaled or {}).get(name)
-            is_rescaled = at is not None and at.matches_topic(*seen) and seen[1] % known[1] == 0
+            is_rescaled = at is not None and at.matches_topic(*seen)
             if known[1] != seen[1] and not is_rescaled:
                 raise DataAtRisk(
                     self._format_partition_count_error(name, known[1], seen[1], notice)

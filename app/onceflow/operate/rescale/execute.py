@@ -1,79 +1,45 @@
-"""Inspects an application for ``onceflow rescale``, and executes the rescale plan.
-
-The inspection is read-only. The rescale itself adds partitions, and then moves table
-entries to their new partitions. Like an ``onceflow reset`` that keeps the tables, the
-move has three steps:
-
-1. Lock out the workers, by committing offset metadata that no worker accepts.
-2. Move the entries in transactions. Each transaction also stores the progress, so a
-   killed command resumes when it is run again.
-3. Remove the lockout metadata.
-
-The internal topics of `group_by()` and joins may still have unread records. If a key's
-entries move, its unread records must move too, so the command resends them to the new
-partition. Only workers produce to these topics, so resending keeps the records in order
-if no worker has run since the partitions were added. The command therefore resends
-records only if it adds the partitions and moves the entries in a single run.
-
-To undo a move, the command copies the entries back, and then deletes them from the new
-partitions. It appends any resent records to their old partitions again. Workers then
-resume as before, and ignore the new partitions.
-"""
+"""Inspects an application for ``onceflow rescale``, read-only, and starts the rescale."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from itertools import chain
 from math import inf
 from typing import Any
-from uuid import uuid4
 
-from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord, parse_marker
 from onceflow.decisions.rescale_plan import (
-    PartitionCopyProgress,
     RescaledTopic,
     RescaleStage,
     RescaleState,
-    iter_unfinished_partitions,
-    list_new_partitions_for_split,
     used_partition_counts,
 )
-from onceflow.engine.clients.kafka_clients import transactional_id
 from onceflow.engine.clients.rescale_state_storage import (
-    RESCALE_KEY,
     RESCALE_PARTITION,
-    encode_rescale_state,
     read_rescale_record,
 )
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX, outbox_topic_name
 from onceflow.engine.clients.worker_context import offset_backup_topic_name, wall_ms
 from onceflow.engine.runtime.runtime import get_runtime
-from onceflow.engine.tables.deduplication_table import DeduplicationTable, extract_record_keys
-from onceflow.engine.tables.row_decoders import create_row_decoder
-from onceflow.errors import DataAtRisk
+from onceflow.engine.tables.deduplication_table import DeduplicationTable
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.admin import KafkaAdmin
 from onceflow.kafka.changelog_reader import ChangelogReader, fetch_next_timestamps
-from onceflow.kafka.cli_transaction_writer import (
-    CliTransactionWriter,
-    OutgoingPartitionBatch,
-    OutgoingRecord,
-)
 from onceflow.kafka.committed_offsets import (
-    CommittedOffsetReader,
     OffsetReadConsistency,
-    commit_as_non_member,
 )
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.partitioner import partition_for
 from onceflow.limits import ADMIN_S_MAX, OFFSETS_S_MAX, RESCALE_SAMPLE_RECORDS
 from onceflow.operate.lag import open_admin_clients
-from onceflow.operate.progress_reporting import PrintLine, create_progress_reporter
+from onceflow.operate.progress_reporting import PrintLine
+from onceflow.operate.rescale.executor import (
+    ImportFunction,
+    RescaleExecutor,
+    create_changelog_row_accessor,
+)
 from onceflow.operate.rescale.planning import (
     SAME_AS_RECORD_KEY,
     InputProducerRunState,
@@ -90,46 +56,23 @@ from onceflow.operate.rescale.preconditions import (
     explain_why_producers_must_stop,
     find_misplaced_record,
     find_unread_record_with_moving_key,
+    has_record_of_other_count,
     is_outer_join_timer_table,
     marks_pending_records,
 )
 from onceflow.operate.rescale.row_migration import (
-    MovedKeyCache,
-    RowPartitionMover,
     inspect_row_placement,
-    select_record_key_converters,
 )
+from onceflow.operate.rescale.shuffle import ShuffleExecutor
+from onceflow.operate.rescale.unread_records import TopicBacklog, UnreadRecords, get_sort_state
 from onceflow.operate.reset import execute
-from onceflow.operate.reset.execute import (
-    RESET_WRITER_NAME,
-    WorkerLockoutGuard,
-    build_offset_backup_records,
-    remove_stores,
-    take_over_reset_transactional_id,
-)
 from onceflow.operate.reset.planning import (
-    RESCALE_GUARD,
-    CommittedOffsetChange,
-    DuplicatedOutputs,
-    PreservedOffsetMetadata,
-    ResetPlan,
     ResetRequest,
     ResetStartPosition,
     StoppedAppState,
     TableResetMode,
-    strip_offset_guard,
 )
-from onceflow.operate.state.changelog_rows import ChangelogRowAccessor, read_log_chunks
 from onceflow.sinks.gid import Scope
-
-_BATCH_BYTES = 200_000
-"""Producer batch size for moving table entries during a rescale.
-
-It is well below Kafka's default limit of one million bytes.
-"""
-
-ImportFunction = Callable[[str], Any]
-"""A callable that takes a ``module:name`` string and returns the imported object."""
 
 
 async def is_rescale_unfinished(app: Any) -> bool:
@@ -195,8 +138,11 @@ async def collect_rescale_facts(
             present[each] < topics[each].count for each in read & topics.keys()
         ):
             rescale = None  # The last run was killed before all topics had their partitions.
+        if rescale is not None and rescale.topics[request.topic].count != request.count:
+            rescale = None  # Another tool has added yet more partitions.
     is_new = last is None or last.stage is RescaleStage.DONE
-    has_more = is_new and any(present[name] > at.before for name, at in topics.items())
+    expected = counts if last is None or is_new else {n: e.count for n, e in last.topics.items()}
+    has_more = any(present[name] > expected.get(name, inf) for name in topics)
     began_s = time.monotonic()
     is_moving = rescale is not None and rescale.stage is not RescaleStage.SETTLING
     tables = [
@@ -216,14 +162,7 @@ async def collect_rescale_facts(
         if name in topics
     }
     inputs = frozenset(read - internal_topics) & topics.keys()
-    misplaced = ""
-    if rescale is None:
-        args = config, state, {name: topics[name] for name in inputs}, present
-        misplaced = await asyncio.to_thread(_find_misplaced_record, *args)
-    misrouted = await asyncio.to_thread(
-        _find_unread_misrouted_record, config, state, topics, inputs, rescale, request
-    )
-    return RescaleFacts(
+    facts = RescaleFacts(
         state,
         rescale,
         {} if last is None else last.completed_topics,
@@ -233,12 +172,71 @@ async def collect_rescale_facts(
         frozenset(internal_topics) & topics.keys(),
         waiting,
         tables,
-        misrouted,
+        "",
         wall_ms(),
         took_s,
         has_more,
-        misplaced,
+        is_shuffle=last is not None and last.is_shuffle and not is_new,
+        backlogs={} if last is None else last.backlogs,
     )
+    return (
+        facts
+        if is_moving
+        else await asyncio.to_thread(_inspect_records, app, request, facts, present)
+    )
+
+
+def _inspect_records(
+    app: Any, request: RescaleRequest, facts: RescaleFacts, present: Mapping[str, int]
+) -> RescaleFacts:
+    """Add the facts that depend on where the records are. This call does blocking I/O."""
+    config, state, topics = get_runtime(app).clients.config, facts.state, facts.topics
+    if facts.is_shuffle or _needs_shuffle(app, request, facts, present):
+        topics = {name: replace(at, is_shuffled=True) for name, at in topics.items()}
+        facts = replace(facts, topics=topics, is_shuffle=True)
+    else:
+        args = config, state, topics, facts.inputs, facts.growth, request
+        facts = replace(facts, stray=_find_unread_misrouted_record(*args))
+    if facts.growth is not None:
+        return facts
+    inputs = {name: topics[name] for name in facts.inputs}
+    return replace(facts, misplaced=_find_misplaced_record(config, state, inputs, present))
+
+
+def _needs_shuffle(
+    app: Any, request: RescaleRequest, facts: RescaleFacts, present: Mapping[str, int]
+) -> bool:
+    """Return whether a split is impossible, or would change results."""
+    runtime, state, before = get_runtime(app), facts.state, facts.topics[request.topic].before
+    starts = {
+        each: bounds.low if (offset := state.committed[each].offset) is None else offset
+        for each, bounds in state.bounds.items()
+        if each.topic in facts.inputs | facts.between
+    }
+    counts = {before, request.count}
+    if request.count % before or not {present[each.topic] for each in starts} <= counts:
+        return True
+    moves_now = facts.growth is not None or request.producers is InputProducerRunState.STOPPED
+    if any(at < 0 or (moves_now and get_sort_state(state, each)) for each, at in starts.items()):
+        return True
+    # Workers would drain the old partitions ahead of records that have waited for any time.
+    is_ordered = runtime.context.topology.has_event_time or len(facts.inputs) > 1
+    if facts.has_more and (is_ordered or any(each.needs_stop for each in facts.tables)):
+        return True
+    grown = {
+        p: at for p, at in starts.items() if p.topic in facts.inputs and present[p.topic] > before
+    }
+    return has_record_of_other_count(runtime.clients.config, grown, before, request.count)
+
+
+def survey_backlogs(app: Any, facts: RescaleFacts) -> list[TopicBacklog]:
+    """Return the unread records that a shuffle would copy now. This call does blocking I/O."""
+    if not facts.is_shuffle or is_rescale_in_progress(facts.state.committed):
+        return []
+    topics = {each: facts.topics[each] for each in sorted(facts.inputs | facts.between)}
+    with closing(UnreadRecords(get_runtime(app).clients.config, topics)) as unread:
+        unread.load(facts.state, facts.backlogs, has_new_partitions=False)
+        return unread.backlogs
 
 
 def _find_misplaced_record(
@@ -273,8 +271,6 @@ def _find_unread_misrouted_record(
 
     Return a description of the record, or "" if none is found. This call does blocking I/O.
     """
-    if rescale is not None and rescale.stage is not RescaleStage.SETTLING:
-        return ""
     unread = _get_old_partition_offsets(state, topics)
     sent = {at: offset for at, offset in unread.items() if at.topic in inputs}
     misrouted = find_unread_record_with_moving_key(
@@ -384,7 +380,7 @@ def _collect_table_facts(
     if is_moving:
         return RescaleTableFacts(name, topic, None, stop_reason)
     rows, before = (
-        _create_changelog_row_accessor(
+        create_changelog_row_accessor(
             app, source, request.record_keys.get(name, SAME_AS_RECORD_KEY), import_function, report
         ),
         topics[topic].before,
@@ -393,28 +389,18 @@ def _collect_table_facts(
     placement = None
     is_empty = is_outer_join_timer_table(runtime, source) or marks_pending_records(runtime, source)
     if not (immovable_reason or is_empty):
-        placement = inspect_row_placement(runtime.clients.config, rows, before)
+        placement = inspect_row_placement(
+            runtime.clients.config, rows, before, topics[topic].counts
+        )
     is_own = isinstance(source, DeduplicationTable) and source.topics is not None
-    return RescaleTableFacts(name, topic, placement, stop_reason, immovable_reason, is_own)
-
-
-def _create_changelog_row_accessor(
-    app: Any, source: Any, form: str, import_function: ImportFunction, report: PrintLine
-) -> ChangelogRowAccessor:
-    decoder = create_row_decoder(source)
-    has_bytes = any(agent.channel.key_type in (None, bytes) for agent in app.agents.values())
-    forms = (
-        {"deduplicate": extract_record_keys}
-        if isinstance(source, DeduplicationTable)
-        else select_record_key_converters(decoder, form, import_function, has_bytes=has_bytes)
-    )
-    topic = str(source.changelog_topic_name)
-    return ChangelogRowAccessor(
-        str(source.name),
+    return RescaleTableFacts(
+        name,
         topic,
-        decoder,
-        forms,
-        create_progress_reporter(f"reading {topic}", report),
+        placement,
+        stop_reason,
+        immovable_reason,
+        is_own,
+        marks_pending_records(runtime, source),
     )
 
 
@@ -450,7 +436,8 @@ def execute_rescale(
     Raises:
         OutcomeUnknown, Unreachable: Kafka did not respond. Run the command again.
     """
-    executor = _RescaleExecutor(app, plan, facts, import_function, report)
+    create_executor = ShuffleExecutor if facts.is_shuffle else RescaleExecutor
+    executor = create_executor(app, plan, facts, import_function, report)
     if plan.way is RescaleDirection.BACK:
         return executor.migrate_state()
     if facts.growth is None:
@@ -458,369 +445,3 @@ def execute_rescale(
     if plan.stage is RescaleStage.SETTLING:
         return 0
     return executor.migrate_state()
-
-
-@dataclass(eq=False)
-class _RescaleExecutor:
-    """Executes a rescale plan: adds partitions and moves table entries between them."""
-
-    app: Any
-    plan: RescalePlan
-    facts: RescaleFacts
-    import_function: ImportFunction
-    report: PrintLine
-
-    def __post_init__(self) -> None:
-        self.runtime = get_runtime(self.app)
-        self.config = self.runtime.clients.config
-        self.backup_topic = offset_backup_topic_name(self.plan.app_id)
-        self.rescale = self.facts.growth or RescaleState(
-            RescaleStage.SETTLING, wall_ms(), self.facts.topics, earlier=self.facts.earlier
-        )
-        self.moved_rows = 0
-
-    def _update_progress_record(self, rescale: RescaleState) -> OutgoingRecord:
-        """Set ``self.rescale`` to the new progress, and return a Kafka record that persists it.
-
-        The caller must write the record.
-        """
-        self.rescale = rescale
-        return OutgoingRecord(
-            self.backup_topic, RESCALE_PARTITION, RESCALE_KEY, encode_rescale_state(rescale)
-        )
-
-    def _increase_partition_counts(self, names: Collection[str]) -> None:
-        counts = {name: self.facts.topics[name].count for name in names}
-        asyncio.run(self._add_partitions(counts))
-
-    async def _add_partitions(self, counts: Mapping[str, int]) -> None:
-        with closing(KafkaAdmin(self.config)) as admin:
-            await admin.add_partitions(counts)
-
-    def add_input_partitions(self) -> None:
-        """Add partitions to the input and internal topics that are being rescaled.
-
-        First, write a record to Kafka that announces the rescale. This record instructs the workers
-        to ignore the new partitions until the state has been moved.
-        """
-        asyncio.run(self._add_partitions({self.backup_topic: RESCALE_PARTITION + 1}))
-        with self._create_transactional_writer() as writer:
-            writer.take_over()
-            writer.write([self._update_progress_record(self.rescale)])
-        # Internal topics grow too. With unequal counts, the consumer group would not assign
-        # partition N of every topic to the same worker.
-        read = self.facts.inputs | self.facts.between
-        self.report(f"adding partitions to {', '.join(sorted(read))}")
-        self._increase_partition_counts(read)
-
-    def _create_transactional_writer(self) -> CliTransactionWriter:
-        return CliTransactionWriter(
-            self.config, transactional_id(self.plan.app_id, RESET_WRITER_NAME), _BATCH_BYTES
-        )
-
-    def migrate_state(self) -> int:
-        """Move the table entries between partitions, and return how many were moved.
-
-        Workers are locked out during the move. The local state stores are removed.
-        """
-        guard = WorkerLockoutGuard(
-            self.config, self._build_reset_plan(), f"{RESCALE_GUARD} ({uuid4()})"
-        )
-        # Installing the guard commits the planned offsets, which would overwrite newer offsets.
-        self._check_offsets_unchanged()
-        guard.install()
-        with self._create_transactional_writer() as writer:
-            if self.plan.way is RescaleDirection.BACK:
-                ended = self._move_rows_to_old_partitions(writer, guard)
-            else:
-                ended = self._move_rows_to_new_partitions(writer, guard)
-            guard = replace(guard, plan=self._build_reset_plan())
-            if not writer.holds_transactional_id:
-                take_over_reset_transactional_id(writer, guard)
-            done, preserved = self._update_progress_record(ended), guard.plan.stays
-            writer.write(
-                [
-                    *build_offset_backup_records(guard.plan, lambda each: preserved[each].marker),
-                    done,
-                ]
-            )
-        guard.check_still_held()
-        for directory in self.facts.state.directories:
-            self.report(f"removing the state stores in {directory}")
-            remove_stores(directory)
-        guard.check_still_held()
-        moves = guard.plan.moves
-        new = {each.partition: (each.after, preserved[each.partition].marker) for each in moves}
-        commit_as_non_member(self.config, self.plan.app_id, new)
-        return self.moved_rows
-
-    def _move_rows_to_new_partitions(
-        self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
-    ) -> RescaleState:
-        """Move table entries and unread records of internal topics to their new partitions.
-
-        Return the final rescale state, which the caller must store.
-        """
-        self._increase_partition_counts(self.facts.topics)
-        take_over_reset_transactional_id(writer, guard)
-        if self.rescale.stage is RescaleStage.SETTLING:
-            topics, forms = self.facts.topics, self.plan.forms
-            moving = replace(self.rescale, stage=RescaleStage.MOVING, topics=topics, forms=forms)
-            writer.write([self._update_progress_record(moving)])
-        self._move_tables(writer, guard)
-        self._resend_internal_records(writer, guard)
-        markers = [parse_marker(metadata.marker) for metadata in guard.plan.stays.values()]
-        owners = sorted({each.incarnation for each in markers if each is not None})
-        return replace(self.rescale, stage=RescaleStage.DONE, owners=owners)
-
-    def _move_rows_to_old_partitions(
-        self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
-    ) -> RescaleState:
-        """Undo a rescale by moving table entries back to their old partitions.
-
-        Return the final rescale state, which the caller must store.
-        """
-        take_over_reset_transactional_id(writer, guard)
-        was_interrupted = self.rescale.stage is RescaleStage.RETURNING
-        writer.write(
-            [self._update_progress_record(replace(self.rescale, stage=RescaleStage.RETURNING))]
-        )
-        sources = {
-            str(each.changelog_topic_name): each
-            for each in self.runtime.state_registry.list_state_sources()
-        }
-        for partition in sorted(self.rescale.copied):
-            if partition.topic in self.facts.between:
-                continue
-            self.report(f"moving the entries of {partition.topic}[{partition.number}] back")
-            at = self.rescale.topics[partition.topic]
-            others = list_new_partitions_for_split(partition.number, at.before, at.count)
-            mover = self._create_row_mover(sources[partition.topic])
-            if self.rescale.is_fully_copied(partition):
-                for back in mover.iter_undo_writes(
-                    partition.number, was_interrupted=was_interrupted
-                ):
-                    self.moved_rows += len(back.keys)
-                    self._write_with_progress(writer, guard, [back], self.rescale)
-                self._write_with_progress(
-                    writer, guard, [], self.rescale.with_entries_moved_back(partition)
-                )
-            for tombstones in chain.from_iterable(
-                mover.rows.iter_clearing_tombstones(self.config, each) for each in others
-            ):
-                self._write_with_progress(writer, guard, [tombstones], self.rescale)
-            self._write_with_progress(
-                writer, guard, [], self.rescale.without_copy_progress(partition)
-            )
-        self._resend_to_old_partitions(writer, guard)
-        # Commit the offsets first, because the progress from which they derive is about to be
-        # cleared.
-        plan = self._build_reset_plan()
-        moved = [each._replace(before=each.after) for each in plan.moves]
-        guard.check_still_held()
-        replace(guard, plan=replace(plan, moves=moved)).install()
-        return replace(self.rescale, stage=RescaleStage.SETTLING, forms={}, copied={}, owners=())
-
-    def _check_offsets_unchanged(self) -> None:
-        """Raise if a worker has committed offsets since the rescale was planned."""
-        known = self.facts.state.committed
-        with closing(CommittedOffsetReader(self.config)) as offsets:
-            found = offsets.read_blocking(
-                self.plan.app_id, frozenset(known), OffsetReadConsistency.LATEST, ADMIN_S_MAX
-            )
-        if found != known:
-            raise DataAtRisk(
-                f"A worker of {self.plan.app_id} ran while the command was reading the tables. No "
-                "state was moved. Stop all workers, and run the command again."
-            )
-
-    def _build_reset_plan(self) -> ResetPlan:
-        """Return the offsets at which workers resume after the rescale, as a `ResetPlan`.
-
-        A rescale reuses the code of ``onceflow reset`` to commit the offsets. The plan keeps all
-        table contents.
-        """
-        moves: list[CommittedOffsetChange] = []
-        preserved: dict[Partition, PreservedOffsetMetadata] = {}
-        state = self.facts.state
-        for name in sorted(self.facts.inputs | self.facts.between):
-            grown = self.facts.topics[name]
-            for number in range(grown.before):
-                partition = Partition(name, number)
-                last = _get_offset_without_guard(state, partition)
-                moves.append(
-                    CommittedOffsetChange(
-                        partition, last.offset, self._get_resume_offset(partition, last.offset)
-                    )
-                )
-                preserved[partition] = PreservedOffsetMetadata(last.metadata, last.tables)
-                marker = parse_marker(last.metadata)
-                begun = "" if marker is None else replace(marker, attempts=0, sort=None).encode()
-                for other in range(number + grown.before, grown.count, grown.before):
-                    preserved[Partition(name, other)] = PreservedOffsetMetadata(begun, last.tables)
-        new = sorted(each for each in preserved if each.number >= self.plan.before)
-        starts = asyncio.run(self._fetch_log_starts(new))
-        for each in new:
-            at = state.committed.get(each)
-            known = None if at is None else at.offset  # of an interrupted run, or of a reset
-            after = self._get_resume_offset(each, starts[each] if known is None else known)
-            moves.append(CommittedOffsetChange(each, known, after))
-        return ResetPlan(
-            self.plan.app_id,
-            moves,
-            (),
-            (),
-            (),
-            (),
-            is_unfinished=True,
-            stays=preserved,
-            tables=TableResetMode.KEPT,
-            topic_ids=state.topic_ids,
-            again=DuplicatedOutputs(),
-        )
-
-    async def _fetch_log_starts(self, partitions: Collection[Partition]) -> dict[Partition, int]:
-        with closing(KafkaAdmin(self.config)) as admin:
-            return await admin.fetch_start_offsets(partitions)
-
-    def _get_resume_offset(self, partition: Partition, committed: int) -> int:
-        """Return the offset at which workers resume reading a partition after the rescale."""
-        copied = self.rescale.copied.get(partition)
-        # Skip the unread records that the rescale has resent to their new partitions.
-        return committed if copied is None else copied.end
-
-    def _create_row_mover(self, source: Any) -> RowPartitionMover:
-        form = self.rescale.forms.get(str(source.name), "json")
-        rows = _create_changelog_row_accessor(
-            self.app, source, form, self.import_function, self.report
-        )
-        return RowPartitionMover(self.config, rows, form, self.plan.before, self.plan.count)
-
-    def _move_tables(self, writer: CliTransactionWriter, guard: WorkerLockoutGuard) -> None:
-        sources = {
-            str(each.name): each for each in self.runtime.state_registry.list_state_sources()
-        }
-        for table in self.plan.tables:
-            if is_outer_join_timer_table(self.runtime, sources[table]):
-                continue  # it is empty
-            mover = self._create_row_mover(sources[table])
-            self.report(f"moving the rows of {table}")
-            all_partitions = [Partition(mover.rows.topic, number) for number in range(mover.before)]
-            for partition, is_copied in [*iter_unfinished_partitions(self.rescale, all_partitions)]:
-                at = self.rescale.copied.get(partition)
-                known = MovedKeyCache(at)
-                if not is_copied:
-                    for copies in mover.iter_copy_batches(partition.number, at):
-                        self.moved_rows += len(copies.left)
-                        rescale = self.rescale.with_copy_progress(partition, copies.copied)
-                        self._write_with_progress(writer, guard, copies.written, rescale)
-                        known.add(copies)
-                at = self.rescale.copied[partition]
-                for deleted in mover.iter_tombstones(partition.number, at.end, known):
-                    self._write_with_progress(writer, guard, [deleted], self.rescale)
-                rescale = self.rescale.with_copy_progress(partition, at._replace(is_cleaned=True))
-                self._write_with_progress(writer, guard, [], rescale)
-
-    def _write_with_progress(
-        self,
-        writer: CliTransactionWriter,
-        guard: WorkerLockoutGuard,
-        records: Collection[OutgoingRecord | OutgoingPartitionBatch],
-        rescale: RescaleState,
-    ) -> None:
-        """Write records and the updated rescale progress in one Kafka transaction."""
-        if not writer.holds_transactional_id:
-            take_over_reset_transactional_id(writer, guard)
-        writer.write([*records, self._update_progress_record(rescale)])
-
-    def _resend_internal_records(
-        self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
-    ) -> None:
-        """Resend the unread records of internal topics, partitioned by the new count.
-
-        A rescale moves the state of some keys to new partitions. Unread records with these keys
-        must move too. A partition is skipped if none of its unread records has such a key.
-        """
-        for name in sorted(self.facts.between):
-            for number in range(self.plan.before):
-                partition = Partition(name, number)
-                start = {partition: _get_offset_without_guard(self.facts.state, partition).offset}
-                if partition in self.rescale.copied or find_unread_record_with_moving_key(
-                    self.config, start, self.plan.count
-                ):
-                    self._resend_partition(writer, guard, partition, self.plan.count)
-
-    def _resend_to_old_partitions(
-        self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
-    ) -> None:
-        """Move unread records of internal topics back to the old partitions, to undo a rescale.
-
-        The records are read from the new partitions, and appended to the old partitions.
-        """
-        before, count = self.plan.before, self.plan.count
-        if not any(each.topic in self.facts.between for each in self.rescale.copied):
-            return
-        self._resend_internal_records(
-            writer, guard
-        )  # finish resending first, to preserve per-key order
-        for topic, number in sorted(self.rescale.copied):
-            others = list_new_partitions_for_split(number, before, count) if number < before else ()
-            for other in others:
-                self._resend_partition(writer, guard, Partition(topic, other), before)
-
-    def _resend_partition(
-        self,
-        writer: CliTransactionWriter,
-        guard: WorkerLockoutGuard,
-        partition: Partition,
-        count: int,
-    ) -> None:
-        """Send the unread records of an internal topic's partition to that topic again.
-
-        Each record goes to the partition that its key hashes to among ``count`` partitions. The
-        progress is committed with each chunk of records, so an interrupted rescale continues
-        where it stopped.
-        """
-        at = self.rescale.copied.get(partition)
-        if at is not None and at.position >= at.end:
-            return
-        start = (
-            _get_offset_without_guard(self.facts.state, partition).offset
-            if at is None
-            else at.position
-        )
-        for chunk in read_log_chunks(self.config, partition, start, None if at is None else at.end):
-            records = [*self._repartition_records(chunk.runs, chunk.end, count)]
-            rescale = self.rescale.with_copy_progress(
-                partition, PartitionCopyProgress(chunk.position, chunk.end)
-            )
-            self._write_with_progress(writer, guard, records, rescale)
-
-    def _repartition_records(
-        self, runs: Collection[Any], end: int, count: int
-    ) -> Iterator[OutgoingRecord]:
-        before = self.plan.before
-        for run in runs:
-            old = run.number % before
-            for index, key in enumerate(run.keys):
-                if run.offsets[index] < end:
-                    chosen = partition_for(key, count)
-                    if chosen is None or chosen % before != old:
-                        chosen = old  # the application chose the partition explicitly
-                    value, at_ms = run.values[index], run.kafka_timestamps[index]
-                    headers = None if run.headers is None else run.headers[index]
-                    yield OutgoingRecord(run.topic, chosen, key, value, at_ms, headers)
-
-
-def _get_offset_without_guard(state: StoppedAppState, partition: Partition) -> OffsetBackupRecord:
-    """Return a partition's committed offset and metadata, without the rescale's lockout prefix.
-
-    While a rescale is in progress, it keeps workers from starting by adding a prefix to the
-    offset metadata. An interrupted rescale may have left that prefix behind.
-    """
-    at, backup = state.committed[partition], state.kept.get(partition)
-    tables = None if backup is None else backup.tables
-    # An interrupted rescale may have left its prefix in the metadata.
-    return OffsetBackupRecord(
-        "", at.offset or 0, strip_offset_guard(at.metadata), is_last=True, tables=tables
-    )

@@ -12,10 +12,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
+from math import gcd
 
 from onceflow.decisions.commit.offset_metadata_codec import PartitionReleaseState, parse_marker
 from onceflow.decisions.rescale_plan import (
     REPARTITION_ADVICE,
+    REPARTITION_BACK_ADVICE,
+    Backlog,
     KeyPartitioningChecker,
     RescaledTopic,
     RescaleStage,
@@ -94,6 +97,7 @@ class RescaleTableFacts:
         cannot: The reason why the table's rows cannot be moved, or "".
         has_known_partitioner: Whether onceflow itself chooses the keys and partitions of the
             table's input records.
+        is_finishable: Whether workers can remove the obstacle ``cannot`` without reading input.
     """
 
     table: str
@@ -102,6 +106,7 @@ class RescaleTableFacts:
     needs_stop: str = ""
     cannot: str = ""
     has_known_partitioner: bool = False
+    is_finishable: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +130,7 @@ class RescaleFacts:
             case.
         misplaced: Describes a record that is not in the partition that its key hashes to. "" if no
             such record was found.
+        backlogs: Those that the application has so far.
     """
 
     state: StoppedAppState
@@ -141,6 +147,8 @@ class RescaleFacts:
     took_s: float
     has_more: bool = False
     misplaced: str = ""
+    is_shuffle: bool = False
+    backlogs: Mapping[Partition, Backlog] = field(default_factory=dict[Partition, Backlog])
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,6 +204,7 @@ def select_topics_to_grow(
             "partitions that were added remain, because Kafka cannot remove partitions."
         )
     if last is not None and last.stage is not RescaleStage.DONE:
+        last = _follow_further_growth(last, request, found)
         at = last.topics.get(request.topic)
         if at is None or at.count != request.count:
             name, begun = next(iter(last.topics.items()))
@@ -225,11 +234,34 @@ def select_topics_to_grow(
     for name in [request.topic, *names]:
         check_rescale_factor(name, before, request.count, found[name].partition_count)
     earlier = {} if last is None else last.completed_topics
-    firsts = {name: at.first for name, at in earlier.items()}
+    new = RescaledTopic("", before, request.count, before)
     return {
-        name: RescaledTopic(found[name].topic_id, before, request.count, firsts.get(name, before))
+        name: replace(
+            earlier.get(name, new),
+            topic_id=found[name].topic_id,
+            before=before,
+            count=request.count,
+        )
         for name in names
     }
+
+
+def _follow_further_growth(
+    last: RescaleState, request: RescaleRequest, found: Mapping[str, TopicDescription]
+) -> RescaleState:
+    """Raise the count of a settling rescale, if another tool has added yet more partitions."""
+    if last.stage is RescaleStage.SETTLING:
+        grown = [
+            n for n, at in last.topics.items() if n in found and found[n].partition_count > at.count
+        ]
+        for name in grown:
+            check_rescale_factor(
+                name, last.topics[name].before, request.count, found[name].partition_count
+            )
+        if grown:
+            topics = {name: replace(at, count=request.count) for name, at in last.topics.items()}
+            return replace(last, topics=topics)
+    return last
 
 
 def plan_rescale(app_id: str, request: RescaleRequest, facts: RescaleFacts) -> RescalePlan:
@@ -260,7 +292,7 @@ def plan_rescale(app_id: str, request: RescaleRequest, facts: RescaleFacts) -> R
             *_find_missing_offset_blockers(facts),
             *_find_table_blockers(request, facts, is_flowing=is_flowing),
         ]
-    if facts.taken:
+    if facts.taken and not facts.is_shuffle:
         blockers.append(
             f"the application already reads {', '.join(facts.taken)} with {count} partitions, so "
             "two separate sets of tasks would be merged. Choose another partition count"
@@ -277,6 +309,8 @@ def plan_rescale(app_id: str, request: RescaleRequest, facts: RescaleFacts) -> R
                 f"possible. Instead, {REPARTITION_ADVICE}"
             )
         ]
+    if facts.has_more:
+        blockers = [each.replace(REPARTITION_ADVICE, REPARTITION_BACK_ADVICE) for each in blockers]
     return RescalePlan(
         app_id,
         RescaleStage.SETTLING if is_waiting else RescaleStage.DONE,
@@ -285,7 +319,7 @@ def plan_rescale(app_id: str, request: RescaleRequest, facts: RescaleFacts) -> R
         facts.topics,
         [each.table for each in facts.tables],
         blockers,
-        rows - rows * before // count,
+        rows - rows * gcd(before, count) // count,
         0.0 if is_waiting else round(facts.took_s * _MOVE_TO_READ_RATIO, 1),
         forms if rescale is None or not is_moving else rescale.forms,
     )
@@ -351,7 +385,7 @@ def _find_table_blockers(
 ) -> Iterator[str]:
     for table in facts.tables:
         name, placement = table.table, table.placing
-        if table.cannot:
+        if table.cannot and not (facts.is_shuffle and table.is_finishable):
             yield f"{name} {table.cannot}"
         elif placement is not None and not placement.forms:
             number, key = next(iter(placement.counterexamples.values()))
@@ -374,7 +408,7 @@ def _find_table_blockers(
                 f"both are true, pass --record-key {name}=same. If the table has other keys, pass "
                 f"--record-key {name}=module:function"
             )
-    if is_flowing:
+    if is_flowing and not facts.is_shuffle:
         yield from _find_producer_blockers(facts)
 
 
@@ -394,10 +428,17 @@ def _find_row_move_blockers(request: RescaleRequest, facts: RescaleFacts) -> Ite
         left_s = rescale.since_ms / 1000 + request.settle_s - facts.now_ms / 1000
         if left_s > 0 and request.producers is InputProducerRunState.RUNNING:
             yield (
-                f"producers may use the old partition count for another {left_s:.0f} s: let the "
-                "workers run until then. If all producers were restarted after the partitions were "
+                f"producers may use the old partition count for another {left_s:.0f} s: run the "
+                "command after that. If all producers were restarted after the partitions were "
                 "added, pass --producers-stopped"
             )
+    if facts.is_shuffle:
+        yield from (
+            f"{each.table} marks pending records: start the workers, wait until the pending topic "
+            "has no lag, and stop the workers"
+            for each in facts.tables
+            if each.cannot and each.is_finishable
+        )
     if facts.stray:
         yield (
             f"the unread record with key {facts.stray} would be separated from the state of its "
@@ -433,7 +474,12 @@ def _plan_rescale_undo(
             "a worker has started since the state was moved, and its work cannot be undone. "
             f"Continue with {count} partitions"
         )
-    if request.producers is InputProducerRunState.RUNNING:
+    if rescale.is_shuffle:
+        blockers.append(
+            "the old partitions receive records of other keys now, so workers could not read "
+            f"them. Continue with {count} partitions"
+        )
+    elif request.producers is InputProducerRunState.RUNNING:
         blockers += _find_producer_blockers(facts)
     known = {each.topic for each in facts.tables} | facts.between
     unknown_topics = sorted({each.topic for each in rescale.copied} - known)
@@ -463,7 +509,9 @@ def check_rescale_allowed(plan: RescalePlan) -> None:
         wanted = f"be rescaled to {plan.count} partitions"
         if plan.way is RescaleDirection.BACK:
             wanted = f"return to a partition count of {plan.before}"
-        is_possible = not any(REPARTITION_ADVICE in each for each in plan.refusals)
+        is_possible = not any(
+            REPARTITION_ADVICE in each or REPARTITION_BACK_ADVICE in each for each in plan.refusals
+        )
         retry = " Fix this, and run the command again." if is_possible else ""
         raise DataAtRisk(
             f"{plan.app_id} cannot {wanted}: {'; '.join(plan.refusals)}. Nothing was "

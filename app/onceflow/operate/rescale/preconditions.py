@@ -26,7 +26,7 @@ from onceflow.engine.stores.window_expiry import ExpiryTimeSource
 from onceflow.engine.tables.stream_join_table import StreamJoinBufferTable
 from onceflow.ids import Partition
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.partitioner import partition_for
+from onceflow.kafka.partitioner import find_count_of_placement, partition_for
 from onceflow.kafka.records import RecordRun
 from onceflow.operate.state.changelog_rows import ChangelogRowAccessor, read_log_chunks
 
@@ -151,13 +151,35 @@ def find_misplaced_record(
     for partition, start in starts.items():
         at = topics[partition.topic]
         for run in _read_partition_records(config, partition, start):
-            for index, chosen in iter_misplaced_records(run, at.before):
-                # A record is not misplaced if an earlier or the actual partition count explains it.
-                if chosen % at.first != run.number % at.first and (
-                    partition_for(run.keys[index], present[run.topic]) != run.number
-                ):
-                    return _describe_record(run, index)
+            for index in _iter_unexplained_records(run, at, present[run.topic]):
+                return _describe_record(run, index)
     return ""
+
+
+def _iter_unexplained_records(run: RecordRun, at: RescaledTopic, present: int) -> Iterator[int]:
+    if at.is_shuffled:
+        counts = range(at.first, present + 1)
+        for index, key in enumerate(run.keys):
+            if key is not None and not find_count_of_placement(key, run.number, counts):
+                yield index
+        return
+    for index, chosen in iter_misplaced_records(run, at.before):
+        is_split = chosen % at.first == run.number % at.first
+        if not is_split and partition_for(run.keys[index], present) != run.number:
+            yield index
+
+
+def has_record_of_other_count(
+    config: ClientConfig, starts: Mapping[Partition, int], before: int, count: int
+) -> bool:
+    """Return whether a record was placed for a partition count between ``before`` and ``count``."""
+    return any(
+        find_count_of_placement(run.keys[index], run.number, range(before, count)) > before
+        for partition, start in starts.items()
+        for run in _read_partition_records(config, partition, start)
+        for index in dict(iter_misplaced_records(run, count)).keys()
+        & dict(iter_misplaced_records(run, before))
+    )
 
 
 def find_unread_record_with_moving_key(

@@ -11,7 +11,7 @@ All rows are copied first, chunk by chunk in changelog order. Only then are they
 their old partition. An earlier deletion could let Kafka compact away rows that are not yet
 copied. Memory use is limited to one chunk and a bounded cache of the keys to delete.
 
-If the copy of a partition was interrupted, the new partitions are emptied and the copy
+If the copy of a partition was interrupted, its copies are deleted and the copy
 restarts. Resuming could bring back a deleted row. Suppose that the copy stops after a row's
 value, but before the tombstone that deletes the row. Kafka drops that tombstone after
 ``delete.retention.ms``. A resumed copy would never see the tombstone, so the row would survive
@@ -20,8 +20,9 @@ in the new partition.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from math import gcd
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
@@ -40,7 +41,7 @@ from onceflow.errors import ConfigError
 from onceflow.kafka.changelog_reader import LOG_START
 from onceflow.kafka.cli_transaction_writer import OutgoingPartitionBatch
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.partitioner import partitions_for
+from onceflow.kafka.partitioner import find_count_of_placement, partitions_for
 from onceflow.limits import RESCALE_MEMORY_BYTES
 from onceflow.operate.rescale.planning import SAME_AS_RECORD_KEY
 from onceflow.operate.state.changelog_rows import ChangedRows, ChangelogRowAccessor, KeyForm, Keys
@@ -149,24 +150,47 @@ def select_record_key_converters(
 
 
 def inspect_row_placement(
-    config: ClientConfig, rows: ChangelogRowAccessor, before: int
+    config: ClientConfig, rows: ChangelogRowAccessor, before: int, counts: Iterable[int] = ()
 ) -> KeyPartitioningChecker:
     """Check whether each changelog row is in the partition that its key hashes to.
 
-    ``before`` is the partition count before the rescale. This call does blocking I/O.
+    ``before`` is the partition count before the rescale. A row that one of the earlier ``counts``
+    has placed must have been deleted since. This call does blocking I/O.
     """
     placement = KeyPartitioningChecker([*rows.forms], before)
+    earlier = [each for each in counts if each < before]
     for number in range(before):
+        moved = {form: dict[bytes, bytes]() for form in placement.forms}
         for chunk in rows.read_partition_chunks(config, number):
-            keys = [*rows.collect_latest_values(chunk.runs)[1]]
-            placement.rows += len(keys)
-            inner = rows.extract_table_keys(keys)
+            changed = rows.collect_latest_values(chunk.runs)[1]
+            placement.rows += len(changed)
+            inner = rows.extract_table_keys([*changed])
             for form in placement.forms:
-                chosen = rows.forms[form](inner)
-                placement.check_key_partitions(form, number, chosen, partitions_for(chosen, before))
-            if keys and not placement.forms:
+                keys = rows.forms[form](inner)
+                if earlier:
+                    keys = [
+                        *_omit_moved_rows(changed, keys, number, [before, *earlier], moved[form])
+                    ]
+                placement.check_key_partitions(form, number, keys, partitions_for(keys, before))
+            if changed and not placement.forms:
                 return placement
+        for form in placement.forms:
+            left = [*moved[form].values()]
+            placement.check_key_partitions(form, number, left, partitions_for(left, before))
     return placement
+
+
+def _omit_moved_rows(
+    changed: ChangedRows, keys: Keys, number: int, counts: list[int], live: dict[bytes, bytes]
+) -> Iterator[bytes]:
+    """Omit the record keys that only ``counts[1:]`` explain, and track those that are ``live``."""
+    for (row, value), key in zip(changed.items(), keys, strict=True):
+        if find_count_of_placement(key, number, counts) in (0, counts[0]):
+            yield key
+        elif value is None:
+            live.pop(row, None)
+        else:
+            live[row] = key
 
 
 class RowCopyBatch(NamedTuple):
@@ -217,6 +241,12 @@ class RowPartitionMover:
     form: str
     before: int
     count: int
+    is_shuffle: bool = False
+
+    def _list_targets(self, number: int) -> list[int]:
+        """Return the other partitions that get keys from the old partition ``number``."""
+        step = gcd(self.before, self.count)
+        return [each for each in range(number % step, self.count, step) if each != number]
 
     def iter_copy_batches(
         self, number: int, at: PartitionCopyProgress | None
@@ -225,14 +255,16 @@ class RowPartitionMover:
 
         ``at`` is the progress of an interrupted copy, or None.
         """
-        # After an interruption, empty the new partitions and start over.
+        # After an interruption, delete the copies and start over.
         if at is not None:
             begun = at._replace(position=LOG_START)
-            for other in list_new_partitions_for_split(number, self.before, self.count):
-                for tombstones in self.rows.iter_clearing_tombstones(self.config, other):
+            for other in self._list_targets(number):
+                for tombstones in self._delete_copies(number, other):
                     yield RowCopyBatch([tombstones], [], begun)
         for chunk in self.rows.read_partition_chunks(self.config, number):
             metadata, changed = self.rows.collect_latest_values(chunk.runs)
+            if self.is_shuffle:
+                metadata = {}  # `event_time_merge` combines the metadata of all partitions.
             parts = self._group_by_new_partition(number, changed)
             moved_keys = [row for rows, _ in parts.values() for row in rows]
             written = [
@@ -243,6 +275,17 @@ class RowPartitionMover:
             yield RowCopyBatch(
                 written, moved_keys, PartitionCopyProgress(chunk.position, chunk.end)
             )
+
+    def _delete_copies(self, number: int, other: int) -> Iterator[OutgoingPartitionBatch]:
+        """Yield tombstones for the rows that partition ``other`` has received from ``number``."""
+        if not self.is_shuffle:
+            yield from self.rows.iter_clearing_tombstones(self.config, other)
+            return
+        for chunk in self.rows.read_partition_chunks(self.config, other):
+            _, changed = self.rows.collect_latest_values(chunk.runs)
+            live = {row: value for row, value in changed.items() if value is not None}
+            if keys := self._group_by_new_partition(number, live)[other][0]:
+                yield self.rows.build_records(other, keys, [None] * len(keys))
 
     def iter_tombstones(
         self, number: int, end: int, known: MovedKeyCache
@@ -303,13 +346,14 @@ class RowPartitionMover:
         """Group the rows that must move out of partition ``number`` by their new partition."""
         keys = [*changed]
         records = self.rows.forms[self.form](self.rows.extract_table_keys(keys))
-        others = list_new_partitions_for_split(number, self.before, self.count)
+        others = self._list_targets(number)
         parts: dict[int, KeysAndValues] = {each: ([], []) for each in (number, *others)}
-        chosen = partitions_for(records, self.count)
-        for row, value, target in zip(keys, changed.values(), chosen, strict=True):
-            rows, values = parts[target]
-            rows.append(row)
-            values.append(value)
+        places = partitions_for(records, self.before), partitions_for(records, self.count)
+        for row, value, source, target in zip(keys, changed.values(), *places, strict=True):
+            if source == number:  # Others have just arrived, or left in an earlier rescale.
+                rows, values = parts[target]
+                rows.append(row)
+                values.append(value)
         del parts[number]
         return parts
 

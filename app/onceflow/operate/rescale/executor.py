@@ -1,0 +1,497 @@
+"""Executes the plan of a split; `shuffle` extends this for other partition counts.
+
+A rescale adds partitions, and then moves table
+entries to their new partitions. Like an ``onceflow reset`` that keeps the tables, the
+move has three steps:
+
+1. Lock out the workers, by committing offset metadata that no worker accepts.
+2. Move the entries in transactions. Each transaction also stores the progress, so a
+   killed command resumes when it is run again.
+3. Remove the lockout metadata.
+
+The internal topics of `group_by()` and joins may still have unread records. If a key's
+entries move, its unread records must move too, so the command resends them to the new
+partition. Only workers produce to these topics, so resending keeps the records in order
+if no worker has run since the partitions were added. The command therefore resends
+records only if it adds the partitions and moves the entries in a single run.
+
+To undo a move, the command copies the entries back, and then deletes them from the new
+partitions. It appends any resent records to their old partitions again. Workers then
+resume as before, and ignore the new partitions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import closing
+from dataclasses import dataclass, replace
+from itertools import chain
+from typing import Any
+from uuid import uuid4
+
+from onceflow.decisions.commit.offset_metadata_codec import OffsetBackupRecord, parse_marker
+from onceflow.decisions.rescale_plan import (
+    PartitionCopyProgress,
+    RescaleStage,
+    RescaleState,
+    iter_unfinished_partitions,
+    list_new_partitions_for_split,
+)
+from onceflow.engine.clients.kafka_clients import transactional_id
+from onceflow.engine.clients.rescale_state_storage import (
+    RESCALE_KEY,
+    RESCALE_PARTITION,
+    encode_rescale_state,
+)
+from onceflow.engine.clients.worker_context import offset_backup_topic_name, wall_ms
+from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.tables.deduplication_table import DeduplicationTable, extract_record_keys
+from onceflow.engine.tables.row_decoders import create_row_decoder
+from onceflow.errors import DataAtRisk
+from onceflow.ids import Partition
+from onceflow.kafka.admin import KafkaAdmin
+from onceflow.kafka.cli_transaction_writer import (
+    CliTransactionWriter,
+    OutgoingPartitionBatch,
+    OutgoingRecord,
+)
+from onceflow.kafka.committed_offsets import (
+    CommittedOffsetReader,
+    OffsetReadConsistency,
+    commit_as_non_member,
+)
+from onceflow.kafka.partitioner import partition_for
+from onceflow.limits import ADMIN_S_MAX
+from onceflow.operate.progress_reporting import PrintLine, create_progress_reporter
+from onceflow.operate.rescale.planning import (
+    RescaleDirection,
+    RescaleFacts,
+    RescalePlan,
+)
+from onceflow.operate.rescale.preconditions import (
+    find_unread_record_with_moving_key,
+    is_outer_join_timer_table,
+)
+from onceflow.operate.rescale.row_migration import (
+    MovedKeyCache,
+    RowPartitionMover,
+    select_record_key_converters,
+)
+from onceflow.operate.reset.execute import (
+    RESET_WRITER_NAME,
+    WorkerLockoutGuard,
+    build_offset_backup_records,
+    remove_stores,
+    take_over_reset_transactional_id,
+)
+from onceflow.operate.reset.planning import (
+    RESCALE_GUARD,
+    CommittedOffsetChange,
+    DuplicatedOutputs,
+    PreservedOffsetMetadata,
+    ResetPlan,
+    StoppedAppState,
+    TableResetMode,
+    strip_offset_guard,
+)
+from onceflow.operate.state.changelog_rows import ChangelogRowAccessor, read_log_chunks
+
+_BATCH_BYTES = 200_000
+"""Producer batch size for moving table entries during a rescale.
+
+It is well below Kafka's default limit of one million bytes.
+"""
+
+ImportFunction = Callable[[str], Any]
+"""A callable that takes a ``module:name`` string and returns the imported object."""
+
+
+def create_changelog_row_accessor(
+    app: Any, source: Any, form: str, import_function: ImportFunction, report: PrintLine
+) -> ChangelogRowAccessor:
+    decoder = create_row_decoder(source)
+    has_bytes = any(agent.channel.key_type in (None, bytes) for agent in app.agents.values())
+    forms = (
+        {"deduplicate": extract_record_keys}
+        if isinstance(source, DeduplicationTable)
+        else select_record_key_converters(decoder, form, import_function, has_bytes=has_bytes)
+    )
+    topic = str(source.changelog_topic_name)
+    return ChangelogRowAccessor(
+        str(source.name),
+        topic,
+        decoder,
+        forms,
+        create_progress_reporter(f"reading {topic}", report),
+    )
+
+
+@dataclass(eq=False)
+class RescaleExecutor:
+    """Executes a rescale plan: adds partitions and moves table entries between them."""
+
+    app: Any
+    plan: RescalePlan
+    facts: RescaleFacts
+    import_function: ImportFunction
+    report: PrintLine
+
+    def __post_init__(self) -> None:
+        self.runtime = get_runtime(self.app)
+        self.config = self.runtime.clients.config
+        self.backup_topic = offset_backup_topic_name(self.plan.app_id)
+        facts = self.facts
+        new = RescaleState(RescaleStage.SETTLING, wall_ms(), facts.topics, earlier=facts.earlier)
+        self.rescale = replace(
+            facts.growth or new, is_shuffle=facts.is_shuffle, backlogs=facts.backlogs
+        )
+        self.moved_rows = 0
+
+    def _update_progress_record(self, rescale: RescaleState) -> OutgoingRecord:
+        """Set ``self.rescale`` to the new progress, and return a Kafka record that persists it.
+
+        The caller must write the record.
+        """
+        self.rescale = rescale
+        return OutgoingRecord(
+            self.backup_topic, RESCALE_PARTITION, RESCALE_KEY, encode_rescale_state(rescale)
+        )
+
+    def _increase_partition_counts(self, names: Collection[str]) -> None:
+        counts = {name: self.facts.topics[name].count for name in names}
+        asyncio.run(self._add_partitions(counts))
+
+    async def _add_partitions(self, counts: Mapping[str, int]) -> None:
+        with closing(KafkaAdmin(self.config)) as admin:
+            await admin.add_partitions(counts)
+
+    def add_input_partitions(self) -> None:
+        """Add partitions to the input and internal topics that are being rescaled.
+
+        First, write a record to Kafka that announces the rescale. This record instructs the workers
+        to ignore the new partitions until the state has been moved.
+        """
+        asyncio.run(self._add_partitions({self.backup_topic: RESCALE_PARTITION + 1}))
+        with self._create_transactional_writer() as writer:
+            writer.take_over()
+            writer.write([self._update_progress_record(self.rescale)])
+        # Internal topics grow too. With unequal counts, the consumer group would not assign
+        # partition N of every topic to the same worker.
+        read = self.facts.inputs | self.facts.between
+        self.report(f"adding partitions to {', '.join(sorted(read))}")
+        self._increase_partition_counts(read)
+
+    def _create_transactional_writer(self) -> CliTransactionWriter:
+        return CliTransactionWriter(
+            self.config, transactional_id(self.plan.app_id, RESET_WRITER_NAME), _BATCH_BYTES
+        )
+
+    def migrate_state(self) -> int:
+        """Move the table entries between partitions, and return how many were moved.
+
+        Workers are locked out during the move. The local state stores are removed.
+        """
+        guard = WorkerLockoutGuard(
+            self.config, self._build_reset_plan(), f"{RESCALE_GUARD} ({uuid4()})"
+        )
+        # Installing the guard commits the planned offsets, which would overwrite newer offsets.
+        self._check_offsets_unchanged()
+        guard.install()
+        with self._create_transactional_writer() as writer:
+            if self.plan.way is RescaleDirection.BACK:
+                ended = self._move_rows_to_old_partitions(writer, guard)
+            else:
+                ended = self._move_rows_to_new_partitions(writer, guard)
+            guard = replace(guard, plan=self._build_final_plan())
+            if not writer.holds_transactional_id:
+                take_over_reset_transactional_id(writer, guard)
+            done, preserved = self._update_progress_record(ended), guard.plan.stays
+            writer.write(
+                [
+                    *build_offset_backup_records(guard.plan, lambda each: preserved[each].marker),
+                    done,
+                ]
+            )
+        guard.check_still_held()
+        for directory in self.facts.state.directories:
+            self.report(f"removing the state stores in {directory}")
+            remove_stores(directory)
+        guard.check_still_held()
+        moves = guard.plan.moves
+        new = {each.partition: (each.after, preserved[each.partition].marker) for each in moves}
+        commit_as_non_member(self.config, self.plan.app_id, new)
+        return self.moved_rows
+
+    def _move_rows_to_new_partitions(
+        self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
+    ) -> RescaleState:
+        """Move table entries and unread records of internal topics to their new partitions.
+
+        Return the final rescale state, which the caller must store.
+        """
+        self._increase_partition_counts(self.facts.topics)
+        take_over_reset_transactional_id(writer, guard)
+        if self.rescale.stage is RescaleStage.SETTLING:
+            topics, forms = self.facts.topics, self.plan.forms
+            moving = replace(self.rescale, stage=RescaleStage.MOVING, topics=topics, forms=forms)
+            writer.write([self._update_progress_record(moving)])
+        self._move_tables(writer, guard)
+        self._move_records(writer, guard)
+        markers = [parse_marker(metadata.marker) for metadata in guard.plan.stays.values()]
+        owners = sorted({each.incarnation for each in markers if each is not None})
+        return replace(self.rescale, stage=RescaleStage.DONE, owners=owners)
+
+    def _move_rows_to_old_partitions(
+        self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
+    ) -> RescaleState:
+        """Undo a rescale by moving table entries back to their old partitions.
+
+        Return the final rescale state, which the caller must store.
+        """
+        take_over_reset_transactional_id(writer, guard)
+        was_interrupted = self.rescale.stage is RescaleStage.RETURNING
+        writer.write(
+            [self._update_progress_record(replace(self.rescale, stage=RescaleStage.RETURNING))]
+        )
+        sources = {
+            str(each.changelog_topic_name): each
+            for each in self.runtime.state_registry.list_state_sources()
+        }
+        for partition in sorted(self.rescale.copied):
+            if partition.topic in self.facts.between:
+                continue
+            self.report(f"moving the entries of {partition.topic}[{partition.number}] back")
+            at = self.rescale.topics[partition.topic]
+            others = list_new_partitions_for_split(partition.number, at.before, at.count)
+            mover = self._create_row_mover(sources[partition.topic])
+            if self.rescale.is_fully_copied(partition):
+                for back in mover.iter_undo_writes(
+                    partition.number, was_interrupted=was_interrupted
+                ):
+                    self.moved_rows += len(back.keys)
+                    self._write_with_progress(writer, guard, [back], self.rescale)
+                self._write_with_progress(
+                    writer, guard, [], self.rescale.with_entries_moved_back(partition)
+                )
+            for tombstones in chain.from_iterable(
+                mover.rows.iter_clearing_tombstones(self.config, each) for each in others
+            ):
+                self._write_with_progress(writer, guard, [tombstones], self.rescale)
+            self._write_with_progress(
+                writer, guard, [], self.rescale.without_copy_progress(partition)
+            )
+        self._resend_to_old_partitions(writer, guard)
+        # Commit the offsets first, because the progress from which they derive is about to be
+        # cleared.
+        plan = self._build_reset_plan()
+        moved = [each._replace(before=each.after) for each in plan.moves]
+        guard.check_still_held()
+        replace(guard, plan=replace(plan, moves=moved)).install()
+        return replace(self.rescale, stage=RescaleStage.SETTLING, forms={}, copied={}, owners=())
+
+    def _check_offsets_unchanged(self) -> None:
+        """Raise if a worker has committed offsets since the rescale was planned."""
+        known = self.facts.state.committed
+        with closing(CommittedOffsetReader(self.config)) as offsets:
+            found = offsets.read_blocking(
+                self.plan.app_id, frozenset(known), OffsetReadConsistency.LATEST, ADMIN_S_MAX
+            )
+        if found != known:
+            raise DataAtRisk(
+                f"A worker of {self.plan.app_id} ran while the command was reading the tables. No "
+                "state was moved. Stop all workers, and run the command again."
+            )
+
+    def _build_reset_plan(self) -> ResetPlan:
+        """Return the offsets at which workers resume after the rescale, as a `ResetPlan`.
+
+        A rescale reuses the code of ``onceflow reset`` to commit the offsets. The plan keeps all
+        table contents.
+        """
+        moves: list[CommittedOffsetChange] = []
+        preserved: dict[Partition, PreservedOffsetMetadata] = {}
+        state = self.facts.state
+        for name in sorted(self.facts.inputs | self.facts.between):
+            grown = self.facts.topics[name]
+            for number in range(grown.before):
+                partition = Partition(name, number)
+                last = _get_offset_without_guard(state, partition)
+                moves.append(
+                    CommittedOffsetChange(
+                        partition, last.offset, self._get_resume_offset(partition, last.offset)
+                    )
+                )
+                preserved[partition] = PreservedOffsetMetadata(last.metadata, last.tables)
+                marker = parse_marker(last.metadata)
+                begun = "" if marker is None else replace(marker, attempts=0, sort=None).encode()
+                for other in range(number + grown.before, grown.count, grown.before):
+                    preserved[Partition(name, other)] = PreservedOffsetMetadata(begun, last.tables)
+        new = sorted(each for each in preserved if each.number >= self.plan.before)
+        starts = asyncio.run(self._fetch_log_starts(new))
+        for each in new:
+            at = state.committed.get(each)
+            known = None if at is None else at.offset  # of an interrupted run, or of a reset
+            after = self._get_resume_offset(each, starts[each] if known is None else known)
+            moves.append(CommittedOffsetChange(each, known, after))
+        return ResetPlan(
+            self.plan.app_id,
+            moves,
+            (),
+            (),
+            (),
+            (),
+            is_unfinished=True,
+            stays=preserved,
+            tables=TableResetMode.KEPT,
+            topic_ids=state.topic_ids,
+            again=DuplicatedOutputs(),
+        )
+
+    def _build_final_plan(self) -> ResetPlan:
+        """Return the offsets and markers that replace the lockout."""
+        return self._build_reset_plan()
+
+    async def _fetch_log_starts(self, partitions: Collection[Partition]) -> dict[Partition, int]:
+        with closing(KafkaAdmin(self.config)) as admin:
+            return await admin.fetch_start_offsets(partitions)
+
+    def _get_resume_offset(self, partition: Partition, committed: int) -> int:
+        """Return the offset at which workers resume reading a partition after the rescale."""
+        copied = self.rescale.copied.get(partition)
+        # Skip the unread records that the rescale has resent to their new partitions.
+        return committed if copied is None else copied.end
+
+    def _create_row_mover(self, source: Any) -> RowPartitionMover:
+        form = self.rescale.forms.get(str(source.name), "json")
+        rows = create_changelog_row_accessor(
+            self.app, source, form, self.import_function, self.report
+        )
+        return RowPartitionMover(
+            self.config, rows, form, self.plan.before, self.plan.count, self.facts.is_shuffle
+        )
+
+    def _move_tables(self, writer: CliTransactionWriter, guard: WorkerLockoutGuard) -> None:
+        sources = {
+            str(each.name): each for each in self.runtime.state_registry.list_state_sources()
+        }
+        for table in self.plan.tables:
+            if is_outer_join_timer_table(self.runtime, sources[table]):
+                continue  # it is empty
+            mover = self._create_row_mover(sources[table])
+            self.report(f"moving the rows of {table}")
+            all_partitions = [Partition(mover.rows.topic, number) for number in range(mover.before)]
+            for partition, is_copied in [*iter_unfinished_partitions(self.rescale, all_partitions)]:
+                at = self.rescale.copied.get(partition)
+                known = MovedKeyCache(at)
+                if not is_copied:
+                    for copies in mover.iter_copy_batches(partition.number, at):
+                        self.moved_rows += len(copies.left)
+                        rescale = self.rescale.with_copy_progress(partition, copies.copied)
+                        self._write_with_progress(writer, guard, copies.written, rescale)
+                        known.add(copies)
+                at = self.rescale.copied[partition]
+                for deleted in mover.iter_tombstones(partition.number, at.end, known):
+                    self._write_with_progress(writer, guard, [deleted], self.rescale)
+                rescale = self.rescale.with_copy_progress(partition, at._replace(is_cleaned=True))
+                self._write_with_progress(writer, guard, [], rescale)
+
+    def _write_with_progress(
+        self,
+        writer: CliTransactionWriter,
+        guard: WorkerLockoutGuard,
+        records: Collection[OutgoingRecord | OutgoingPartitionBatch],
+        rescale: RescaleState,
+    ) -> None:
+        """Write records and the updated rescale progress in one Kafka transaction."""
+        if not writer.holds_transactional_id:
+            take_over_reset_transactional_id(writer, guard)
+        writer.write([*records, self._update_progress_record(rescale)])
+
+    def _move_records(self, writer: CliTransactionWriter, guard: WorkerLockoutGuard) -> None:
+        """Resend the unread records of internal topics, partitioned by the new count.
+
+        A rescale moves the state of some keys to new partitions. Unread records with these keys
+        must move too. A partition is skipped if none of its unread records has such a key.
+        """
+        for name in sorted(self.facts.between):
+            for number in range(self.plan.before):
+                partition = Partition(name, number)
+                start = {partition: _get_offset_without_guard(self.facts.state, partition).offset}
+                if partition in self.rescale.copied or find_unread_record_with_moving_key(
+                    self.config, start, self.plan.count
+                ):
+                    self._resend_partition(writer, guard, partition, self.plan.count)
+
+    def _resend_to_old_partitions(
+        self, writer: CliTransactionWriter, guard: WorkerLockoutGuard
+    ) -> None:
+        """Move unread records of internal topics back to the old partitions, to undo a rescale.
+
+        The records are read from the new partitions, and appended to the old partitions.
+        """
+        before, count = self.plan.before, self.plan.count
+        if not any(each.topic in self.facts.between for each in self.rescale.copied):
+            return
+        self._move_records(writer, guard)  # Finish resending first, to keep each key's order.
+        for topic, number in sorted(self.rescale.copied):
+            others = list_new_partitions_for_split(number, before, count) if number < before else ()
+            for other in others:
+                self._resend_partition(writer, guard, Partition(topic, other), before)
+
+    def _resend_partition(
+        self,
+        writer: CliTransactionWriter,
+        guard: WorkerLockoutGuard,
+        partition: Partition,
+        count: int,
+    ) -> None:
+        """Send the unread records of an internal topic's partition to that topic again.
+
+        Each record goes to the partition that its key hashes to among ``count`` partitions. The
+        progress is committed with each chunk of records, so an interrupted rescale continues
+        where it stopped.
+        """
+        at = self.rescale.copied.get(partition)
+        if at is not None and at.position >= at.end:
+            return
+        start = (
+            _get_offset_without_guard(self.facts.state, partition).offset
+            if at is None
+            else at.position
+        )
+        for chunk in read_log_chunks(self.config, partition, start, None if at is None else at.end):
+            records = [*self._repartition_records(chunk.runs, chunk.end, count)]
+            rescale = self.rescale.with_copy_progress(
+                partition, PartitionCopyProgress(chunk.position, chunk.end)
+            )
+            self._write_with_progress(writer, guard, records, rescale)
+
+    def _repartition_records(
+        self, runs: Collection[Any], end: int, count: int
+    ) -> Iterator[OutgoingRecord]:
+        before = self.plan.before
+        for run in runs:
+            old = run.number % before
+            for index, key in enumerate(run.keys):
+                if run.offsets[index] < end:
+                    chosen = partition_for(key, count)
+                    if chosen is None or chosen % before != old:
+                        chosen = old  # the application chose the partition explicitly
+                    value, at_ms = run.values[index], run.kafka_timestamps[index]
+                    headers = None if run.headers is None else run.headers[index]
+                    yield OutgoingRecord(run.topic, chosen, key, value, at_ms, headers)
+
+
+def _get_offset_without_guard(state: StoppedAppState, partition: Partition) -> OffsetBackupRecord:
+    """Return a partition's committed offset and metadata, without the rescale's lockout prefix.
+
+    While a rescale is in progress, it keeps workers from starting by adding a prefix to the
+    offset metadata. An interrupted rescale may have left that prefix behind.
+    """
+    at, backup = state.committed[partition], state.kept.get(partition)
+    tables = None if backup is None else backup.tables
+    # An interrupted rescale may have left its prefix in the metadata.
+    return OffsetBackupRecord(
+        "", at.offset or 0, strip_offset_guard(at.metadata), is_last=True, tables=tables
+    )
