@@ -68,6 +68,8 @@ class RescaledTopic:
         count: The partition count after the rescale.
         first: The partition count before the topic's first rescale.
         is_shuffled: Whether any of the topic's rescales was a shuffle.
+        omits_schema_id: Whether producers hash keys without their Schema Registry prefix. Only a
+            shuffle determines this.
     """
 
     topic_id: str
@@ -75,6 +77,7 @@ class RescaledTopic:
     count: int
     first: int
     is_shuffled: bool = False
+    omits_schema_id: bool = False
 
     @property
     def counts(self) -> range:

@@ -101,11 +101,12 @@ async def _require_nothing_held(clients: KafkaClients, app_id: str) -> None:
     """Faust would take a position in a sorted topic for an offset, and skip and repeat records."""
     partitions = await clients.admin.list_partitions()
     committed = await clients.read_offsets(partitions, OffsetReadConsistency.LATEST)
-    if topics := sorted({each.topic for each, at in committed.items() if at.sort_state}):
+    held = [each for each, at in committed.items() if at.sort_state or (at.offset or 0) < 0]
+    if topics := sorted({each.topic for each in held}):
         raise ConfigError(
             f"{app_id} cannot be handed back to Faust yet: records of {', '.join(topics)} wait to "
-            "be sorted. Nothing was changed. Stop the producers, and run the workers until "
-            "'onceflow lag' shows no lag."
+            "be sorted, or in the backlog of a rescale. Nothing was changed. Stop the producers, "
+            "and run the workers until 'onceflow lag' shows no lag."
         )
 
 

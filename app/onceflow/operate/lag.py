@@ -17,6 +17,7 @@ from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from functools import partial
 from typing import NamedTuple
 
 from onceflow.decisions.commit.offset_metadata_codec import (
@@ -26,13 +27,15 @@ from onceflow.decisions.commit.offset_metadata_codec import (
     parse_marker,
 )
 from onceflow.decisions.commit.partition_takeover import OffsetResetPolicy
+from onceflow.decisions.rescale_plan import Backlog, RescaleState
 from onceflow.engine.clients.offset_backup import apply_backup_records, find_known_topics
+from onceflow.engine.clients.rescale_state_storage import RESCALE_PARTITION, read_rescale_record
 from onceflow.engine.clients.worker_context import offset_backup_topic_name, wall_ms
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.ids import Partition, is_same_topic
 from onceflow.kafka.admin import ABSENT, ConsumerGroupInfo, KafkaAdmin, describe_group
-from onceflow.kafka.changelog_reader import fetch_next_timestamps, read_to_end
+from onceflow.kafka.changelog_reader import ChangelogReader, fetch_next_timestamps, read_to_end
 from onceflow.kafka.committed_offsets import (
     CommittedOffsetReader,
     OffsetAndMetadata,
@@ -253,6 +256,8 @@ async def read_lag(target: CommandTarget, group: str | None, timeout_s: float) -
             admin.fetch_start_offsets(wanted),
             admin.fetch_end_offsets(wanted),
         )
+        has_backlog = any((at.offset or 0) < 0 for at in committed.values())
+        rescale = await fetch_last_rescale(config, admin, app) if has_backlog else None
     ends = {p: PartitionLogBounds(start[p], stable[p], high[p]) for p in wanted}
     positions = {
         p: resolve_start_offset(committed[p].offset, ends[p], target.get_reset_policy(p.topic))
@@ -275,7 +280,20 @@ async def read_lag(target: CommandTarget, group: str | None, timeout_s: float) -
         )
         for partition in sorted(wanted)
     ]
+    if rescale is not None:
+        rows = [
+            _add_backlog(e, rescale.backlogs.get(Partition(e.topic, e.partition))) for e in rows
+        ]
     return build_lag_report(app, described.state, rows, is_pending=is_pending)
+
+
+def _add_backlog(row: PartitionLag, backlog: Backlog | None) -> PartitionLag:
+    """Correct the lag of a partition whose committed offset is in the backlog of a rescale."""
+    if backlog is None or row.committed is None or row.committed >= 0:
+        return row
+    if row.state is CommittedOffsetState.OUT_OF_LOG and row.log_start <= backlog.resume:
+        row = replace(row, state=CommittedOffsetState.COMMITTED)
+    return replace(row, lag=backlog.count_lag(row.committed, row.last_stable_offset))
 
 
 async def fetch_committed_offsets(
@@ -441,6 +459,17 @@ async def load_offset_backup(
     backups = {p: at for p, at in present.items() if is_same_topic(ids[p.topic], at.topic_id)}
     recreated = frozenset(present.keys() - backups.keys())
     return OffsetBackupSnapshot(backups, ids, recreated, frozenset(find_known_topics(found)))
+
+
+async def fetch_last_rescale(
+    config: ClientConfig, admin: KafkaAdmin, app_id: str
+) -> RescaleState | None:
+    """Return the stored state of the application's most recent rescale, or None."""
+    topic = offset_backup_topic_name(app_id)
+    found = (await admin.describe_topics([topic])).get(topic)
+    if found is None or found.partition_count <= RESCALE_PARTITION:
+        return None
+    return await asyncio.to_thread(read_rescale_record, partial(ChangelogReader, config), topic)
 
 
 def read_offset_backup_topic(

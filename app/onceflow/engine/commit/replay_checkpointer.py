@@ -331,10 +331,11 @@ class ReplayCheckpointer(EpochListener):
         """Encode this worker's offsets and watermarks as a point-in-time replay checkpoint.
 
         Each task is included completely or not at all. A task is left out if ``committed`` lacks an
-        offset for any of the task's input partitions.
+        offset for any of the task's input partitions, or one of them is in a rescale's backlog.
         """
         open_tasks = [*self._tasks.open.values()]  # the event loop may open others meanwhile
-        tasks = [each for each in open_tasks if each.partitions <= committed.keys()]
+        replayable = {each for each, offset in committed.items() if offset >= 0}
+        tasks = [each for each in open_tasks if each.partitions <= replayable]
         tables = {
             Partition(str(source.changelog_topic_name), task.id.number): (
                 task.store.changelog_position(source.name) or 0

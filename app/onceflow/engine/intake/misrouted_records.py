@@ -154,16 +154,30 @@ class MisroutedRecordHandler:
             )
 
 
+def route_shuffled_record(key: bytes | None, number: int, topic: RescaledTopic) -> tuple[int, int]:
+    """Return where a record of partition ``number`` belongs, and the count it was placed for.
+
+    If no count explains the partition, the producer has chosen it. The record then stays, and the
+    count is 0.
+    """
+    if key and topic.omits_schema_id:
+        key = strip_schema_prefix(key)
+    if (chosen := partition_for(key, topic.count)) == number:
+        return number, topic.count
+    count = find_count_of_placement(key, number, topic.counts)
+    return (chosen if count and chosen is not None else number), count
+
+
 def _compute_correct_partition(key: bytes | None, number: int, rescaled: RescaledTopic) -> int:
     """Return the number of the partition in which a record belongs after a rescale.
 
     ``number`` is the partition that the record was read from. A record without a key stays there.
     """
+    if rescaled.is_shuffled:
+        return route_shuffled_record(key, number, rescaled)[0]
     chosen = partition_for(key, rescaled.count)
     if chosen is None or chosen == number:
         return number
     # Producers differ in whether they hash a key's schema id prefix, so accept both.
     bare = partition_for(strip_schema_prefix(key or b""), rescaled.count)
-    if rescaled.is_shuffled:
-        return chosen if find_count_of_placement(key, number, rescaled.counts) else number
     return number if bare == number else rescaled.resolve_correct_partition(number, chosen)

@@ -583,6 +583,7 @@ class EngineRuntime(EngineComponents):
             for partition, offset in self.inbox.machine.committed_offsets.items()
             if partition.topic in self.context.topology.repartition_topics and offset > 0
         }
+        done = {each: offset for each, offset in done.items() if offset >= 0}  # not in a backlog
         if done:
             task = asyncio.ensure_future(self.replay_checkpointer.delete_processed_records(done))
             task.add_done_callback(_log_cleanup_failure)

@@ -7,7 +7,6 @@ import time
 from collections.abc import Collection, Mapping
 from contextlib import closing
 from dataclasses import replace
-from functools import partial
 from math import inf
 from typing import Any
 
@@ -17,23 +16,19 @@ from onceflow.decisions.rescale_plan import (
     RescaleState,
     used_partition_counts,
 )
-from onceflow.engine.clients.rescale_state_storage import (
-    RESCALE_PARTITION,
-    read_rescale_record,
-)
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX, outbox_topic_name
-from onceflow.engine.clients.worker_context import offset_backup_topic_name, wall_ms
+from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.tables.deduplication_table import DeduplicationTable
 from onceflow.ids import LEADER_SUFFIX, Partition
 from onceflow.kafka.admin import KafkaAdmin
-from onceflow.kafka.changelog_reader import ChangelogReader, fetch_next_timestamps
+from onceflow.kafka.changelog_reader import fetch_next_timestamps
 from onceflow.kafka.committed_offsets import (
     OffsetReadConsistency,
 )
 from onceflow.kafka.configuration import ClientConfig
 from onceflow.limits import ADMIN_S_MAX, OFFSETS_S_MAX, RESCALE_SAMPLE_RECORDS
-from onceflow.operate.lag import open_admin_clients
+from onceflow.operate.lag import fetch_last_rescale, open_admin_clients
 from onceflow.operate.progress_reporting import PrintLine
 from onceflow.operate.rescale.executor import (
     ImportFunction,
@@ -124,7 +119,7 @@ async def collect_rescale_facts(
     own = f"{app.conf.id}-"
     changelogs = {each.topic for each in state.changelogs if each.topic.startswith(own)}
     with closing(KafkaAdmin(config)) as admin:
-        last = await _read_last_rescale(config, admin, app.conf.id)
+        last = await fetch_last_rescale(config, admin, app.conf.id)
         if last is not None:
             last = replace(last, stage=_determine_rescale_stage(last, state, request.way))
         rescale = None if last is None or last.stage is RescaleStage.DONE else last
@@ -193,6 +188,12 @@ def _inspect_records(
     config, state, topics = get_runtime(app).clients.config, facts.state, facts.topics
     if facts.is_shuffle or _needs_shuffle(app, request, facts, present):
         topics = {name: replace(at, is_shuffled=True) for name, at in topics.items()}
+        for name, codecs in get_runtime(app).topic_registry.schema_topics.items():
+            if name in topics and codecs.keys is not None:
+                # onceflow omits the id, and most other producers do not.
+                usual = replace(topics[name], omits_schema_id=name in facts.between)
+                is_wrong = bool(_find_misplaced_record(config, state, {name: usual}, present))
+                topics[name] = replace(usual, omits_schema_id=usual.omits_schema_id != is_wrong)
         facts = replace(facts, topics=topics, is_shuffle=True)
     else:
         args = config, state, topics, facts.inputs, facts.growth, request
@@ -340,17 +341,6 @@ def _determine_rescale_stage(
     ):
         return RescaleStage.RETURNING
     return last.stage
-
-
-async def _read_last_rescale(
-    config: ClientConfig, admin: KafkaAdmin, app_id: str
-) -> RescaleState | None:
-    """Return the stored state of the application's most recent rescale, or None."""
-    topic = offset_backup_topic_name(app_id)
-    found = (await admin.describe_topics([topic])).get(topic)
-    if found is None or found.partition_count <= RESCALE_PARTITION:
-        return None
-    return await asyncio.to_thread(read_rescale_record, partial(ChangelogReader, config), topic)
 
 
 def _collect_table_facts(

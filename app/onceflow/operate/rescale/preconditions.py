@@ -15,10 +15,12 @@ The checks run before any partition is added. There are three cases:
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from math import inf
 from typing import Any, cast
 
 from onceflow.decisions.rescale_plan import REPARTITION_ADVICE, RescaledTopic
+from onceflow.engine.intake.misrouted_records import route_shuffled_record
 from onceflow.engine.runtime.runtime import EngineRuntime
 from onceflow.engine.stores.key_mismatch_warnings import iter_misplaced_records
 from onceflow.engine.stores.table_base import StoredTable
@@ -158,9 +160,9 @@ def find_misplaced_record(
 
 def _iter_unexplained_records(run: RecordRun, at: RescaledTopic, present: int) -> Iterator[int]:
     if at.is_shuffled:
-        counts = range(at.first, present + 1)
+        at = replace(at, count=present)
         for index, key in enumerate(run.keys):
-            if key is not None and not find_count_of_placement(key, run.number, counts):
+            if key is not None and not route_shuffled_record(key, run.number, at)[1]:
                 yield index
         return
     for index, chosen in iter_misplaced_records(run, at.before):

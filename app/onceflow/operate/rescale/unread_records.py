@@ -19,6 +19,7 @@ from onceflow.decisions.commit.offset_metadata_codec import CommittedOffset, par
 from onceflow.decisions.order.sort_state import SortState
 from onceflow.decisions.rescale_plan import Backlog, RescaledTopic
 from onceflow.engine.clients.worker_context import wall_ms
+from onceflow.engine.intake.misrouted_records import route_shuffled_record
 from onceflow.engine.intake.sort_buffer import to_rows
 from onceflow.environment import env
 from onceflow.errors import DataAtRisk, OnceflowError, Unreachable
@@ -32,7 +33,6 @@ from onceflow.kafka.changelog_reader import (
 )
 from onceflow.kafka.cli_transaction_writer import OutgoingRecord
 from onceflow.kafka.configuration import ClientConfig
-from onceflow.kafka.partitioner import find_count_of_placement, partition_for
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import (
     LOG_IDLE_TIMEOUT_S,
@@ -50,7 +50,7 @@ _SORT: Final = """
     CREATE TABLE sorted AS SELECT rowid AS id, topic, target, key, source, at_ms
     FROM records
     WINDOW earlier AS (PARTITION BY topic, source, key ORDER BY rowid)
-    ORDER BY topic, target, max(at_ms) OVER earlier, max(placed_for) OVER earlier, source, rowid
+    ORDER BY topic, target, max(at_ms) OVER earlier, placed_for, source, rowid
 """
 _FIND_UNDETERMINED: Final = """
     SELECT topic, count(DISTINCT key), min(key) FROM (
@@ -194,9 +194,7 @@ class UnreadRecords:
             self.firsts.setdefault(run.partition, offset)
             if 0 <= at_ms <= latest_ms:
                 self._last_ms[run.partition] = at_ms
-            # A record stays if it has no key, or its producer has chosen the partition.
-            placed_for = find_count_of_placement(key, run.number, topic.counts)
-            target = partition_for(key, topic.count) if placed_for else run.number
+            target, placed_for = route_shuffled_record(key, run.number, topic)
             if target != run.number:
                 self._copied.add(run.topic)
             headers = (run.headers and run.headers[index]) or []

@@ -34,7 +34,7 @@ from onceflow.decisions.commit.offset_metadata_codec import (
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.runtime.topology_description import EdgeKind, Topology, find_reachable_nodes
 from onceflow.errors import ConfigError, DataAtRisk
-from onceflow.ids import Incarnation, Partition
+from onceflow.ids import BACKLOG_OFFSET_MAX, Incarnation, Partition
 from onceflow.kafka.admin import GroupMember
 from onceflow.kafka.committed_offsets import OffsetAndMetadata
 
@@ -365,7 +365,7 @@ def _choose_start_offset(
         start = bounds.high
     elif is_internal and not is_emptied:
         # Unread repartitioned records are in no table yet, and will not be sent again.
-        start = min(max(known or 0, bounds.low), bounds.high)
+        start = known if (known or 0) < 0 else min(max(known or 0, bounds.low), bounds.high)
         if partition in state.made_again and bounds.low < bounds.high:
             raise ConfigError(
                 f"The internal topic {topic} was replaced by one that has records, as on a "
@@ -406,7 +406,7 @@ def _check_start_offsets(
         if partition not in bounds:
             raise ConfigError(f"{name} does not exist. Nothing was changed.")
         (low, high, _), offset = bounds[partition], starts[partition]
-        if offset is not None and not low <= offset <= high:
+        if offset is not None and offset > BACKLOG_OFFSET_MAX and not low <= offset <= high:
             raise ConfigError(
                 f"Offset {offset} is out of range for {name}, which has the offsets {low} to "
                 f"{high}. Nothing was changed."

@@ -161,7 +161,7 @@ def test_partitions_added_externally_are_adopted():
     counts, topics = {"orders": 2, "log": 2}, described({"orders": 4, "log": 2})
     grown = select_topics_to_grow(RescaleRequest("orders", 4), None, counts, topics)
     assert [(at.before, at.count) for at in grown.values()] == [(2, 4), (2, 4)]
-    with pytest.raises(ConfigError, match=r"\(4 in Kafka\).*Choose 4, 6, 8"):
+    with pytest.raises(ConfigError, match=r"\(4 in Kafka\).*Choose 4 or more"):
         select_topics_to_grow(RescaleRequest("orders", 2), None, counts, topics)
     with pytest.raises(ConfigError, match=r"orders has 2 .*cannot remove .*Choose 6, 8, 10"):
         select_topics_to_grow(
