@@ -38,7 +38,7 @@ Offset = NewType("Offset", int)
 BACKLOG_OFFSET_MAX = Offset(-10)
 """The backlog of a rescale has negative offsets, up to this one. Higher ones are placeholders."""
 
-NO_OFFSET: int = -(2**62)
+MIN_OFFSET: int = -(2**62)
 """Lower than any offset, which neither 0 nor -1 is."""
 
 SCHEME = "onceflow"
@@ -62,7 +62,7 @@ NO_TOPIC_ID = "AAAAAAAAAAAAAAAAAAAAAA"
 
 def is_explicit_offset(offset: int) -> bool:
     """Return whether an offset is a position in a log or in a backlog, and no placeholder."""
-    return offset >= 0 or NO_OFFSET < offset <= BACKLOG_OFFSET_MAX
+    return offset >= 0 or MIN_OFFSET < offset <= BACKLOG_OFFSET_MAX
 
 
 def is_same_topic(topic_id: str, other_id: str) -> bool:

@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from typing import NamedTuple
 
-from onceflow.ids import NO_OFFSET, Partition
+from onceflow.ids import MIN_OFFSET, Partition
 
 
 class AsyncCallRecords(NamedTuple):
@@ -138,7 +138,7 @@ class AsyncCallScheduler:
 
     def may_call(self, partition: Partition, offset: int) -> bool:
         """Return False if the worker drains, and the record is left to the next owner."""
-        return self.last_offsets is None or offset <= self.last_offsets.get(partition, NO_OFFSET)
+        return self.last_offsets is None or offset <= self.last_offsets.get(partition, MIN_OFFSET)
 
     def start_next_call(self) -> AsyncCallRecords | None:
         """Start the next call and return its records, or None if no call may start now."""

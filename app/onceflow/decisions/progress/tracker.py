@@ -22,7 +22,7 @@ from onceflow.decisions.order.wait_graph import Upstream
 from onceflow.decisions.progress.bounds import Bound, BoundQueue, Poll, find_highest_key
 from onceflow.decisions.progress.initial_load import InitialLoad
 from onceflow.decisions.progress.source_progress import PartitionSnapshot, SourceProgress
-from onceflow.ids import NO_OFFSET, Partition
+from onceflow.ids import MIN_OFFSET, Partition
 
 if TYPE_CHECKING:
     from onceflow.decisions.event_time.watermark_propagation import PendingWatermarks
@@ -64,7 +64,7 @@ class PartitionProgress:
     """
 
     def __init__(self) -> None:
-        self.reached = self.polled_to = self.fetched_to = NO_OFFSET
+        self.reached = self.polled_to = self.fetched_to = MIN_OFFSET
         self.at_end_s, self.confirmed_s = -math.inf, 0.0
         self.first_arrival_s, self.restarted_s = math.inf, -math.inf
         self.first_end: int | None = None

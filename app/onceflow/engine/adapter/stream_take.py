@@ -25,7 +25,7 @@ from onceflow.engine.execution.record_event import (
 )
 from onceflow.engine.execution.stream_reader import InFlightBatch, StreamReader
 from onceflow.engine.runtime.runtime import get_punctuator, get_runtime
-from onceflow.ids import NO_OFFSET, AttemptId, Partition
+from onceflow.ids import MIN_OFFSET, AttemptId, Partition
 
 if TYPE_CHECKING:
     from onceflow.engine.adapter.topic import Topic
@@ -211,7 +211,7 @@ class TakeBuffer:
         self.cursor.is_awaited = self.cursor.is_awaited and bool(self.cursor.collected)
         last, index = due[-1]
         taken = self.cursor.taken
-        taken[partition] = max(taken.get(partition, NO_OFFSET), last.run.offsets[index] + 1)
+        taken[partition] = max(taken.get(partition, MIN_OFFSET), last.run.offsets[index] + 1)
         self.cursor.in_progress += len(due)
         # A failure here is attributed to the single record, not to the list.
         self.reader.delivered_range = None

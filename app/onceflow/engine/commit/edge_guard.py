@@ -50,7 +50,7 @@ from onceflow.engine.stores.state_source import StateSource
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.environment import env
 from onceflow.errors import OnceflowError, StaleAttempt, TopologyError
-from onceflow.ids import NO_OFFSET, Partition
+from onceflow.ids import MIN_OFFSET, Partition
 from onceflow.observe.log_events import LogEvent
 
 if TYPE_CHECKING:
@@ -266,7 +266,7 @@ class EdgeGuard:
             at.partition: [
                 times_ms if count == len(times_ms) else times_ms[:count]
                 for run, times_ms, _ in at.event_times.runs
-                if (count := bisect_left(run, offsets.get(at.partition, NO_OFFSET)))
+                if (count := bisect_left(run, offsets.get(at.partition, MIN_OFFSET)))
             ]
             for at in self._watermarks.progress.inputs.busy
         }

@@ -43,7 +43,7 @@ from onceflow.errors import (
     Unreachable,
     invariant,
 )
-from onceflow.ids import NO_OFFSET, Offset, Partition
+from onceflow.ids import MIN_OFFSET, Offset, Partition
 from onceflow.kafka.errors import ProducerFull
 from onceflow.limits import RETRY_BACKOFF_S_MAX
 from onceflow.observe.health import HeartbeatSource
@@ -684,7 +684,7 @@ class EpochDriver:
         mine = frozenset(partitions) & committed.keys() & self.intake.progress.fetched_partitions
         self.intake.drop_queues(mine)
         self.intake.resume_fetching(
-            {p: Offset(max(committed[p], left.get(p, NO_OFFSET))) for p in mine}
+            {p: Offset(max(committed[p], left.get(p, MIN_OFFSET))) for p in mine}
         )
 
     def _mark_stopped(self) -> None:

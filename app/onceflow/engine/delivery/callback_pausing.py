@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from onceflow.engine.execution.commit_event_queue import EpochEnded, EpochListener
 from onceflow.engine.topology.agent_inspection import get_topic_names
-from onceflow.ids import NO_OFFSET, Partition, TaskId
+from onceflow.ids import MIN_OFFSET, Partition, TaskId
 
 if TYPE_CHECKING:
     from onceflow.decisions.commit.state_machine_events import PartitionStartPosition
@@ -98,7 +98,7 @@ class CallbackPauser(EpochListener):
 
     def on_commit(self, ended: EpochEnded) -> None:
         for task, last in [*self._last_offsets.items()]:
-            is_written = all(ended.offsets.get(each, NO_OFFSET) > at for each, at in last.items())
+            is_written = all(ended.offsets.get(each, MIN_OFFSET) > at for each, at in last.items())
             if is_written or task not in self.tasks.open:
                 del self._last_offsets[task]
                 self.paused.unpin(task)

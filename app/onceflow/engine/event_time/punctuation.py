@@ -49,7 +49,7 @@ from onceflow.engine.execution.uncommitted_records import MaxEventTimeScanner
 from onceflow.engine.stores.table_base import StoredTable
 from onceflow.environment import env
 from onceflow.errors import ProcessingError, StaleAttempt
-from onceflow.ids import NO_OFFSET, Partition, TaskId
+from onceflow.ids import MIN_OFFSET, Partition, TaskId
 from onceflow.kafka.records import RecordRun
 from onceflow.observe import metric_definitions
 
@@ -644,7 +644,7 @@ class DueCallbackPunctuator:
             start_ms = UNKNOWN_MS if start_ms is None else start_ms
             made = ReaderWatermark(at, cursor, latest, start_ms, is_idle=True)
             made.peers = self.graph.order.peers.get(partition.topic, ())
-            position = self.failures.inbox.machine.committed_offsets.get(partition, NO_OFFSET)
+            position = self.failures.inbox.machine.committed_offsets.get(partition, MIN_OFFSET)
             sorted_ms = watermarks.upstream.get_sorted_limit_ms(partition, position)
             if sorted_ms and not context.is_event_time_frozen:
                 made.latest = MaxEventTimeScanner(at.event_times, limit_ms)

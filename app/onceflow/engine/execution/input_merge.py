@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from onceflow.engine.execution.agent_handoff import AgentHandoff, Turn
-from onceflow.ids import NO_OFFSET
+from onceflow.ids import MIN_OFFSET
 
 if TYPE_CHECKING:
     from onceflow.engine.execution.input_partition import InputPartitions
@@ -128,12 +128,12 @@ class MergedInput:
         return found
 
     def find_next_offset(self) -> int:
-        """Return the next record's offset, or `NO_OFFSET` if it is in flight or not fetched."""
+        """Return the next record's offset, or `MIN_OFFSET` if it is in flight or not fetched."""
         if (found := self.find_next()) is None:
             queue = self.inputs[self.partition].queue
-            return queue[0].run.offsets[0] if queue else NO_OFFSET
+            return queue[0].run.offsets[0] if queue else MIN_OFFSET
         _, batch, index = found
-        return NO_OFFSET if batch is None else batch.run.offsets[index]
+        return MIN_OFFSET if batch is None else batch.run.offsets[index]
 
     def list_unfinished_runs(self) -> list[RecordRun]:
         """Return the fetched runs whose times are known and that have records to be processed."""

@@ -22,7 +22,7 @@ from onceflow.engine.execution.uncommitted_records import (
     UncommittedEventTimes,
     UncommittedRecords,
 )
-from onceflow.ids import NO_OFFSET, Offset, Partition
+from onceflow.ids import MIN_OFFSET, Offset, Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import PIECE_RECORDS_FIRST
 
@@ -191,7 +191,7 @@ class InputPartitions(dict[Partition, InputPartition]):
         """Discard the records below the committed offsets, and return their number."""
         records = 0
         for at in [*self.busy]:
-            records += at.unfinished.discard_committed(offsets.get(at.partition, NO_OFFSET))
+            records += at.unfinished.discard_committed(offsets.get(at.partition, MIN_OFFSET))
             if not at.unfinished:
                 del self.busy[at]
         return records

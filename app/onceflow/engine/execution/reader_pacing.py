@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from onceflow.environment import env
-from onceflow.ids import NO_OFFSET
+from onceflow.ids import MIN_OFFSET
 from onceflow.limits import PIECE_RECORDS_FIRST, PIECE_RECORDS_MAX
 
 if TYPE_CHECKING:
@@ -115,9 +115,9 @@ class ReaderPacer:
         for at in inputs:
             topic, cursors = at.partition.topic, self.get_cursors(at.partition)
             limit = (
-                cursors[0].gate.limits.get(at.partition, NO_OFFSET)
+                cursors[0].gate.limits.get(at.partition, MIN_OFFSET)
                 if len(cursors) > 1
-                else NO_OFFSET
+                else MIN_OFFSET
             )
             late = [e for e in cursors if e.in_progress or e.is_behind(at.partition, limit)]
             if late and (records := at.unfinished.count_records_before(limit)[0]):
@@ -173,7 +173,7 @@ class ReaderPacer:
         if any(each.in_progress or each.collected or each.batch is batch for each in cursors):
             return False
         furthest = max(
-            [each.get_reached_offset(batch.partition) for each in cursors], default=NO_OFFSET
+            [each.get_reached_offset(batch.partition) for each in cursors], default=MIN_OFFSET
         )
         return not any(each.is_behind(batch.partition, furthest) for each in cursors)
 

@@ -51,7 +51,7 @@ from onceflow.engine.execution.stream_reader import (
     SuspectedFailureRecords,
 )
 from onceflow.errors import invariant
-from onceflow.ids import NO_OFFSET, AttemptId, Partition
+from onceflow.ids import MIN_OFFSET, AttemptId, Partition
 
 if TYPE_CHECKING:
     from faust.types import AppT
@@ -432,7 +432,7 @@ class SubscriptionCursor:
     def finish_batch(self, batch: InFlightBatch) -> None:
         """Mark a batch as read: each of its records was delivered or is buffered by ``take()``."""
         self.batch = None
-        done = self.done.get(batch.partition, NO_OFFSET)
+        done = self.done.get(batch.partition, MIN_OFFSET)
         self.done[batch.partition] = max(done, batch.next_offset)  # more, if it was given back
         self._release_batch(batch)
 
@@ -448,8 +448,8 @@ class SubscriptionCursor:
             self.on_batch_finished(batch)
 
     def get_reached_offset(self, partition: Partition) -> int:
-        """Return `get_position`, or `NO_OFFSET` if there is none."""
-        return NO_OFFSET if (position := self.get_position(partition)) is None else position
+        """Return `get_position`, or `MIN_OFFSET` if there is none."""
+        return MIN_OFFSET if (position := self.get_position(partition)) is None else position
 
     def get_position(self, partition: Partition) -> int | None:
         """Return the offset of the next record that this subscription delivers from a partition.
@@ -647,7 +647,7 @@ class RecordDeliveryGate:
                 position = cursor.get_position(partition)
                 if position is not None:
                     self.closed_cursor_offsets[partition] = max(
-                        self.closed_cursor_offsets.get(partition, NO_OFFSET), position
+                        self.closed_cursor_offsets.get(partition, MIN_OFFSET), position
                     )
             self.signal_progress()
 
@@ -865,8 +865,8 @@ def set_drain_limit(gate: RecordDeliveryGate, partition: Partition) -> None:
     if partition in gate.closed_cursor_offsets:
         reached.append(gate.closed_cursor_offsets[partition])
     if reached:
-        floor = _NO_LIMIT if partition.topic in gate.awaited_topics else NO_OFFSET
-        gate.limits[partition] = max(*reached, gate.targets.get(partition, NO_OFFSET), floor)
+        floor = _NO_LIMIT if partition.topic in gate.awaited_topics else MIN_OFFSET
+        gate.limits[partition] = max(*reached, gate.targets.get(partition, MIN_OFFSET), floor)
 
 
 def has_handled_later_record(cursor: SubscriptionCursor, partition: Partition, offset: int) -> bool:
@@ -877,7 +877,7 @@ def has_handled_later_record(cursor: SubscriptionCursor, partition: Partition, o
     later record's writes and sends, but not its offset (INV-EPOCH-3).
     """
     begun = cursor.begun if cursor.batch is None else {**cursor.begun, cursor.batch: cursor.index}
-    return cursor.done.get(partition, NO_OFFSET) > offset + 1 or any(
+    return cursor.done.get(partition, MIN_OFFSET) > offset + 1 or any(
         index and batch.partition == partition and batch.run.offsets[index - 1] > offset
         for batch, index in begun.items()
     )

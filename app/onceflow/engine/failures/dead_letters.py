@@ -33,6 +33,7 @@ from onceflow.engine.execution.commit_event_queue import CommitEventInbox, Epoch
 from onceflow.engine.execution.stream_reader import FailureOffsetRange, SuspectedFailureRecords
 from onceflow.errors import SerializationError
 from onceflow.ids import OnRetriesExhausted, Partition
+from onceflow.kafka.backlog import ORIGIN_HEADER, find_origin
 from onceflow.kafka.records import Headers, RecordRun
 from onceflow.limits import DEAD_LETTER_HEADER_BYTES_MAX
 from onceflow.observe import metric_definitions
@@ -493,17 +494,20 @@ class DeadLetterWriter(EpochListener):
         mode = [{"shadow": True}] if self.context.upgrade_policy.is_shadow else []
         readers = READERS, orjson.dumps([run.topic, *agents, *mode]).decode()
         who = [(TIMESTAMP, str(run.kafka_timestamps[index])), (AGENT, culprit.agent), readers]
+        (number, log_offset), offset = find_origin(run, index), run.offsets[index]
         if run.log_offsets is not None:
-            who.insert(0, (LOG_OFFSET, str(run.log_offsets[index])))
-        if (offset := run.offsets[index]) == NO_OFFSET:
+            who.insert(0, (LOG_OFFSET, str(log_offset)))
+        if min(offset, run.get_log_offset(index)) < 0:  # Only workers know a backlog's offsets.
+            offset = log_offset
+        elif offset == NO_OFFSET:
             offset = self._row_offset = max(self._row_offset + 1, NO_OFFSET + wall_ms() * 1000)
-        headers = build_dead_letter_headers(run.partition, offset, who, error.reason)
+        headers = build_dead_letter_headers(Partition(run.topic, number), offset, who, error.reason)
         stack = (STACK, encode_utf8(error.stack, slice(-DEAD_LETTER_HEADER_BYTES_MAX, None)))
         original = run.headers[index] if run.headers is not None else None
         topic = self.context.dead_letter_topic
         transaction = self.clients.transaction
         key, value = run.keys[index], run.values[index]
-        whole = [*(original or []), *headers, stack]
+        whole = [*(each for each in original or () if each[0] != ORIGIN_HEADER), *headers, stack]
         fits = self.rejected_sends.can_send_full_dead_letter(topic, culprit)
         delivered = self.rejected_sends.build_dead_letter_callback(topic, culprit)
         produce = partial(self.sender.produce, transaction, topic, on_delivery=delivered)

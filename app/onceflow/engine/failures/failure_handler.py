@@ -84,7 +84,7 @@ from onceflow.errors import (
     StaleAttempt,
     TransactionAborted,
 )
-from onceflow.ids import NO_OFFSET, AttemptId, CommitEpoch, Offset, Partition
+from onceflow.ids import MIN_OFFSET, AttemptId, CommitEpoch, Offset, Partition
 from onceflow.limits import REFUSED_BACKOFF_S
 from onceflow.observe.log_events import LogEvent
 from onceflow.observe.logs import EventLogger
@@ -872,7 +872,7 @@ class FailureHandler(EpochListener):
         """Discard the failure state of records that are now committed."""
         self.seals_failed = 0
         for at in [at for at in ended.inputs if at.failed]:
-            committed = ended.offsets.get(at.partition, NO_OFFSET)
+            committed = ended.offsets.get(at.partition, MIN_OFFSET)
             for offset, agent in [each for each in at.failed if each[0] < committed]:
                 del at.failed[offset, agent]
                 at.fails_since_ms = None

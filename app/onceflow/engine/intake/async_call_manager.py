@@ -23,7 +23,7 @@ from onceflow.engine.execution.record_event import (
 )
 from onceflow.engine.failures.dead_letters import is_for_other_app, resolve_recipients
 from onceflow.environment import env
-from onceflow.ids import NO_OFFSET, Partition
+from onceflow.ids import MIN_OFFSET, Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.observe import metric_definitions
 from onceflow.observe.log_events import LogEvent
@@ -213,7 +213,7 @@ class AsyncCallManager(EpochListener):
             self.drop_partitions(partitions)
             for partition in partitions:
                 self.inputs[partition].calls.clear()
-                self._deferred[partition] = NO_OFFSET
+                self._deferred[partition] = MIN_OFFSET
 
     def is_record_for_other_agents(self, agent: str, run: RecordRun, index: int) -> bool:
         """Return whether ``agent`` must skip the record at ``index``.

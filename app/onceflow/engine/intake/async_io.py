@@ -57,7 +57,7 @@ from onceflow.engine.failures.skip_without_abort import AgentRecordFailure
 from onceflow.engine.intake.call_pacing import CallPacer
 from onceflow.environment import env
 from onceflow.errors import ConfigError, ProcessingError
-from onceflow.ids import NO_OFFSET, AttemptId, Partition
+from onceflow.ids import MIN_OFFSET, AttemptId, Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import REFUSED_BACKOFF_S
 from onceflow.observe import metric_definitions
@@ -491,14 +491,14 @@ class AgentAsyncCallRunner:
         for at in ended.inputs:
             state = at.calls.get(self.name)
             if state is not None:
-                offset = ended.offsets.get(at.partition, NO_OFFSET)
+                offset = ended.offsets.get(at.partition, MIN_OFFSET)
                 for each in self.scheduler.pop_committed_offsets(at.partition, offset):
                     state.results.pop(each, None)
                     self._has_committed = True
                 if state.stop is not None:
                     self._stop_if_failed_record_is_next(at.partition, state.stop)
         for partition, kept in list(self._kept.items()):
-            for each in [each for each in kept if each < ended.offsets.get(partition, NO_OFFSET)]:
+            for each in [each for each in kept if each < ended.offsets.get(partition, MIN_OFFSET)]:
                 del kept[each]
             if not kept:
                 del self._kept[partition]
@@ -614,7 +614,7 @@ class AgentAsyncCallRunner:
 
 def _find_last_called_offset(at: InputPartition) -> int:
     """Return the last uncommitted offset with any agent's result or call in flight, if any."""
-    offsets = [NO_OFFSET]
+    offsets = [MIN_OFFSET]
     for state in at.calls.values():
         offsets += state.results
         offsets += [offset for offset, record in state.pending.items() if record.is_called]

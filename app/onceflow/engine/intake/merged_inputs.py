@@ -27,7 +27,7 @@ from onceflow.engine.execution.input_merge import (
 )
 from onceflow.engine.execution.input_partition import DeliveryWaitReason, InputPartition
 from onceflow.environment import env
-from onceflow.ids import NO_OFFSET, Partition
+from onceflow.ids import MIN_OFFSET, Partition
 from onceflow.kafka.records import RecordRun
 
 if TYPE_CHECKING:
@@ -152,7 +152,7 @@ class MergedInputs:
         at, committed = intake.inputs[partition], intake.inbox.machine.committed_offsets
         if partition not in committed:
             return UNKNOWN_HEAD_MS
-        done = [each.done.get(partition, NO_OFFSET) for each in intake.get_cursors(partition)]
+        done = [each.done.get(partition, MIN_OFFSET) for each in intake.get_cursors(partition)]
         position = at.queue[0].run.offsets[0] if at.queue else max([committed[partition], *done])
         if not self._context.upgrade.can_process(partition, position):
             return math.inf

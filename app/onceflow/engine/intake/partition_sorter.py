@@ -30,7 +30,7 @@ from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.intake.sort_buffer import Row, SortBuffer, to_rows, to_run
 from onceflow.environment import env
 from onceflow.errors import invariant
-from onceflow.ids import NO_OFFSET, Partition
+from onceflow.ids import MIN_OFFSET, Partition
 from onceflow.kafka.records import RecordRun
 
 _RANGES_MAX: Final = 8
@@ -152,7 +152,7 @@ class PartitionSorter:
             self._closed.popleft()
         for poll, key in bounds:
             # A poll says nothing about the predecessors of a record that was written after it.
-            if rows := self._open.pop(key, poll.written.get(self.partition, NO_OFFSET)):
+            if rows := self._open.pop(key, poll.written.get(self.partition, MIN_OFFSET)):
                 return rows
         return []
 

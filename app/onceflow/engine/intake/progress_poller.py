@@ -21,7 +21,7 @@ from onceflow.engine.clients.unread_record_detection import EndOffsetTracker
 from onceflow.engine.clients.worker_context import wall_ms
 from onceflow.engine.intake.on_demand_poller import OnDemandPoller
 from onceflow.environment import env
-from onceflow.ids import NO_OFFSET, Partition
+from onceflow.ids import MIN_OFFSET, Partition
 from onceflow.kafka.committed_offsets import OffsetReadConsistency
 
 if TYPE_CHECKING:
@@ -165,7 +165,7 @@ class ProgressPoller:
 
     def _get_written(self, partition: Partition) -> int:
         at, before = self._inputs[partition].progress, self.tracker.snapshots.get(partition)
-        return max(at.polled_to, at.fetched_to, before.end if before else NO_OFFSET)
+        return max(at.polled_to, at.fetched_to, before.end if before else MIN_OFFSET)
 
     async def _fetch_offsets(
         self, wanted: Collection[Partition]

@@ -51,7 +51,7 @@ from onceflow.engine.intake.set_up_hold import SetUpHold
 from onceflow.engine.intake.table_catch_up_wait import TableWaitTracker
 from onceflow.environment import env
 from onceflow.errors import Unreachable, invariant
-from onceflow.ids import NO_OFFSET, Offset, Partition
+from onceflow.ids import MIN_OFFSET, Offset, Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.observe import metric_definitions
 
@@ -703,7 +703,7 @@ class RecordIntake(EpochListener):
             invariant(poll is not None, "INV-EPOCH-3: only a subscribed consumer is positioned")
             for partition in offsets.keys() & self.inputs.keys():
                 self.inputs[partition].unfinished.truncate(offsets[partition])
-                self.inputs[partition].progress.fetched_to = NO_OFFSET
+                self.inputs[partition].progress.fetched_to = MIN_OFFSET
             started = cast("PollThreadProtocol", poll).start_at(self.sorted.rewind(offsets))
             self.inbox.spawn(self._wait_for_seek(started))
 

@@ -16,7 +16,7 @@ from onceflow.decisions.order.sort_state import FIRST_KEY, NO_KEY, SORT_HEADER
 from onceflow.engine.failures.dead_letters import READERS
 from onceflow.environment import env
 from onceflow.errors import OnceflowError
-from onceflow.ids import NO_OFFSET, Partition
+from onceflow.ids import MIN_OFFSET, Partition
 from onceflow.kafka.records import Headers, RecordRun, total_size_bytes
 
 Row: TypeAlias = "tuple[bytes, int, bytes | None, bytes | None, int, Headers | None]"
@@ -136,7 +136,7 @@ class SortBuffer:
             if loaded_bytes > self._get_limit_bytes() // 2:
                 break
         rows.sort()
-        count = bisect_left(rows, min((bound, NO_OFFSET), self.first or (bound, NO_OFFSET)))
+        count = bisect_left(rows, min((bound, MIN_OFFSET), self.first or (bound, MIN_OFFSET)))
         if rows and max(map(get_offset, rows)) >= end:
             count = next((index for index in range(count) if rows[index][1] >= end), count)
         self.add(rows[count:])

@@ -31,7 +31,7 @@ from onceflow.engine.pending.pending_record import (
 )
 from onceflow.environment import env
 from onceflow.errors import ProcessingError
-from onceflow.ids import NO_OFFSET, AttemptId, Offset, OnRetriesExhausted, Partition
+from onceflow.ids import MIN_OFFSET, AttemptId, Offset, OnRetriesExhausted, Partition
 from onceflow.kafka.records import RecordRun
 from onceflow.limits import REFUSED_BACKOFF_S
 from onceflow.observe import metric_definitions
@@ -112,7 +112,7 @@ class KeyOrderRunner:
             return len(run) if self._is_retired else 0
         if not at.owned.is_set():  # By now, its tables are restored and loaded.
             committed = self.intake.inbox.machine.committed_offsets
-            self._forget(at, committed.get(run.partition, NO_OFFSET))
+            self._forget(at, committed.get(run.partition, MIN_OFFSET))
             self._suspended.discard(run.partition)
             at.owned.set()
         self._schedule_starts()
@@ -349,7 +349,7 @@ class KeyOrderRunner:
 
     def on_commit(self, ended: EpochEnded) -> None:
         for at in self._select(each.partition for each in ended.inputs):
-            self._forget(at, ended.offsets.get(at.partition, NO_OFFSET))
+            self._forget(at, ended.offsets.get(at.partition, MIN_OFFSET))
             self._on_change(at)
 
     def _select(self, partitions: Iterable[Partition]) -> list[PendingPartition]:

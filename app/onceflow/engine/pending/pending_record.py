@@ -11,7 +11,7 @@ from zlib import crc32
 from onceflow.decisions.key_order import KeyedRecord, KeyOrderQueue
 from onceflow.engine.execution.detached_event import BufferedEffects
 from onceflow.engine.stores.table_base import StoredTable
-from onceflow.ids import NO_OFFSET, Partition
+from onceflow.ids import MIN_OFFSET, Partition
 from onceflow.kafka.records import RecordRun
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ class PendingPartition:
     partition: Partition
     queue: KeyOrderQueue[RecordWork] = field(default_factory=KeyOrderQueue[Any])
     owned: asyncio.Event = field(default_factory=asyncio.Event)
-    head: int = NO_OFFSET
+    head: int = MIN_OFFSET
     running: int = 0
     is_leaving: bool = False
 

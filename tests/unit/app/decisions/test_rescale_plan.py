@@ -30,13 +30,11 @@ def test_keys_of_a_partition_move_only_to_its_own_new_partitions():
     assert sorted(every) == [*range(8, 32)]
 
 
-@pytest.mark.parametrize(
-    ("count", "reason"),
-    [(12, "not a larger multiple"), (8, "not a larger multiple"), (4, "cannot remove")],
-)
-def test_partition_counts_that_would_mix_state_are_rejected(count, reason):
-    with pytest.raises(ConfigError, match=reason):
-        check_rescale_factor("orders", 8, count, 8)
+@pytest.mark.parametrize(("count", "present"), [(8, 8), (4, 8), (10, 12)])
+def test_the_new_partition_count_must_be_larger(count, present):
+    with pytest.raises(ConfigError, match="cannot remove"):
+        check_rescale_factor("orders", 8, count, present)
+    check_rescale_factor("orders", 8, 12, present)
     check_rescale_factor("orders", 8, 16, 16)
 
 

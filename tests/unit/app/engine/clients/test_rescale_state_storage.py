@@ -48,4 +48,4 @@ def test_earlier_versions_reject_unknown_rescale_state():
     }
     assert [stage for stage, number in formats.items() if number != 1] == [RescaleStage.RETURNING]
     with pytest.raises(DataAtRisk, match="newer version"):
-        decode_rescale_state(EARLIER.replace(b'"format":1', b'"format":3'))
+        decode_rescale_state(EARLIER.replace(b'"format":1', b'"format":4'))
