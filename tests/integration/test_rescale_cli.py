@@ -140,6 +140,40 @@ def test_a_rescale_can_be_undone_until_a_worker_starts(shop, monkeypatch):
     assert "a worker has started" in str(shop.rescale("--undo", code=4)["refusals"])
 
 
+def test_keys_keep_their_order_after_producers_have_used_two_counts(shop):
+    shop.publish([1], 2)
+    assert shop.work("a") == shop.expected()
+    shop.admin.create_partitions([NewPartitions(shop.source, 3)])[shop.source].result()
+    for value, count in enumerate([2, 3, 2, 3, 3], 2):
+        shop.publish([value], count, at_ms=value * 60_000)
+
+    def rescale(count, *options):
+        options = "--record-key", "tens=same", "--producers-stopped", *options
+        return shop.build_document("rescale", "APP", f"{shop.source}={count}", *options)
+
+    def survey():
+        [found] = [each for each in rescale(3)["backlogs"] if each["topic"] == shop.source]
+        return found["records"], found["undetermined_keys"]
+
+    assert survey() == (5 * len(KEYS), 0)
+    shop.publish([7], 2, at_ms=420_000)
+    shop.publish([8], 3, at_ms=420_000)
+    moving = [
+        key for key in map(str.encode, KEYS) if partition_for(key, 2) != partition_for(key, 3)
+    ]
+    assert survey() == (7 * len(KEYS), len(moving))
+
+    assert rescale(3, "--execute")["stage"] == "done"
+    assert shop.build_document("lag", "APP")["lag"] >= 7 * len(KEYS)
+    shop.publish([9], 3, at_ms=480_000)
+    assert rescale(5, "--execute")["stage"] == "done"  # The first backlog is still unread.
+    shop.publish([10], 5, at_ms=540_000)
+    assert shop.work("a", "b") == shop.expected()
+    assert sum(shop.tens().values()) == len(shop.sent)
+    assert len(shop.program.wait_values(shop.source, len(shop.sent))) == len(shop.sent)
+    assert shop.build_document("lag", "APP")["lag"] == 0
+
+
 def test_partitions_that_others_added_get_their_state(shop):
     shop.publish([1, 2], 2)
     worker = shop.program.start("a")
