@@ -47,8 +47,8 @@ AFFECTED = 1000
 class Shop(AppWithWorkers):
     """An application with a past."""
 
-    def __init__(self, folder, kafka, app_id):
-        super().__init__(folder, kafka, app_id, SOURCE, PARTITIONS)
+    def __init__(self, folder, kafka, app_id, source):
+        super().__init__(folder, kafka, app_id, source, PARTITIONS)
         self.source = self.topic(f"{app_id}-in", PARTITIONS)
         self.sent = 0
 
@@ -100,8 +100,8 @@ def new_shop(tmp_path_factory, kafka):
     folder = tmp_path_factory.mktemp("shops")
     with apps_in_folder(folder) as apps:
 
-        def make(name):
-            apps.append(Shop(folder, kafka, f"audited-{name}-{time.time_ns()}"))
+        def make(name, source=SOURCE):
+            apps.append(Shop(folder, kafka, f"audited-{name}-{time.time_ns()}", source))
             return apps[-1]
 
         yield make
@@ -164,3 +164,65 @@ def test_an_audit_finds_rows_that_a_rescale_has_misplaced(new_shop, monkeypatch)
         each for each in CUSTOMERS[1:] if partition_for(each.encode(), count) >= 2 * PARTITIONS
     }
     assert broken.audit().keys() == wrong
+
+
+IN_KEY_ORDER = """
+    import asyncio
+
+    orders = app.Table("orders", default=int)
+    latest = app.Table("latest")
+    source = app.topic(app.conf.id + "-in", key_type=str, value_serializer="json")
+    out = app.topic(app.conf.id + "-out", value_serializer="json", partitions=1)
+    overtaken = asyncio.Event()
+
+    @app.agent(source, name="add", concurrency=4, in_order="key", call_timeout_s=600)
+    async def add(stream):
+        async for customer, order in stream.items():
+            if order["id"] == 0:
+                await asyncio.Event().wait()
+            if order["id"] < 0 and not app.is_shadow:
+                raise ValueError(order)
+            orders[customer] += 1 + (order["id"] == 1000 and not app.is_shadow)
+            await out.send(value=order["id"])
+
+    @app.agent(source, concurrency=4, in_order="key", call_timeout_s=600)
+    async def note(stream):
+        async for order in stream:
+            if order["id"] == 0 and not app.is_shadow:
+                await overtaken.wait()
+            if order["id"] in (0, 1000):
+                latest["id"] = order["id"]
+            if order["id"] == 2:
+                overtaken.set()
+"""
+
+
+def test_an_audit_includes_the_records_that_overtook_an_unfinished_one(new_shop):
+    shop = new_shop("overtaken", IN_KEY_ORDER)
+    stuck, doubled, failed, *others = [
+        each for each in CUSTOMERS if partition_for(each.encode(), PARTITIONS) == 0
+    ]
+    shop.start(ONCEFLOW_DRAIN_TIMEOUT_S="1")
+    shop.order(CUSTOMERS)
+    shop.wait_processed()
+    shop.order([stuck], 0)
+    shop.order([doubled], AFFECTED)
+    shop.order([failed], -1)
+    shop.order(CUSTOMERS)
+    shop.wait_processed(dropped=3)
+    shop.order([doubled], 2)
+    shop.wait_processed(dropped=3)
+    processed_ms = time.time() * 1000
+
+    def is_noted():
+        shop.order(others)
+        time.sleep(1)
+        notes = shop.program.read(f"{shop.app_id}-onceflow-moments")
+        return notes and decode_checkpoint(notes[-1][2]).at_ms > processed_ms
+
+    until(is_noted, shop.program.tails)
+    done = run_script([script("onceflow"), "audit", f"{shop.module}:app", "-o", "json"])
+    assert done.returncode == 1, (done.stdout, done.stderr)
+    found = json.loads(done.stdout)
+    differences = [(row["key"], row["stored"], row["replayed"]) for row in found["differences"]]
+    assert (differences, found["unsteady"]) == ([(doubled, 5, 4)], ["latest"])

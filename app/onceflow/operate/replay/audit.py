@@ -6,6 +6,7 @@ The recomputed state must equal the stored state.
 from __future__ import annotations
 
 import asyncio
+import json
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass
@@ -14,6 +15,8 @@ from typing import Any
 
 from onceflow.decisions.replay_checkpoints import find_replay_start
 from onceflow.engine.runtime.runtime import get_runtime
+from onceflow.engine.tables.row_decoders import iter_key_encodings
+from onceflow.operate.replay.finished_records import list_key_orders
 from onceflow.operate.replay.runner import ReplayRequest, ReplayRunner
 from onceflow.operate.replay.state_comparison import (
     EntryDifference,
@@ -104,11 +107,40 @@ async def run_state_audit(
             *compared.differences,
             *await asyncio.to_thread(list, find_duplicates_in_wrong_partition(app, replay)),
         )
+        marks = {each.finished.name for each in list_key_orders(app)}
+        differences = tuple(each for each in differences if each.table not in marks)
         uncertain = _find_tables_with_compacted_input(app, replay) | compared.unfinished
+        uncertain |= _find_tables_that_depend_on_turns(app, replay, marks)
         unsteady = tuple(sorted({each.table for each in differences} & uncertain))
         differences = tuple(each for each in differences if each.table not in unsteady)
-        rows = dict(Counter(row.table for row in decode_changed_entries(app, replay.log.changed)))
+        changed = decode_changed_entries(app, replay.log.changed)
+        rows = dict(Counter(row.table for row in changed if row.table not in marks))
     return AuditResult(request.from_ms, request.until_ms, rows, differences, unsteady)
+
+
+def _find_tables_that_depend_on_turns(app: Any, replay: ReplayRunner, marks: set[str]) -> set[str]:
+    """Return the tables of the key-ordered agents that share entries among keys or agents.
+
+    The history does not record the order in which their records took effect.
+    """
+    runtime, found = get_runtime(app), set[str]()
+    graph, changed = runtime.graph, replay.log.changed
+    for agent in app.agents.values():
+        if agent.key_order is None:
+            continue
+        [pending] = agent.key_order.topic.topics
+        used = [e for e in graph.get_agent_topics_and_tables(agent).tables if e.name not in marks]
+        for table in used:
+            rows = {p: each for p, each in changed.items() if p.topic == table.changelog_topic_name}
+            is_shared = graph.get_topics_that_update_table(table) != frozenset([pending])
+            keys = (each.key for each in decode_changed_entries(app, rows))
+            texts = (key if isinstance(key, str) else json.dumps(key, default=str) for key in keys)
+            if any(
+                is_shared or replay.pending_keys[pending].isdisjoint(iter_key_encodings(text))
+                for text in texts
+            ):
+                found.update(each.name for each in used)
+    return found
 
 
 def _find_tables_with_compacted_input(app: Any, replay: ReplayRunner) -> set[str]:

@@ -55,6 +55,11 @@ from onceflow.operate.records.in_memory_app_runner import (
     DecodedOutputRecord,
     decode_produced_record,
 )
+from onceflow.operate.replay.finished_records import (
+    list_key_orders,
+    read_finished_offsets,
+    select_offsets,
+)
 from onceflow.operate.replay.point_in_time_topics import (
     RecordedInputReader,
     ReplayLog,
@@ -196,6 +201,7 @@ class ReplayRunner:
         start: the offsets and watermarks at which the replay starts.
         log: the in-memory stand-in for Kafka. It collects the table entries that the replay
             changes.
+        pending_keys: the keys of the replayed records of each pending topic.
     """
 
     def __init__(
@@ -225,6 +231,8 @@ class ReplayRunner:
         self._feeds = frozenset(chain.from_iterable(watermarks))
         self._recorded: RecordedInputReader
         self._sorts: RecordedSorts
+        self._finished: dict[Partition, set[int]] = {}
+        self.pending_keys = {e.topic.topics[0]: set[bytes | None]() for e in list_key_orders(app)}
 
     def _select_partitions_of_key(self, start: ReplayStartPosition) -> ReplayStartPosition:
         """Restrict ``start`` to the partitions that can contain the key being replayed.
@@ -396,9 +404,8 @@ class ReplayRunner:
         for name, agent in self._app.agents.items():
             if agent.key_order is not None:
                 yield (
-                    f"{name} runs concurrently in key order. The replay lacks the records that had "
-                    "overtaken an unfinished one at its end, and keys may take other turns, so a "
-                    "difference in the agent's tables need not be an error."
+                    f"{name} runs concurrently in key order. Its keys may take other turns in the "
+                    "replay, so results that depend on the order of different keys may differ."
                 )
         if skipped := get_runtime(self._app).background.skipped:
             yield (
@@ -444,7 +451,7 @@ class ReplayRunner:
         its list of results is empty.
         """
         await self._driver.commit()  # adopts the event time of the start
-        for step in plan_replay_steps(self._history.notes, self.start, self._request.until_ms):
+        async for step in self._plan_steps():
             self.log.drop_buffered_input()
             self.log.ahead_ms = max(self.log.ahead_ms, step.at_ms)
             results: list[ReplayResult] = []
@@ -461,6 +468,27 @@ class ReplayRunner:
             results += self._take_new_results()
             yield step.at_ms, results if step.at_ms >= self._request.from_ms else []
 
+    async def _plan_steps(self) -> AsyncIterator[ReplayStep]:
+        """Yield the recorded steps, and one for the records that overtook an unfinished one."""
+        checkpoints, until_ms = self._history.notes, self._request.until_ms
+        for step in plan_replay_steps(checkpoints, self.start, until_ms):
+            yield step
+        ends = find_replay_start(checkpoints, until_ms).tables
+        self._finished = await asyncio.to_thread(
+            read_finished_offsets, self._app, self.start.tables, ends
+        )
+        if self._finished:
+            offsets = {each: max(at) + 1 for each, at in self._finished.items()}
+            yield ReplayStep(min(until_ms, checkpoints[-1].at_ms), offsets, {})
+
+    def _read_commit(self, partition: Partition, position: int) -> list[RecordRun]:
+        runs = self._sorts.read_commit(partition, position, self._recorded.read_up_to_offset)
+        if partition in self._finished:
+            runs = select_offsets(runs, self._finished[partition])
+        if partition.topic in self.pending_keys:
+            self.pending_keys[partition.topic].update(*[run.keys for run in runs])
+        return runs
+
     def _iter_commit_input_split_by_key(
         self, step: ReplayStep
     ) -> Iterator[tuple[list[RecordRun], ReplayedInputRecord | None]]:
@@ -472,13 +500,7 @@ class ReplayRunner:
         """
         topics = self._group_merged_partitions(step.offsets.keys() & self._recorded.partitions)
         for topic in reversed(topics) if self._request.is_reversed else topics:
-            runs = [
-                run
-                for p in topic
-                for run in self._sorts.read_commit(
-                    p, step.offsets[p], self._recorded.read_up_to_offset
-                )
-            ]
+            runs = [run for p in topic for run in self._read_commit(p, step.offsets[p])]
             if not self._key_encodings:
                 yield runs, None
                 continue
