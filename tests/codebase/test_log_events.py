@@ -46,6 +46,7 @@ LEVELS_KEPT = {
         past_not_kept state_memory_low timestamp_near_retention timestamp_replaced
         topic_settings_unknown coordinator_unreachable http_port_taken web_port_taken
         size_limit_not_inherited warm_up_timed_out standby_unavailable standby_misplaced
+        join_postponed
         agent_replaced callback_never_called web_server_exposed value_not_assigned
         entry_used_as_value overlapping_windows_assigned closed_window_read window_written_for_batch
         late_records_dropped lookup_without_wait key_format_mismatch state_abandoned

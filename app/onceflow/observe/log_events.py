@@ -155,6 +155,12 @@ class LogEvent(StrEnum):
     """info: The ``tasks`` need a long restore. It runs in the background, while the worker
     processes its other tasks."""
 
+    JOIN_POSTPONED = "join_postponed"
+    """warning: The ``members`` of the group run ``agent`` without its pending topic. This worker is
+    ready, but gets no partitions until they have left.
+
+    Action: Continue the rolling restart."""
+
     WARMING_UP = "warming_up"
     """info: The worker joins its group when ``cold_stores`` standby replicas, on any worker, have
     caught up. Its own lack ``remaining`` changelog records."""

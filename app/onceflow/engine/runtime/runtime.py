@@ -25,6 +25,7 @@ from onceflow.engine.execution.external_call_guard import ExternalCallGuard
 from onceflow.engine.failures.failure_options import resolve_failure_options
 from onceflow.engine.runtime.background_tasks import BackgroundTaskController
 from onceflow.engine.runtime.component_wiring import EngineComponents
+from onceflow.engine.runtime.key_order_rollout import wait_for_key_order_rollout
 from onceflow.engine.runtime.lifespan import LifespanRunner
 from onceflow.engine.runtime.program_checks import (
     check_declarations,
@@ -263,7 +264,8 @@ class EngineRuntime(EngineComponents):
 
     async def join_group(self, topics: list[str]) -> None:
         """Subscribe to ``topics``, after a warm-up if the application has standby replicas."""
-        if await self.standbys.start():
+        has_warmed_up = await self.standbys.start()
+        if await wait_for_key_order_rollout(self) or has_warmed_up:
             if self.context.is_stopping:
                 return
             # Commands cannot see a worker that is no member yet. Takeovers check the topics.

@@ -1,0 +1,15 @@
+"""Adding or removing a pending topic neither loses nor repeats a record."""
+
+from onceflow.simulation.runner import run_in_subprocesses
+
+EXPECTED = {
+    "added_in_a_rolling_restart": "1/1 2/2 3/3, exits [], ready 3",
+    "removed": "1/1 2/2, exits [2]; 1/1 2/2 3/3, exits [2]",
+    "renamed": "1/1 2/2, exits [2]; 1/1 2/2 3/3, exits [2]",
+    "discarded": "1/1, exits [2]; 1/1 3/2, exits [2]",
+}
+"""Each output is a ticket's number and the count of its key's processed tickets."""
+
+
+def test_a_change_waits_for_earlier_workers_and_for_pending_records():
+    assert dict(run_in_subprocesses("simulation.key_order_changes:play", EXPECTED)) == EXPECTED
