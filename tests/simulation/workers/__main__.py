@@ -51,6 +51,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     add("--refactorings", action="store_true", help="compare spellings; see refactoring.py")
     add("--outages", action="store_true", help="compare live and backlog; see outages.py")
     add("--key-order", action="store_true", help="run agents in key order; see key_order.py")
+    add("--rescales", action="store_true", help="add partitions under load; see rescales.py")
     names = {"nargs": "+", "default": [], "choices": sorted(NAMES), "metavar": "NAME"}
     add("--with", dest="required", help="run only outage seeds with all of: %(choices)s", **names)
     add("--without", help="run only outage seeds with none of these routes and features", **names)
@@ -146,12 +147,13 @@ def sweep(options: argparse.Namespace, engine: dict) -> bool:
 
 
 def sweep_property(options: argparse.Namespace, **engine) -> bool:
-    """Run the seeds of `refactoring`, `outages` or `key_order`, and return whether all passed."""
+    """Run the seeds of a property with its own generator, and return whether all passed."""
     seeds, totals = count(options.first), Counter()
     if options.outages:
         seeds = select_seeds(options.first, options.required, options.without)
     request = {"is_verbose": options.log, "design": options.design}
     request |= {"scenario": "key_order"} if options.key_order else {}
+    request |= {"scenario": "rescales"} if options.rescales else {}
     requests = [request | {"seed": seed} for seed in islice(seeds, options.log or options.seeds)]
     for outcome in run_requests(requests, jobs=options.jobs, **engine):
         print_problems(outcome)
@@ -191,7 +193,7 @@ def main(arguments: list[str]) -> int:
         return int(not mutations.hunt(options.mutations, options.first, options.jobs))
     if options.mutation:
         engine = mutations.subprocess_options(options.mutation)
-    if options.key_order:
+    if options.key_order or options.rescales:
         return int(not sweep_property(options, **engine))
     run = repeat if options.log or options.plan or options.scenario else sweep
     return int(not run(options, engine))

@@ -72,6 +72,10 @@ class Cluster:
         """Create a topic. Settings that are not given have Kafka's defaults."""
         self._broker.create_topic(name, partitions, config or {})
 
+    def add_partitions(self, name: str, partitions: int) -> None:
+        """Increase the partition count of a topic to ``partitions``."""
+        self._broker.add_partitions(name, partitions)
+
     def append(
         self,
         topic: str,

@@ -13,6 +13,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from confluent_kafka import KafkaError
 
+from onceflow.ids import Partition
 from onceflow.simulation.scheduler import Scheduler, SimulatedProcess
 
 T = TypeVar("T")
@@ -65,6 +66,7 @@ class Network:
         broker_started_s: The time at which the broker last started, or None while it is stopped.
         session_s_max: An upper limit on the session timeout of all consumer group members.
         fetch_records_max: For each throttled topic, how many records a fetch returns per partition.
+        stalled_partitions: The partitions for which a fetch returns the lag, but no records.
         on_request: Callbacks that run when a request is sent. They receive the sending process and
             the request's API name.
     """
@@ -79,6 +81,7 @@ class Network:
         self.connections: dict[Connection, None] = {}
         self.session_s_max = float("inf")
         self.fetch_records_max: dict[str, int] = {}
+        self.stalled_partitions: set[Partition] = set()
         self.on_request: list[Callable[[SimulatedProcess, str], None]] = []
         self._isolated: list[SimulatedProcess] = []
         self._fates: dict[tuple[SimulatedProcess, str], list[Fate]] = {}
