@@ -18,14 +18,14 @@ WINDOW_MS, GAP_MS, TIMER_MS, JOIN_MS, GRACE_MS = 1000, 455, 705, 1505, 200
 """Timestamps are multiples of 10 ms, so none is at the end of a session, timer or join interval."""
 
 _STYLES = {"plain": 6, "ahead": 1, "take": 1, "batches": 1, "key order": 1.5}
-_COUNTS = {(2, 3): 12, (3, 4): 2, (3, 5): 1, (2, 5): 1, (2, 3, 4): 3, (1, 2, 3): 1, (2, 3, 6): 0.5}
+_COUNTS = {(2, 3): 20, (3, 4): 2, (3, 5): 1, (2, 5): 1, (2, 3, 4): 3, (1, 2, 3): 1, (2, 3, 6): 0.5}
 _CHOICES = (
     {"prices": 0.15, "join": 0.1},
     {"two_phase": 0.12, "outbox": 0.12},
     {"sorted": 0.5},
     {"historical": 0.35, "idle end": 0.04},
     {"late records": 0.6},
-    {"two workers": 0.12},
+    {"two workers": 0.08},
     *({name: 0.2} for name in ("failures", "small limits", "stale producer", "null keys")),
 )
 """The probabilities of the features. Those of one group exclude each other."""
@@ -115,7 +115,7 @@ def draw_design(rng: Random) -> Design:
         agents.append(_draw_agent(rng, GROUPED, "plain", timed[: 2 + ("sorted" in features)]))
     settings = {
         "record_bound_s": 2,
-        "commit_interval_ms": rng.choice((100, 200, 300)),
+        "commit_interval_ms": rng.choice((100, 300, 300, 500)),
         "group_protocol": rng.choice(("classic", "consumer")),
     }
     if "small limits" in features:
@@ -137,7 +137,7 @@ def _draw_features(rng: Random, groups: tuple[dict[str, float], ...]) -> tuple[s
 
 
 def _draw_agent(rng: Random, name: str, style: str, timed: tuple[str, ...]) -> Agent:
-    return Agent(name, style, tuple(each for each in timed if rng.random() < 0.45))
+    return Agent(name, style, tuple(each for each in timed if rng.random() < 0.4))
 
 
 def _draw_step(rng: Random, before: int, after: int) -> Step:
@@ -146,7 +146,7 @@ def _draw_step(rng: Random, before: int, after: int) -> Step:
         features = ("producers stopped", *(each for each in features if "backlog" in each))
     elif "outside growth" in features:
         grown = rng.randint(before + 1, after)
-    kills = [rng.randrange(rng.choice((12, 60, 150))) for _ in range(rng.choice((0, 0, 1, 1, 2)))]
+    kills = [rng.randrange(rng.choice((12, 50, 99))) for _ in range(rng.choice((0, 0, 0, 1, 1, 2)))]
     faults = [
         Fault(kind, round(rng.uniform(0, 0.3), 3), rng.randrange(2), 0.1, rng.choice(_POINTS))
         for kind in rng.choices(_FAULTS, k=rng.choice((0, 0, 0, 1, 1, 2)))

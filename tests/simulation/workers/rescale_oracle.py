@@ -136,7 +136,7 @@ class Oracle:
     def list_missing(self, expected: set[tuple], rows: list[dict]) -> list:
         if surplus := self.results.keys() - expected:
             similar = [e for e in expected - self.results.keys() if e[:2] == min(surplus)[:2]]
-            self.report("wrong result", f"{min(surplus)}, while {sorted(similar)} are missing")
+            self.report("wrong result", f"{min(surplus)}, while {sorted(similar)[:3]} are missing")
         missing = sorted(expected - self.results.keys())[:8]
         if self.design.has("two_phase", "outbox") and len(rows) < len(self.list_rows()):
             missing.append("sink rows")

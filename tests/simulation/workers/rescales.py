@@ -19,6 +19,7 @@ from onceflow.simulation.simulation import CommandKilled, Simulation
 from onceflow.simulation.sinks import SimulatedDatabase
 from onceflow.simulation.worker import WorkerExit
 from simulation.rescale_command import run_rescale
+from simulation.workers.capacities import override_capacities
 from simulation.workers.model import WRITES
 from simulation.workers.rescale_design import APP_ID, INPUT, SETTLE_S, Design, Step, draw_design
 from simulation.workers.rescale_input import Producers
@@ -28,6 +29,7 @@ from simulation.workers.time_bound import MARGIN_S, failover_terms
 
 _SESSION_S = 2.0
 _REFUSALS_MAX = 4
+_CHUNKING_MODULES = "rescale.unread_records", "state.changelog_rows"
 _WRITES = (*WRITES, "CreateTopics", "CreatePartitions", "OffsetCommit", "DeleteRecords")
 
 
@@ -185,6 +187,8 @@ class Run:
     def follow_advice(self, refusal: str, attempts: int) -> None:
         if re.search(r"(?i)(start|let) the workers", refusal):
             self.run_workers(SETTLE_S * max(1, attempts))
+        elif "run the command after that" in refusal:
+            self.simulation.sleep(SETTLE_S)
         else:
             self.simulation.report_problem("rescale refused", refusal)
             raise _RunFailedError
@@ -231,7 +235,8 @@ class Run:
 def rescales(simulation: Simulation) -> None:
     design = draw_design(simulation.scheduler.get_random("rescales"))
     simulation.scheduler.trace("design", str(design))
-    with suppress(_RunFailedError):
+    capacities = [(f"operate.{each}.RESCALE_PIECE_RECORDS", 5) for each in _CHUNKING_MODULES]
+    with override_capacities(capacities * design.has("small limits")), suppress(_RunFailedError):
         Run(simulation, design).run()
     simulation.problems[:] = [
         each._replace(detail=f"{each.detail}; in {design}") for each in simulation.problems[:1]
