@@ -456,6 +456,11 @@ class Settings(BaseModel):
     and log a warning, but can silently lose records or state if one of the application's topics is
     deleted and recreated. Topic ids are always used if the brokers report them."""
 
+    idempotency_keys: Literal["auto", "topic_id"] = "auto"
+    """Which idempotency keys include a hash of the topic id. With "auto", only those of a topic
+    that was recreated or mirrored, which the offset backup topic shows. With "topic_id", all keys
+    do, so they stay unique without that topic. Stop all workers gracefully before a change."""
+
     standby_replicas: Annotated[int, Field(ge=0)] = 0
     """With 1, another worker keeps a warm copy of each task's state, so that a task moves without a
     long restore. Higher values count as 1. Faust's table_standby_replicas sets this too."""

@@ -26,7 +26,7 @@ GROUPS = {
     "http_state_token_file http_tls_ca http_advertised",
     "Upgrades and state history": (
         "upgrade_from rebuild after renamed silent_calls keep_past verify_past compatibility "
-        "typed_keys"
+        "typed_keys idempotency_keys"
     ),
     "Schema Registry": "schema_registry schema_registry_token schema_registry_tls schema_subjects "
     "schema_registration",

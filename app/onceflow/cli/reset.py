@@ -30,6 +30,7 @@ from onceflow.errors import ConfigError
 from onceflow.ids import Partition
 
 if TYPE_CHECKING:
+    from onceflow.operate.reset.lost_input import LostInput
     from onceflow.operate.reset.planning import DuplicatedOutputs, ResetPlan, ResetRequest
 
 app = typer.Typer()
@@ -151,6 +152,11 @@ def reset(
         block_reset_if_kept_tables_are_lost,
     )
     from onceflow.operate.reset.execute import collect_app_state, execute_reset, fence_earlier_reset
+    from onceflow.operate.reset.idempotency_keys import (
+        add_unrecorded_move_to_reset_plan,
+        iter_key_warnings,
+    )
+    from onceflow.operate.reset.lost_input import iter_lost_input
     from onceflow.operate.reset.planning import (
         block_reset_if_redrives_duplicate,
         check_reset_allowed,
@@ -164,17 +170,21 @@ def reset(
     if execute:
         fence_earlier_reset(application)
     state = asyncio.run(collect_app_state(application, request, in_doubt))
-    plan = plan_reset(application.conf.id, request, state)
-    plan, replayed = asyncio.run(
-        add_version_effects_to_reset_plan(get_runtime(application), plan, state)
-    )
+    plan, runtime = plan_reset(application.conf.id, request, state), get_runtime(application)
+    plan, replayed = asyncio.run(add_version_effects_to_reset_plan(runtime, plan, state))
     plan = asyncio.run(block_reset_if_kept_tables_are_lost(application, plan, state))
     if not begin.sent_back_skipped:
         plan = block_reset_if_redrives_duplicate(plan, replayed)
     if execute:
         check_reset_allowed(plan)
         plan = asyncio.run(add_repairs_to_reset_plan(application, plan))
-    for line in format_duplicate_output_warnings(plan.again):
+        plan = asyncio.run(add_unrecorded_move_to_reset_plan(runtime, plan, request, state))
+    lost = [*iter_lost_input(plan, request, state)]
+    for line in (
+        *(each.format_warning() for each in lost),
+        *format_duplicate_output_warnings(plan.again),
+        *iter_key_warnings(plan, request, state),
+    ):
         print_message(line)
     if plan.obsolete_letters:
         print_message(
@@ -183,7 +193,9 @@ def reset(
         )
     emptied = execute_reset(application, plan, print_message) if execute else None
     print_result(
-        build_reset_document(plan, emptied), output, partial(print_reset_plan, is_each=is_each)
+        build_reset_document(plan, emptied, lost),
+        output,
+        partial(print_reset_plan, is_each=is_each),
     )
     if execute:
         print_message("The reset is complete. Now start the workers.")
@@ -230,7 +242,9 @@ def parse_partition_offset(text: str) -> tuple[Partition, int]:
     return Partition(topic, int(number)), int(offset)
 
 
-def build_reset_document(plan: ResetPlan, emptied: Mapping[str, int] | None) -> dict[str, Any]:
+def build_reset_document(
+    plan: ResetPlan, emptied: Mapping[str, int] | None, lost: Sequence[LostInput] = ()
+) -> dict[str, Any]:
     """Return the JSON output of ``onceflow reset``. The field names are a public interface.
 
     ``emptied`` maps each table's name to its number of deleted entries. It is None for a dry run.
@@ -257,6 +271,7 @@ def build_reset_document(plan: ResetPlan, emptied: Mapping[str, int] | None) -> 
         "fenced": plan.to_fence,
         "untouched": UNCHANGED_BY_RESET,
         "again": plan.again._asdict(),
+        "lost_input": [each._asdict() for each in lost],
     }
 
 

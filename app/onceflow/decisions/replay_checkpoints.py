@@ -282,6 +282,27 @@ def latest_compatible_checkpoints(
     return found[::-1]
 
 
+def latest_checkpoints_of_table(
+    checkpoints: Sequence[ReplayCheckpoint], changelog: str
+) -> Sequence[ReplayCheckpoint]:
+    """Return the newest checkpoints through which one table can be read, oldest first.
+
+    Reading runs no agent, so the code and all other topics may have changed in between. The
+    returned checkpoints do not mention them.
+    """
+    return latest_compatible_checkpoints(
+        [
+            each._replace(
+                program=each.program and "any",
+                topics={name: at for name, at in each.topics.items() if name == changelog},
+                offsets={},
+                tables={p: at for p, at in each.tables.items() if p.topic == changelog},
+            )
+            for each in checkpoints
+        ]
+    )
+
+
 def find_time_of_offset(
     checkpoints: Iterable[ReplayCheckpoint],
     positions_of: Callable[[ReplayCheckpoint], Mapping[Partition, int]],

@@ -438,12 +438,14 @@ class OffsetBackupSnapshot(NamedTuple):
         topic_ids: the current ids of all topics.
         made_again: partitions with a backed-up offset whose topic was deleted and recreated.
         known_topics: the topics for which a worker has written a metadata record.
+        metadata: all records of the topic.
     """
 
     positions: Mapping[Partition, OffsetBackupRecord]
     topic_ids: Mapping[str, str]
     made_again: frozenset[Partition]
     known_topics: frozenset[str]
+    metadata: Mapping[Partition, OffsetBackupRecord]
 
 
 async def load_offset_backup(
@@ -451,14 +453,14 @@ async def load_offset_backup(
 ) -> OffsetBackupSnapshot:
     """Read the application's offset backup, and match it against the current topics."""
     if Partition(offset_backup_topic_name(app_id), 0) not in all_partitions:
-        return OffsetBackupSnapshot({}, {}, frozenset(), frozenset())
+        return OffsetBackupSnapshot({}, {}, frozenset(), frozenset(), {})
     found = await asyncio.to_thread(read_offset_backup_topic, config, app_id)
     topics = await admin.describe_topics({each.topic for each in all_partitions})
     ids = {name: topic.topic_id for name, topic in topics.items()}
     present = {p: at for p, at in found.items() if p.topic in ids}
     backups = {p: at for p, at in present.items() if is_same_topic(ids[p.topic], at.topic_id)}
     recreated = frozenset(present.keys() - backups.keys())
-    return OffsetBackupSnapshot(backups, ids, recreated, frozenset(find_known_topics(found)))
+    return OffsetBackupSnapshot(backups, ids, recreated, frozenset(find_known_topics(found)), found)
 
 
 async def fetch_last_rescale(

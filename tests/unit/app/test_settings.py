@@ -72,6 +72,7 @@ def test_defaults_are_those_of_the_design():
         "silent_calls": SilentCalls.REFUSE,
         "compatibility": "auto",
         "typed_keys": "auto",
+        "idempotency_keys": "auto",
         "standby_replicas": 0,
         "failure_domain": None,
         "warm_up_timeout_s": 600,

@@ -79,6 +79,7 @@ class CompatibilityResolver:
         key_format: The key format that is in effect.
         last_worker: The worker that most recently took over partitions, if any.
         loaded_metadata: The records in which `load` has looked for the history.
+        inherited_metadata: The records of the application that a new one replaces or copies.
     """
 
     def __init__(
@@ -101,6 +102,7 @@ class CompatibilityResolver:
         self._reported: set[str] = set()
         self.last_worker: WorkerRelease | None = None
         self.loaded_metadata: MetadataRecords = {}
+        self.inherited_metadata: MetadataRecords = {}
         self._adopt(_NEW)
 
     @property
@@ -190,7 +192,8 @@ class CompatibilityResolver:
     async def _read_inherited_history(self, app_id: str) -> ReleaseHistory | None:
         predecessor = self._context.settings.predecessor
         other = predecessor or get_original_app_id(app_id)
-        history = find_release_history(await self._read_metadata(other) or {}) if other else None
+        self.inherited_metadata = (await self._read_metadata(other) or {}) if other else {}
+        history = find_release_history(self.inherited_metadata)
         if history is None or predecessor:
             return history
         return history._replace(key_format=None)  # A copy shares no state and no output topic.

@@ -212,6 +212,8 @@ class WorkerContext:
         """Returns the latest time by which a record is ordered, and the latest that counts."""
         self.upgrade = UpgradeState(self.topology.repartition_topics)
         self.rescale: RescaleState | None = None
+        self.record_id_prefixes: dict[str, str] = {}
+        """What stands for each input topic in idempotency keys; see `record_id_prefixes`."""
         self.is_bounded = False
         self.is_stopping = False
         self.ended: ApplicationEnded | None = None

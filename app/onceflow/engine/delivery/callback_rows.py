@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 
@@ -126,8 +126,8 @@ class CallbackRowBatch(InFlightBatch):
         culprits = FailureOffsetRange.from_offset(self.partition, NO_OFFSET)
         return SuspectedFailureRecords(self.agent, self.attempt_id, culprits)
 
-    def format_record_id(self, offset: int) -> str:
-        return f"{self.callback.format_record_id(offset)}-{self.row_id.position}"
+    def format_record_id(self, offset: int, prefixes: Mapping[str, str]) -> str:
+        return f"{self.callback.format_record_id(offset, prefixes)}-{self.row_id.position}"
 
 
 class _RowFailure(NamedTuple):

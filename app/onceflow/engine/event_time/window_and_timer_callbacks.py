@@ -15,7 +15,7 @@ its window or timer is dead-lettered; see `oversized_results`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Generator
+from collections.abc import Coroutine, Generator, Mapping
 from contextlib import suppress
 from hashlib import sha256
 from types import coroutine
@@ -108,13 +108,13 @@ class CallbackBatch(InFlightBatch):
         self.table = table
         self._arguments = arguments
 
-    def format_record_id(self, offset: int) -> str:
+    def format_record_id(self, offset: int, prefixes: Mapping[str, str]) -> str:
         """Return an id for the synthetic input record with which the callback runs.
 
         That record does not come from Kafka, so ``offset`` is ignored. The id is built from the
         table, partition, key and due time instead.
         """
-        del offset
+        del offset, prefixes
         key = sha256(self._arguments.text).hexdigest()[:32]
         return (
             f"{self.table.changelog_topic_name}-{self.number}-{key}-{self._arguments.timestamp_ms}"

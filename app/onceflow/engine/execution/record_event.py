@@ -21,7 +21,8 @@ from faust.types import AppT, ChannelT, Message, RecordMetadata
 
 from onceflow.decisions.compatibility import KeptBehavior
 from onceflow.engine.api_types import V_co
-from onceflow.engine.clients.worker_context import get_compatibility
+from onceflow.engine.clients.component_registry import get_component_registry
+from onceflow.engine.clients.worker_context import WorkerContext, get_compatibility
 from onceflow.engine.execution.missed_lookups import MissedLookup
 from onceflow.engine.execution.output_timestamp_policy import EVENT_TIME, InheritedEventTime
 from onceflow.engine.execution.savepoints import RecordUndoLog
@@ -254,6 +255,7 @@ class RecordEvent(Event, Generic[V_co]):
         Successive calls for a record return `<topic>-<partition>-<offset>-<n>`, with `n` counting
         from 0. The same keys are returned again when the record is reprocessed. In
         `on_window_close` and `on_due`, the key identifies the window or timer instead of a record.
+        If the topic was recreated or mirrored, `<topic>` also has a hash of its topic id.
 
         Args:
             per_agent: Appends the agent's name, so that two agents of one topic get different keys.
@@ -263,7 +265,11 @@ class RecordEvent(Event, Generic[V_co]):
         except AttributeError:
             self.sequence = 0
         suffix = _format_agent_suffix(self.channel.cursor.owner) if per_agent else ""
-        return f"{self.batch.format_record_id(self.log_offset)}-{self.sequence}{suffix}"
+        return f"{self._format_record_id(self.log_offset)}-{self.sequence}{suffix}"
+
+    def _format_record_id(self, offset: int) -> str:
+        context = get_component_registry(self.app)[WorkerContext]
+        return self.batch.format_record_id(offset, context.record_id_prefixes)
 
     def ack(self) -> bool:
         """Mark the record as processed, as streams with `noack` require.
@@ -334,7 +340,7 @@ class AheadEvent(RecordEvent):
             per_agent: Appends the agent's name, so that two agents of one topic get different keys.
         """
         suffix = _format_agent_suffix(self.agent) if per_agent else ""
-        return [f"{self.batch.format_record_id(offset)}-0-ahead{suffix}" for offset in self.offsets]
+        return [f"{self._format_record_id(offset)}-0-ahead{suffix}" for offset in self.offsets]
 
 
 class TimestampExtractorEvent(AheadEvent):

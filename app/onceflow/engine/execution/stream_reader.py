@@ -6,7 +6,7 @@ these records, so tracking adds no work per record.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, NamedTuple
@@ -67,12 +67,14 @@ class InFlightBatch:
         """Return the offset after the last record."""
         return self.run.offsets[-1] + 1
 
-    def format_record_id(self, offset: int) -> str:
+    def format_record_id(self, offset: int, prefixes: Mapping[str, str]) -> str:
         """Return the id ``<topic>-<partition>-<offset>`` of a record in this batch.
 
-        The id is unique, and does not change when the record is reprocessed.
+        The id is unique, and does not change when the record is reprocessed. ``prefixes`` has what
+        stands for each topic; see `engine.clients.record_id_prefixes`.
         """
-        return f"{self.partition.topic}-{self.number}-{offset}"
+        topic = self.partition.topic
+        return f"{prefixes.get(topic, topic)}-{self.number}-{offset}"
 
 
 class FailureOffsetRange(NamedTuple):

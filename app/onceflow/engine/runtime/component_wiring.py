@@ -19,6 +19,7 @@ from onceflow.engine.clients.concurrent_requests import run_concurrently
 from onceflow.engine.clients.json_key_quoting import KeyQuotingResolver
 from onceflow.engine.clients.kafka_clients import KafkaClients, transactional_ids
 from onceflow.engine.clients.offset_backup import OffsetBackup
+from onceflow.engine.clients.record_id_prefixes import prepare_record_ids
 from onceflow.engine.clients.topic_creation import TopicCreator
 from onceflow.engine.clients.worker_context import WorkerContext
 from onceflow.engine.commit.blocking_transaction_calls import KafkaTransactionRunner
@@ -479,6 +480,7 @@ class EngineComponents:
             lambda: run_concurrently(
                 self.topic_watcher.check_all(), self.conflict_detector.wait_until_no_conflict()
             ),
+            lambda: prepare_record_ids(context, self.offset_backup, self.compatibility),
             self.replay_checkpointer.enable_history,
             self.upgrade_watcher.prepare_partition_takeover,
         ]

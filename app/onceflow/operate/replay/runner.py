@@ -33,6 +33,7 @@ from onceflow.decisions.replay_checkpoints import (
     match_recorded_watermarks,
     plan_replay_steps,
 )
+from onceflow.engine.clients.record_id_prefixes import find_first_topic_ids, set_record_id_prefixes
 from onceflow.engine.execution.batch_slicing import slice_record_run
 from onceflow.engine.execution.external_call_guard import find_unguardable_drivers
 from onceflow.engine.execution.timestamp_extraction import assign_event_times
@@ -348,6 +349,13 @@ class ReplayRunner:
             ends = await admin.fetch_end_offsets(changelogs)
         for name, topic in found.items():
             self.log.create(name, topic.partition_count, configs[name])
+        # Idempotency keys must be the original ones, although the topics in memory have other ids.
+        runtime = get_runtime(self._app)
+        set_record_id_prefixes(
+            runtime.context,
+            find_first_topic_ids(runtime.compatibility.loaded_metadata),
+            {name: topic.topic_id for name, topic in found.items()},
+        )
         self.log.set_replay_start(self.start, {**ends, **self.start.tables}, recomputed_topics)
 
     def _find_dead_lettered_records(self) -> dict[Partition, dict[int, set[str]]]:

@@ -25,6 +25,7 @@ from onceflow.decisions.replay_checkpoints import (
     ReplayCheckpoint,
     decode_checkpoint,
     find_time_of_offset,
+    latest_checkpoints_of_table,
     latest_compatible_checkpoints,
 )
 from onceflow.engine.clients.worker_context import replay_checkpoint_topic, wall_ms
@@ -160,7 +161,7 @@ def find_changelog_end_offsets_at_time(
     Raises:
         ConfigError: Kafka may have deleted the earlier values of the entries in ``selection``.
     """
-    history = _load_history(app, None)
+    history = _load_history(app, None, source.topic)
     history.check_reaches_back_to(timestamp_ms)
     partitions = [Partition(source.topic, number) for number in source.numbers]
     limits = [*history.limits]
@@ -191,28 +192,40 @@ def rewind_ttl_cutoffs(
     )
     if get_ttl_ms(table) is None:
         return source
-    checkpoints = _load_history(app, None).notes
+    checkpoints = _load_history(app, None, source.topic).notes
     cutoffs_ms = find_past_ttl_cutoffs_ms(runtime, table, source.numbers, checkpoints, timestamp_ms)
     return source._replace(ttl_cutoffs_ms=cutoffs_ms)
 
 
-def _load_history(app: Any, until_offset: int | None) -> StateHistory:
+def _load_history(app: Any, until_offset: int | None, changelog: str = "") -> StateHistory:
     """Read the replay checkpoints, and determine how far back the state history is usable.
 
     Compaction can shorten the history. This function only considers the compaction lag in each
     changelog's config. It does not read the changelogs to find out what Kafka has actually
     compacted.
+
+    With ``changelog``, the history serves only to read that table, and spans deployments.
     """
     runtime = get_runtime(app)
     topic, config = replay_checkpoint_topic(app.conf.id), runtime.clients.config
-    changelogs = {
-        str(source.changelog_topic_name) for source in runtime.state_registry.list_state_sources()
-    }
+    changelogs = (
+        {changelog}
+        if changelog
+        else {
+            str(source.changelog_topic_name)
+            for source in runtime.state_registry.list_state_sources()
+        }
+    )
     with closing(KafkaAdmin(config)) as admin:
         found = asyncio.run(admin.describe_topics({topic, *changelogs}))
         configs = asyncio.run(admin.fetch_topic_configs(found.keys() & changelogs))
         checkpoints, end = (
             _read_checkpoints(config, topic, until_offset) if topic in found else ((), 0)
+        )
+        checkpoints = (
+            latest_checkpoints_of_table(checkpoints, changelog)
+            if changelog
+            else latest_compatible_checkpoints(checkpoints)
         )
         used = {name: at[0] for checkpoint in checkpoints for name, at in checkpoint.topics.items()}
         present = asyncio.run(admin.describe_topics(used))
@@ -234,10 +247,19 @@ def _load_history(app: Any, until_offset: int | None) -> StateHistory:
             )
     # The history begins only when every partition has a checkpoint.
     first_ms = {
-        p: checkpoint.at_ms for checkpoint in reversed(checkpoints) for p in checkpoint.offsets
+        p: checkpoint.at_ms
+        for checkpoint in reversed(checkpoints)
+        for p in (checkpoint.tables if changelog else checkpoint.offsets)
     }
-    reason = "no history was recorded, or the code or the topics were different"
-    limits = [HistoryStartLimit(max(first_ms.values(), default=wall_ms()), reason)]
+    change = (
+        "the table was reset or rescaled" if changelog else "the code or the topics were different"
+    )
+    reason = f"no history was recorded, or {change}"
+    limits = [
+        HistoryStartLimit(
+            max(first_ms.values(), default=checkpoints[0].at_ms if changelog else wall_ms()), reason
+        )
+    ]
     for name, lag_ms in get_compaction_lags_ms(configs).items():
         reason = f"Kafka may compact {name} at any time: its {COMPACTION_LAG_CONFIG} is {lag_ms}"
         limits.append(HistoryStartLimit(wall_ms() - lag_ms, reason, _REPEAT_MARGIN_MS))
@@ -247,7 +269,7 @@ def _load_history(app: Any, until_offset: int | None) -> StateHistory:
 def _read_checkpoints(
     config: ClientConfig, topic: str, until_offset: int | None
 ) -> tuple[Sequence[ReplayCheckpoint], int]:
-    """Read the replay checkpoints that belong to the current version of the code.
+    """Read the replay checkpoints.
 
     Return the checkpoints, and the offset at which reading stopped.
     """
@@ -256,7 +278,7 @@ def _read_checkpoints(
         values = chain.from_iterable(run.values for run in runs)
         checkpoints += [decode_checkpoint(value) for value in values if value is not None]
         end = reading.end
-    return latest_compatible_checkpoints(checkpoints), end
+    return checkpoints, end
 
 
 def _build_compaction_history_limit(partition: Partition, from_ms: int | None) -> HistoryStartLimit:

@@ -25,7 +25,7 @@ unique id in its guard. A reset stops as soon as it finds that its own guard is 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -45,7 +45,7 @@ from onceflow.engine.runtime.runtime import get_runtime
 from onceflow.engine.runtime.topology_description import describe_topology
 from onceflow.engine.stores.topic_id_check import FILE_NAME
 from onceflow.engine.tables.row_decoders import create_row_decoder
-from onceflow.errors import DataAtRisk
+from onceflow.errors import DataAtRisk, OnceflowError
 from onceflow.ids import Partition
 from onceflow.kafka.admin import KafkaAdmin, describe_group
 from onceflow.kafka.cli_transaction_writer import CliTransactionWriter, OutgoingRecord
@@ -133,7 +133,18 @@ async def collect_app_state(
             backup.made_again,
             backup.known_topics,
             Partition(replay_checkpoint_topic(app.conf.id), 0) in all_partitions,
+            backup.metadata,
+            await _find_compacted_topics(admin, {each.topic for each in existing}),
         )
+
+
+async def _find_compacted_topics(admin: KafkaAdmin, topics: set[str]) -> frozenset[str]:
+    configs: Mapping[str, Mapping[str, str]] = {}
+    with suppress(OnceflowError):  # A warning must not require another ACL or broker feature.
+        configs = await admin.fetch_topic_configs(topics)
+    return frozenset(
+        n for n, each in configs.items() if "compact" in each.get("cleanup.policy", "")
+    )
 
 
 def _list_input_topics(app: Any) -> frozenset[str]:
@@ -327,7 +338,7 @@ def build_offset_backup_records(
 
     - Mark the end of the state history, if ``plan.has_past`` is set.
     - Delete the saved metadata about ``plan.known_topics``, so that the next worker accepts
-      these topics as they are.
+      these topics as they are. Only their first topic ids are preserved.
     - Back up each partition's new offset, with the metadata that ``metadata_of`` returns.
     """
     # This checkpoint marks the end of the state history.
@@ -335,6 +346,8 @@ def build_offset_backup_records(
         yield OutgoingRecord(
             replay_checkpoint_topic(plan.app_id), 0, None, encode_reset_checkpoint(wall_ms())
         )
+    for record in plan.first_id_records:
+        yield OutgoingRecord(offset_backup_topic_name(plan.app_id), 0, *record)
     # Delete the saved metadata about topics, so that the next worker accepts them as they are.
     for name in sorted(plan.known_topics):
         yield OutgoingRecord(

@@ -31,6 +31,8 @@ from onceflow.decisions.commit.offset_metadata_codec import (
     PartitionReleaseState,
     parse_marker,
 )
+from onceflow.engine.clients.offset_backup import BackupRecord, encode_backup_record
+from onceflow.engine.clients.record_id_prefixes import find_first_topic_ids, iter_first_id_records
 from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
 from onceflow.engine.runtime.topology_description import EdgeKind, Topology, find_reachable_nodes
 from onceflow.errors import ConfigError, DataAtRisk
@@ -182,6 +184,8 @@ class StoppedAppState:
             backup topic.
         has_past: Whether the application has a state history, that is, a topic of replay
             checkpoints.
+        metadata: All records of the offset backup topic.
+        compacted: The input topics that are compacted.
     """
 
     committed: Mapping[Partition, OffsetAndMetadata]
@@ -203,6 +207,10 @@ class StoppedAppState:
     made_again: frozenset[Partition] = frozenset()
     known_topics: frozenset[str] = frozenset()
     has_past: bool = False
+    metadata: Mapping[Partition, OffsetBackupRecord] = field(
+        default_factory=dict["Partition", "OffsetBackupRecord"]
+    )
+    compacted: frozenset[str] = frozenset()
 
 
 class PreservedOffsetMetadata(NamedTuple):
@@ -238,6 +246,7 @@ class ResetPlan:
         notes: Additional (key, value) records to write to the offset backup topic.
         obsolete_letters: The number of dead-letter records that can no longer be replayed from the
             DLQ, because the reset reprocesses the original records.
+        first_id_records: The records that preserve the topic ids on which idempotency keys depend.
     """
 
     app_id: str
@@ -255,6 +264,7 @@ class ResetPlan:
     has_past: bool = False
     notes: Sequence[tuple[bytes, bytes | None]] = ()
     obsolete_letters: int = 0
+    first_id_records: Sequence[BackupRecord] = ()
 
 
 def plan_reset(app_id: str, request: ResetRequest, state: StoppedAppState) -> ResetPlan:
@@ -301,6 +311,10 @@ def plan_reset(app_id: str, request: ResetRequest, state: StoppedAppState) -> Re
         _find_duplicated_outputs(moves, known, state),
         state.known_topics,
         state.has_past,
+        first_id_records=[
+            encode_backup_record(*each)
+            for each in iter_first_id_records(find_first_topic_ids(state.metadata), state.metadata)
+        ],
     )
 
 

@@ -15,6 +15,7 @@ from onceflow.decisions.replay_checkpoints import (
     encode_reset_checkpoint,
     find_checkpoint_gap_range,
     find_replay_start,
+    latest_checkpoints_of_table,
     latest_compatible_checkpoints,
     match_recorded_watermarks,
     plan_replay_steps,
@@ -129,6 +130,21 @@ def test_a_replay_cannot_cross_a_reset():
 def test_a_replay_cannot_cross_a_change_of_program_or_topic(other):
     notes = [note(100, {0: 5}, **other), note(130, {0: 8}), note(160, {0: 9})]
     assert [each.at_ms for each in latest_compatible_checkpoints(notes)] == [130, 160]
+
+
+@pytest.mark.parametrize(
+    ("earlier", "first_ms"),
+    [
+        pytest.param({"program": "two"}, 100, id="deployment"),
+        pytest.param({"topics": {"clicks": ("id-2", 1), "log": ("id", 2)}}, 100, id="other topic"),
+        pytest.param({"topics": {"log": ("id", 1)}}, 130, id="rescale"),
+        pytest.param({"program": ""}, 130, id="reset"),
+    ],
+)
+def test_the_history_of_a_table_ends_only_where_its_changelog_changes(earlier, first_ms):
+    later = note(130, {0: 8}, topics={"clicks": ("id-3", 2), "log": ("id", 2)})
+    notes = [note(100, {0: 5}, **earlier), later]
+    assert latest_checkpoints_of_table(notes, "log")[0].at_ms == first_ms
 
 
 def test_a_replay_cannot_cross_a_reset_that_skips_records():

@@ -1,0 +1,83 @@
+"""Finds the tables that a reset empties, although Kafka lacks input from which they were built."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from enum import StrEnum
+from typing import NamedTuple
+
+from onceflow.engine.clients.state_origin_records import find_first_offset
+from onceflow.engine.clients.topic_creation import REPARTITION_SUFFIX
+from onceflow.engine.clients.upgrade_role_enforcement import find_version_info
+from onceflow.engine.runtime.topology_description import EdgeKind, find_reachable_nodes
+from onceflow.ids import Partition
+from onceflow.operate.reset.planning import ResetPlan, ResetRequest, StoppedAppState
+
+
+class InputLossCause(StrEnum):
+    """Why an input topic lacks records. The values appear in JSON output."""
+
+    EXPIRED = "expired"
+    RECREATED = "recreated"
+    COMPACTED = "compacted"
+
+
+_DESCRIPTIONS: Mapping[InputLossCause, str] = {
+    InputLossCause.EXPIRED: "has lost its oldest records, which have expired or were deleted",
+    InputLossCause.RECREATED: "was deleted or recreated since the application read it",
+    InputLossCause.COMPACTED: "is compacted, so it may have lost all but the last record of a key",
+}
+
+
+class LostInput(NamedTuple):
+    """An input topic that lacks records, and the tables that depend on it."""
+
+    topic: str
+    cause: InputLossCause
+    tables: list[str]
+
+    def format_warning(self) -> str:
+        return (
+            f"warning: The topic {self.topic} {_DESCRIPTIONS[self.cause]}. The reset empties "
+            f"{', '.join(self.tables)}, and state that came from the missing records cannot be "
+            "rebuilt. To keep the state, use --keep-tables. See 'onceflow docs backfills'."
+        )
+
+
+def iter_lost_input(
+    plan: ResetPlan, request: ResetRequest, state: StoppedAppState
+) -> Iterator[LostInput]:
+    """Yield the input topics that cannot rebuild the tables that ``plan`` empties."""
+    if state.topology is None:
+        return
+    edges = [edge for edge in state.topology.edges if edge.kind is not EdgeKind.LOGS]
+    used = {edge.end for edge in edges}
+    emptied = {f"table:{each.table}": each.table for each in plan.changelogs}
+    for topic in sorted(state.topology.read_topics - state.between - request.at_end):
+        # If inspection has found no user of a table, any input may have built it.
+        fed = find_reachable_nodes([f"topic:{topic}"], edges) | (emptied.keys() - used)
+        tables = [table for node, table in emptied.items() if node in fed]
+        cause = None if topic.endswith(REPARTITION_SUFFIX) else _find_cause(topic, state)
+        if tables and cause:
+            yield LostInput(topic, cause, tables)
+
+
+def _find_cause(topic: str, state: StoppedAppState) -> InputLossCause | None:
+    partitions = [each for each in (*state.metadata, *state.bounds) if each.topic == topic]
+    if any(each in state.made_again or each not in state.bounds for each in partitions):
+        return InputLossCause.RECREATED
+    read = {each: offsets for each in partitions if (offsets := _find_read_offsets(each, state))}
+    if any(offsets.start < state.bounds[each].low for each, offsets in read.items()):
+        return InputLossCause.EXPIRED
+    # A table that is materialized from a topic needs only the last record of each key.
+    return InputLossCause.COMPACTED if read and topic in state.compacted - state.followed else None
+
+
+def _find_read_offsets(partition: Partition, state: StoppedAppState) -> range:
+    """Return the offsets that the tables may include."""
+    # Tables that an upgrade has carried also include the input of earlier versions.
+    is_successor = bool(find_version_info(state.metadata).after)
+    first = None if is_successor else find_first_offset(state.metadata, partition)
+    ends = (each[partition].offset for each in (state.committed, state.kept) if partition in each)
+    end = next((each for each in ends if each is not None), state.bounds[partition].high)
+    return range(first or 0, end)
